@@ -16,7 +16,7 @@ from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
-from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages import PeerResult, Respond
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.recovery.state_loss import Recollection
@@ -80,7 +80,7 @@ class Heartbeats:
         parts = self._parts
         recollection = self._recollection
         self._beaten_by_s[beat.node_id] = self._clock.monotonic_s()
-        self._bars_heard[beat.node_id] = beat.fitness
+        self._bars_heard[beat.node_id] = beat.health_flags
         self._note(beat.node_id, beat.protocol)
         self._restore.merge(beat.restore_state)
         told = recollection.beaten_by(beat)
@@ -89,18 +89,18 @@ class Heartbeats:
         sequence = recollection.sequence
         highest = parts.context.ballots.highest
         recall = recollection.recall(beat)
-        alive = Alive(
+        alive = HeartbeatReply(
             wall_ms, sequence, self._bars, told, highest, is_noted, recall, LATEST_PROTOCOL, self._restore.state
         )
         respond(token, alive)
 
     def _answered(self, sent_s: float, boot: int, node_id: int, answer: PeerResult) -> None:
-        if isinstance(answer, Alive):
+        if isinstance(answer, HeartbeatReply):
             self.on_round_trip(node_id, self._clock.monotonic_s() - sent_s)
             self._wall_watch.record_sample(node_id, answer.wall_ms, sent_s)
             # A beat that came meanwhile, on the other connection, may be newer: "fit again", or "stopping".
             if self._beaten_by_s.get(node_id, -inf) <= sent_s:
-                self._bars_heard[node_id] = answer.fitness
+                self._bars_heard[node_id] = answer.health_flags
             self._note(node_id, answer.protocol)
             self._restore.merge(answer.restore_state)
             self._recollection.answered(node_id, answer, sent_s, boot)

@@ -38,48 +38,48 @@ from kvstore.cluster.membership.health import NodeHealth, PeerHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest
-from kvstore.cluster.model.stats import Figures
+from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.lock_messages import LockRequest
+from kvstore.cluster.protocol.lock_messages import LockPeerRequest
 from kvstore.cluster.protocol.messages import (
     AcceptMany,
-    AskRunning,
     DigestRead,
     Forward,
     ForwardMany,
-    Held,
-    OnTopology,
+    IsTxnRunning,
+    PeerRequest,
     PeerResult,
     PrepareMany,
-    Read,
+    ReadRecord,
+    RecordReply,
     ReplicaRequest,
-    Request,
     Respond,
     Scan,
+    TopologyRequest,
     UnderEpoch,
     Unhealthy,
     WrongEpoch,
 )
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, PreparedBallots
-from kvstore.cluster.protocol.rebalancing_messages import HandOver, MovingRequest, Report
+from kvstore.cluster.protocol.rebalancing_messages import PrimaryHandoffRequest, ProgressRequest, RebalancingRequest
 from kvstore.cluster.protocol.repair_messages import (
     CompareEntries,
     CompareLeaves,
     CompareRoots,
-    Confirm,
-    Gate,
+    ConfirmBarrier,
     Inventory,
     PartitionRepaired,
     Purge,
+    RaiseBarrier,
     RaisePromise,
     RepairPartition,
 )
 from kvstore.cluster.protocol.snapshot_messages import SnapshotRequest
-from kvstore.cluster.protocol.stats_messages import AskStats, Stats
-from kvstore.cluster.protocol.trace_messages import Recount
-from kvstore.cluster.protocol.watch_messages import AskExpiring, Follow
+from kvstore.cluster.protocol.stats_messages import StatsReply, StatsRequest
+from kvstore.cluster.protocol.trace_messages import FetchSpans
+from kvstore.cluster.protocol.watch_messages import ListExpiringKeys, ReadChangeLog
 from kvstore.cluster.rebalancing.admin import Admin
 from kvstore.cluster.rebalancing.epoch_metadata import NEW_FOLDER, facts_of
 from kvstore.cluster.rebalancing.rebalancer import Mover
@@ -93,7 +93,7 @@ from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
-from kvstore.cluster.runtime.tasks import Tasks, settle, until
+from kvstore.cluster.runtime.tasks import Tasks, poll_until, set_result_once
 from kvstore.cluster.snapshots.preimages import Cuts
 from kvstore.cluster.snapshots.restore import Restoring
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
@@ -113,10 +113,10 @@ OUT_OF_TOUCH_S = 2.5 * HEARTBEAT_INTERVAL_S
 DRAIN_STEP_S = 0.01
 _OF_ONE_KEY = frozenset(get_args(ReplicaRequest))
 _OF_APPLICATIONS = frozenset({DigestRead, AcceptMany, Forward, *_OF_ONE_KEY})
-_OF_TOKENS = DigestRead([TOKENS_KEY]), Read(TOKENS_KEY, value=True), Read(TOKENS_KEY, value=False)
+_OF_TOKENS = DigestRead([TOKENS_KEY]), ReadRecord(TOKENS_KEY, value=True), ReadRecord(TOKENS_KEY, value=False)
 _COMPARING = frozenset({CompareRoots, CompareLeaves, CompareEntries, RepairPartition})
-_FLOORS = frozenset({Gate, Confirm, Purge})
-_LOCKS = frozenset(get_args(LockRequest))
+_FLOORS = frozenset({RaiseBarrier, ConfirmBarrier, Purge})
+_LOCKS = frozenset(get_args(LockPeerRequest))
 log = structlog.get_logger()
 
 
@@ -152,7 +152,7 @@ class ClusterNode:
         enter(topology): the transport sends what it has queued, and from then on topology() gives this one.
         recorder: where transport and engine note their times, if they do.
         """
-        self._figures: Callable[[], Awaitable[Figures]] | None = None
+        self._figures: Callable[[], Awaitable[StatsSample]] | None = None
         self.node_id = node_id
         self._topology = topology
         self._engine = engine
@@ -299,9 +299,9 @@ class ClusterNode:
         self.replica.states.on_accepted = self.watches.log.add
 
     def attach_stats(
-        self, on_round_trip: Callable[[int, float], None], figures: Callable[[], Awaitable[Figures]]
+        self, on_round_trip: Callable[[int, float], None], figures: Callable[[], Awaitable[StatsSample]]
     ) -> None:
-        """Who is told the slot and the seconds of each heartbeat's round trip, and who answers AskStats."""
+        """Who is told the slot and the seconds of each heartbeat's round trip, and who answers StatsRequest."""
         self._heartbeats.on_round_trip = on_round_trip
         self._figures = figures
 
@@ -373,7 +373,7 @@ class ClusterNode:
         seems to be away."""
         node_ids = self._topology().replicas_of(key)
         alive = list(filter(self._transport.is_alive, node_ids))
-        read = Read(key, value=False)
+        read = ReadRecord(key, value=False)
         return dict.fromkeys(node_ids) | await broadcast(self._transport, dict.fromkeys(alive, read), timeout_s)
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
@@ -384,7 +384,7 @@ class ClusterNode:
             return "no replica of this partition seems to be alive and fit"
         answered: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
         request = RepairPartition(partition, int(timeout_s * BUDGET_SHARE * 1000))
-        self._transport.send(node_id, request, lambda _, answer: settle(answered, answer))
+        self._transport.send(node_id, request, lambda _, answer: set_result_once(answered, answer))
         name = topology.by_node_id[node_id].name
         try:
             async with asyncio.timeout(timeout_s):
@@ -397,13 +397,13 @@ class ClusterNode:
 
     # -- what peers ask ----------------------------------------------------------------------------------------
 
-    def on_request(self, request: Request, age_ms: int, respond: Respond, token: int) -> None:
+    def on_request(self, request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:
         """Handles one request of a peer, or of this node to itself; respond(token, reply) follows."""
         kind = type(request)
         self._pace.requests += kind in _OF_APPLICATIONS and request not in _OF_TOKENS
         self._handle(kind, request, age_ms, respond, token)
 
-    def _handle(self, kind: type, request: Request, age_ms: int, respond: Respond, token: int) -> None:
+    def _handle(self, kind: type, request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:
         if kind is DigestRead:
             self._handle_digest_read(request, respond, token)  # type: ignore[arg-type]
         elif kind is AcceptMany:
@@ -447,14 +447,14 @@ class ClusterNode:
     def _handle_rare(
         self,
         request: UnderEpoch
-        | OnTopology
-        | AskRunning
-        | AskStats
-        | Recount
-        | Follow
-        | AskExpiring
+        | TopologyRequest
+        | IsTxnRunning
+        | StatsRequest
+        | FetchSpans
+        | ReadChangeLog
+        | ListExpiringKeys
         | SnapshotRequest
-        | MovingRequest,
+        | RebalancingRequest,
         age_ms: int,
         respond: Respond,
         token: int,
@@ -464,21 +464,21 @@ class ClusterNode:
                 self._handle(type(inner), inner, age_ms, respond, token)
             case UnderEpoch():
                 respond(token, WrongEpoch(self._topology().epoch, b""))
-            case OnTopology():
+            case TopologyRequest():
                 self.topology_register.handle(request, respond, token)
-            case AskRunning():
+            case IsTxnRunning():
                 self.transactions.handle(request, respond, token)
-            case Follow() | AskExpiring():
+            case ReadChangeLog() | ListExpiringKeys():
                 self._tasks.spawn(self.watches.answer(request, respond, token), "answer a node with watchers")
-            case AskStats():
+            case StatsRequest():
                 self._tasks.spawn(self._tell_figures(respond, token), "tell the figures")
-            case Recount():
+            case FetchSpans():
                 self._tasks.spawn(self.tracer.handle(request, respond, token), "tell of a request's time")
             case _ if isinstance(request, SnapshotRequest):
                 self.preimages.handle(request, respond, token)
-            case Report():
+            case ProgressRequest():
                 self.rebalancer.report(request, respond, token)
-            case HandOver():
+            case PrimaryHandoffRequest():
                 self._tasks.spawn(self._succession.hand_over(request, respond, token), "hand over as primary")
             case _:
                 self._tasks.spawn(self.rebalancer.holdings.answer(request, respond, token), "answer a stream")
@@ -491,7 +491,7 @@ class ClusterNode:
         return max(floor, seal, self.tombstone_gc.highest_before_start())
 
     async def _tell_figures(self, respond: Respond, token: int) -> None:
-        respond(token, Stats(await self._figures()) if self._figures else Unhealthy("nobody measures this node"))
+        respond(token, StatsReply(await self._figures()) if self._figures else Unhealthy("nobody measures this node"))
 
     async def _scan(self, scan: Scan, respond: Respond, token: int) -> None:
         reason = self.health.read_rejection() if self.health.flags else None
@@ -532,7 +532,7 @@ class ClusterNode:
 
     def _expired_up_to(self) -> int:
         self._forget_if_replaced()
-        return self.ballots.since(PREPARED_MS_MAX)
+        return self.ballots.ballot_at_age(PREPARED_MS_MAX)
 
     def _on_kept_aside(self, key: bytes, record: Record) -> None:
         self.displaced_writes.add(key, record)
@@ -557,9 +557,9 @@ class ClusterNode:
         self.locks.keeper.retire()
         await self._succession.retire(announce)
         await self._heartbeats.be_heard(deadline_s)
-        await until(is_through, deadline_s - self._clock.monotonic_s(), DRAIN_STEP_S)
+        await poll_until(is_through, deadline_s - self._clock.monotonic_s(), DRAIN_STEP_S)
         await self._heartbeats.be_heard(deadline_s)  # the last replies must not be lost with their connections
-        self._commits.set_metadata(CLOCK_CEILING, str(self.ballots.seal()).encode())
+        self._commits.set_metadata(CLOCK_CEILING, str(self.ballots.close()).encode())
 
     def is_majority_visible(self) -> bool:
         """Whether any replica set has a majority that seems alive from here."""
@@ -571,6 +571,6 @@ class ClusterNode:
 
 def version_of(answer: PeerResult | None) -> int | Literal["unreachable"] | None:
     """What `versions` shows of one replica: its origin, None where it holds nothing, or "unreachable"."""
-    if isinstance(answer, Held):
+    if isinstance(answer, RecordReply):
         return answer.record.version if answer.record is not None else None
     return "unreachable"

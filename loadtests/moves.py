@@ -20,7 +20,7 @@ from typing import Any
 import aiohttp
 import click
 
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.tools.local.cluster import LocalCluster, free_layout, plain_environment
 
 CHANGES = (("join", "n2", "n3"), ("join", "n4", "n5"), ("leave", "n2", "n3"))
@@ -91,7 +91,7 @@ async def fill(session: aiohttp.ClientSession, url: str, keys: int) -> None:
         async with session.post(f"{url}/v1/batch?timeout=1m", json={"operations": puts}) as answer:
             assert {result["status"] for result in (await answer.json())["results"]} == {200}
 
-    await work_on_all(range(0, keys, BATCH), put, 2)
+    await for_each_concurrently(range(0, keys, BATCH), put, 2)
 
 
 async def judge(url: str, is_over: asyncio.Event) -> None:

@@ -16,7 +16,7 @@ import click
 import psutil
 
 import kvstore
-from kvstore.cluster.runtime.tasks import until
+from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.server.http.server import raise_open_file_limit
 from kvstore.tools.local.cluster import HOST
 from loadtests.cluster import LoadCluster, fresh_cluster
@@ -78,7 +78,7 @@ async def measure(cluster: LoadCluster, watchers: int, prefixes: int, puts: int,
             await reader.get("beside")
             gets_s.append(time.monotonic() - asked_s)
             await asyncio.sleep(1 / rate)
-    await until(lambda: len(delays_s) >= expected, LATE_S)
+    await poll_until(lambda: len(delays_s) >= expected, LATE_S)
     click.echo(f"{len(delays_s):,} events: {_spread(delays_s)}\ngets at n1 meanwhile: {_spread(gets_s)}")
     click.echo(f"n1: {sum(node.cpu_times()[:2]) - cpu_s:.1f} s of CPU in {time.monotonic() - began_s:.1f} s")
     if len(delays_s) != expected:

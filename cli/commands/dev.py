@@ -28,7 +28,7 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.options import Decorated, NewPath, ParsedType, env_variable_for, option
 from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import install_signal_handlers, run
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.server.config.settings import SETTINGS
 from kvstore.tools.local.cluster import (
     EXPLAIN_EVERY_S,
@@ -182,7 +182,7 @@ async def _run(layout: Layout, cluster: LocalCluster, folder: Path, restart_afte
         click.echo(
             _how_to_talk(layout, [cluster.processes[name] for name in serving], folder, time.monotonic() - began)
         )
-        await work_on_all(cluster.names, keep_alive, layout.nodes)
+        await for_each_concurrently(cluster.names, keep_alive, layout.nodes)
         raise CommandFailed("no node is left")
     except ClusterFailed as error:
         raise CommandFailed(str(error)) from error

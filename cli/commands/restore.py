@@ -12,7 +12,7 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.output import note, show_fields
 from kvstore.cli.common.progress import ProgressDisplay
-from kvstore.cluster.model.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import chain_of, entries_of
 from kvstore.tools.backup.snapshot_client import accept_partial, restore
@@ -29,10 +29,10 @@ def restore_from(choices: CliOptions, files: Sequence[Path]) -> None:
     keys = 0
     endpoints = choices.endpoints
 
-    def on_written(entries: Sequence[Entry]) -> None:
+    def on_written(entries: Sequence[SnapshotEntry]) -> None:
         nonlocal keys
         signals.set_change_status(UNFINISHED)
-        keys += sum(entry.is_value for entry in entries)
+        keys += sum(entry.is_user_value for entry in entries)
         progress.show(f"restore: {keys:,} of {total:,} keys", keys, total)
 
     async def send() -> None:
@@ -43,7 +43,7 @@ def restore_from(choices: CliOptions, files: Sequence[Path]) -> None:
         chain = chain_of(files)
         for backup in chain:
             backup.check(checking(progress, backup.path))
-        total = chain[0].tail.keys if len(chain) == 1 else sum(entry.is_value for entry in entries_of(chain))
+        total = chain[0].tail.keys if len(chain) == 1 else sum(entry.is_user_value for entry in entries_of(chain))
     try:
         with failures_told(), ProgressDisplay() as progress:  # a bar that was full once tells no time that is left
             signals.run(send())

@@ -20,7 +20,7 @@ from kvstore.cli.common.options import KEY, DashArgumentCommand, common_options,
 from kvstore.cli.common.output import note, show_fields, show_rows
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cluster.rebalancing import outcomes
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed
 
 if TYPE_CHECKING:
@@ -284,7 +284,7 @@ async def _repair(nodes: Nodes, only: int | None, progress: ProgressDisplay) -> 
         progress.advance()
 
     progress.start(len(partitions))
-    await work_on_all(partitions, one, AT_ONCE)
+    await for_each_concurrently(partitions, one, AT_ONCE)
     return sorted(reports, key=lambda report: int(report["partition"]))
 
 

@@ -23,7 +23,7 @@ from kvstore.cli.common.options import KEY, DashArgumentCommand, tracing_options
 from kvstore.cli.common.output import escape_unprintable, show_fields, wants_json
 from kvstore.cli.common.signals import track_change
 from kvstore.cli.common.value_files import value_of
-from kvstore.cluster.protocol.trace_messages import BUDGET_S, Span
+from kvstore.cluster.protocol.trace_messages import FETCH_SPANS_TIMEOUT_S, TraceSpan
 from kvstore.cluster.tracing.attribution import walk
 from kvstore.errors import KvstoreError
 from kvstore.server.tracing.request_trace import HEADER, Story, in_words
@@ -59,7 +59,7 @@ def trace_command(choices: CliOptions, /, *, key: str, write: str | None) -> Non
         greeting = Request("GET", WHOAMI, is_timed=False)
         endpoint = (await ask_past_older(nodes, greeting, max(timeout_s, TIMEOUT_S))).endpoint
         request = replace(plain, query=query, headers=headers, only=endpoint, is_timed=False)
-        asking = nodes.ask(request, timeout_s + BUDGET_S + 1)
+        asking = nodes.ask(request, timeout_s + FETCH_SPANS_TIMEOUT_S + 1)
         answer = await (asking if write is None else track_change(f"the write of {escape_unprintable(key)!r}", asking))
         if HEADER not in answer.headers:
             told = f"the request was done, but {endpoint} tells no traces: upgrade that node, or ask another"
@@ -94,7 +94,7 @@ def _show(key: str, told: object, output: str | None) -> None:
         print(f"{share.ms:9.2f} ms {share.ms / story.took_ms:4.0%}  {in_words(share)}")
 
 
-def _waterfall(whole: Span) -> Iterator[str]:
+def _waterfall(whole: TraceSpan) -> Iterator[str]:
     solid, faint = "█░" if sys.stdout.encoding.lower().startswith("utf") else "#."
     rows = [(f"{'  ' * depth}{span.node} {span.what}", span) for depth, span in walk(whole)]
     aside = {id(inner) for _, span in rows if not span.awaited for _, inner in walk(span)}

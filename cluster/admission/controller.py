@@ -26,11 +26,11 @@ from collections import deque
 from collections.abc import Callable
 from math import inf
 
-from kvstore.cluster.admission.latency_estimator import GROUP, Expectation
+from kvstore.cluster.admission.latency_estimator import GROUP, LatencyEstimator
 
 WINDOW_S = 0.05
 """Waits are averaged over so long; some hundred of them under load."""
-PATIENCE_WINDOWS = 4
+STANDING_QUEUE_WINDOWS = 4
 """All of so many windows above the target are a standing queue."""
 TARGET_S = 0.2
 """The wait that is kept. 512 clients that each wait for their answer make 60 to 110 ms on a small machine and are all
@@ -62,7 +62,7 @@ GROWTH = 1.1
 SETTLE_S_MIN = 0.1
 
 
-class Admission:
+class AdmissionController:
     """The requests of one kind. Times are of one monotonic clock, in seconds."""
 
     def __init__(
@@ -77,9 +77,9 @@ class Admission:
         self._lag_s = lag_s
         self._bytes_in_flight = bytes_in_flight
         self.in_flight = 0
-        self.refused = 0
+        self.rejected = 0
         """Counted by whoever refuses."""
-        self.is_short = False
+        self.is_overloaded = False
         """Whether there is a standing queue, or was one just now."""
         self.limit = float(BURST)
         """How many may be under way now."""
@@ -98,24 +98,24 @@ class Admission:
         self._sampled_s = -inf
         self._settled_s = self._needed_s = -inf
         self._history: deque[tuple[float, int]] = deque()
-        self._delays: deque[float] = deque(maxlen=PATIENCE_WINDOWS)
-        self._expectation = Expectation()
+        self._delays: deque[float] = deque(maxlen=STANDING_QUEUE_WINDOWS)
+        self._expectation = LatencyEstimator()
 
-    def look(self, now_s: float) -> None:
+    def advance(self, now_s: float) -> None:
         """To be called before each question: what was seen in the last window counts from its end on."""
         if now_s >= self._ends_s:
             self._close(now_s)
 
     def is_full(self, now_s: float) -> bool:
         """Whether one more had better not begin."""
-        self.look(now_s)
+        self.advance(now_s)
         return self.in_flight >= self.limit
 
     def begin(self, count: int = 1) -> None:
         """One more is under way, or so many."""
         self.in_flight += count
 
-    def begin_together(self, count: int, now_s: float) -> None:
+    def begin_batch(self, count: int, now_s: float) -> None:
         """So many at once: each has all of them beside it from its first moment on, whenever the next look is."""
         self.begin(count)
         self._history.append((now_s, self.in_flight))
@@ -140,7 +140,7 @@ class Admission:
         """How long one that begins now will take; 0 where nothing is known."""
         return self._expectation.shorter_s(self.in_flight)
 
-    def can_make(self, timeout_s: float) -> bool:
+    def can_finish_within(self, timeout_s: float) -> bool:
         """Whether one that begins now is likely to end in that time. Behind few there is no queue to wait in: what took
         long among them hung on something that may be over, and a refusal would be all that is left of it."""
         return self.in_flight < FEW or self._expectation.longer_s(self.in_flight) <= SAFE_SHARE * timeout_s
@@ -174,7 +174,7 @@ class Admission:
             if now_s - self._sampled_s > max(STALE_S, FORGOTTEN_AFTER * last_s):
                 self._forget()
             self._expectation.nothing_seen()
-            if quick and not self.is_short:  # whatever the others hang on, it is no queue
+            if quick and not self.is_overloaded:  # whatever the others hang on, it is no queue
                 self.limit = max(self.limit, self.in_flight + BURST)
             return
         self._sampled_s = now_s
@@ -211,13 +211,13 @@ class Admission:
         return self._history[0][1]
 
     def _adjust(self, now_s: float) -> None:
-        standing_s = min(self._delays) if len(self._delays) == PATIENCE_WINDOWS else 0.0
+        standing_s = min(self._delays) if len(self._delays) == STANDING_QUEUE_WINDOWS else 0.0
         if standing_s > self._target_s:
             if now_s >= self._settled_s:
                 self._shorten(standing_s)
                 self._settled_s = now_s + standing_s
             self._needed_s = now_s
-        elif self.is_short:
+        elif self.is_overloaded:
             if self.in_flight >= self.limit / 2 or self._bytes_in_flight() >= self.bytes_limit / 2:
                 self._needed_s = now_s
             if now_s - self._needed_s > STALE_S:
@@ -234,7 +234,7 @@ class Admission:
         """A share of what is under way makes a wait of the target; what is under way may be above the limit still."""
         share = self._target_s / standing_s
         (count_min, bytes_min) = self._least(standing_s)
-        self.is_short = True
+        self.is_overloaded = True
         self.limit = max(count_min, min(self.in_flight, self.limit) * share)
         self.bytes_limit = max(bytes_min, min(self._bytes_in_flight(), self.bytes_limit) * share)
 
@@ -247,7 +247,7 @@ class Admission:
         )
 
     def _open(self) -> None:
-        self.is_short = False
+        self.is_overloaded = False
         self.limit = float(BURST)
         self.bytes_limit = inf
 

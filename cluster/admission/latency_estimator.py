@@ -21,7 +21,7 @@ FORGETTING = 0.99
 """What is left of the best rate after a window: some seconds on, a machine that became slower is known as that."""
 
 
-class Expectation:
+class LatencyEstimator:
     """Told once a window what was seen in it."""
 
     __slots__ = ("_before_s", "_best_rate", "_newest_s", "_rate", "_reference")

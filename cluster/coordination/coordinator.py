@@ -30,32 +30,32 @@ from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.membership.health import HealthFlag, NodeHealth
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import Put, highest_seen
-from kvstore.cluster.model.consistency import Level, fitted
-from kvstore.cluster.model.intents import decision_of, intent_of
+from kvstore.cluster.model.changes import PutChange, highest_fence_seen
+from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
+from kvstore.cluster.model.intents import intent_of, txn_record_of
 from kvstore.cluster.model.requests import (
-    BadFence,
     Conflict,
-    Fence,
     FencedReadOutcome,
-    Found,
+    FencingToken,
+    InvalidFence,
+    NodeOverloaded,
     NoDiskSpace,
-    Overloaded,
+    ReadOk,
     ReadOutcome,
     ReadRequest,
+    ReplicasUnavailable,
     TimedOut,
-    Unavailable,
     Unknown,
     WriteOutcome,
     WriteOutcomes,
     WriteRequest,
 )
-from kvstore.cluster.protocol.disk_full import change_needs_room
-from kvstore.cluster.protocol.messages import Change, Outcome, Settled
-from kvstore.cluster.protocol.reader import Agreed, NeedsSettling, Newest, StrongRead, WeakRead
+from kvstore.cluster.protocol.disk_full import change_needs_disk_space
+from kvstore.cluster.protocol.messages import Change, ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.reader import Agreed, NeedsReadBack, NewestRecord, StrongRead, WeakRead
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime import tasks
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import INTENT_TYPE, Record, is_intent
@@ -105,11 +105,11 @@ class Coordinator:
             refusal: WriteOutcome | None = self._why_not_here(request)
             refusal = refusal or await self.check_fence(request.fence, request.key, left_s)
             # The key refuses a stale fence too, unless its log shows that an earlier attempt was applied.
-            if refusal is not None and not (request.request is not None and isinstance(refusal, Conflict)):
+            if refusal is not None and not (request.request_id is not None and isinstance(refusal, Conflict)):
                 return refusal
             left_s -= self._context.clock.monotonic_s() - began_s
         outcome: asyncio.Future[WriteOutcome] = asyncio.get_running_loop().create_future()
-        self.begin_writes((request,), left_s, partial(tell_alone, partial(tasks.settle, outcome)))
+        self.begin_writes((request,), left_s, partial(tell_alone, partial(tasks.set_result_once, outcome)))
         return await outcome
 
     def begin_write(self, request: WriteRequest, on_outcome: Callable[[WriteOutcome], None]) -> None:
@@ -135,23 +135,23 @@ class Coordinator:
             refusals = {at: refusal for at in places if (refusal := self._why_not_here(requests[at])) is not None}
             to_begin = [at for at in places if at not in refusals]
             if refusals:
-                safely(on_outcomes, list(refusals.items()))
+                call_safely(on_outcomes, list(refusals.items()))
         if first.level is Level.STRONG:
             self.submit(batch, to_begin)
         else:
             self._weak_writer.submit(batch, to_begin, first.level)
 
-    def _why_not_here(self, request: WriteRequest) -> NoDiskSpace | Unavailable | None:
+    def _why_not_here(self, request: WriteRequest) -> NoDiskSpace | ReplicasUnavailable | None:
         return self.check_writable(request.needed, needs_room=request.value is not None)
 
-    def check_writable(self, needed: int, *, needs_room: bool) -> NoDiskSpace | Unavailable | None:
+    def check_writable(self, needed: int, *, needs_room: bool) -> NoDiskSpace | ReplicasUnavailable | None:
         """What a client is told whose write must not begin at this node, while others may take it."""
         is_stuck = bool(self._fitness.flags & HealthFlag.STUCK)
         why = self._fitness.reason_for
         if (needs_room or is_stuck) and (reason := why(HealthFlag.READ_ONLY)) is not None:
             return NoDiskSpace(reason)
         if (reason := why(HealthFlag.STUCK) or why(HealthFlag.BAD_CLOCK)) is not None:
-            return Unavailable(needed, 0, (), reason)
+            return ReplicasUnavailable(needed, 0, (), reason)
         return None
 
     def submit_one(self, key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: OnOutcome) -> None:
@@ -164,17 +164,17 @@ class Coordinator:
         topology = self._topology()
         if len(places) == 1:
             key, change = changes[places[0]]
-            kind = topology.replicas_of(key), change_needs_room(key, change)
+            kind = topology.replicas_of(key), change_needs_disk_space(key, change)
             self._hand_over(self._primary_for(kind, batch.needed, refused_by), batch, places, refused_by)
             return
-        primaries: dict[tuple[tuple[int, ...], bool], int | Unavailable] = {}
-        places_of: dict[int | Unavailable, list[int]] = {}
+        primaries: dict[tuple[tuple[int, ...], bool], int | ReplicasUnavailable] = {}
+        places_of: dict[int | ReplicasUnavailable, list[int]] = {}
         for place, node_ids in zip(places, topology.replicas_of_each([changes[at][0] for at in places]), strict=True):
             key, change = changes[place]
-            kind = node_ids, change_needs_room(key, change)
+            kind = node_ids, change_needs_disk_space(key, change)
             if (primary := primaries.get(kind)) is None:
                 primary = primaries[kind] = self._primary_for(kind, batch.needed, refused_by)
-            if type(change) is Put and change.value is not None and len(change.value) > BATCHED_VALUE_BYTES_MAX:
+            if type(change) is PutChange and change.value is not None and len(change.value) > BATCHED_VALUE_BYTES_MAX:
                 self._hand_over(primary, batch, (place,), refused_by)
             else:
                 places_of.setdefault(primary, []).append(place)
@@ -183,22 +183,22 @@ class Coordinator:
 
     def _primary_for(
         self, kind: tuple[tuple[int, ...], bool], needed: int, refused_by: tuple[int, ...]
-    ) -> int | Unavailable:
+    ) -> int | ReplicasUnavailable:
         """Who is to propose a change of a key with these replicas, by whether it needs room on their disks; or why
         nobody is: too few of them seem able to take it."""
         alive = self._context.peer_health.writable(*kind)
         willing = [node_id for node_id in alive if node_id not in refused_by] if refused_by else alive
         if willing and (len(alive) >= needed or len(alive) == len(kind[0])):  # N may have fallen since it was asked
             return willing[0]
-        return Unavailable(needed, len(willing), self._topology().names(willing))
+        return ReplicasUnavailable(needed, len(willing), self._topology().names(willing))
 
     def _hand_over(
-        self, primary: int | Unavailable, batch: ChangeBatch, places: Sequence[int], refused_by: tuple[int, ...]
+        self, primary: int | ReplicasUnavailable, batch: ChangeBatch, places: Sequence[int], refused_by: tuple[int, ...]
     ) -> None:
         if primary == self._own_id:
             self._primary.submit(batch, places)
-        elif isinstance(primary, Unavailable):
-            safely(batch.on_outcomes, [(place, primary) for place in places])
+        elif isinstance(primary, ReplicasUnavailable):
+            call_safely(batch.on_outcomes, [(place, primary) for place in places])
         else:
             self.forwarded += 0 if refused_by else len(places)
             ForwardedWrites(self._context, batch, places, self.submit).send(primary, refused_by)
@@ -208,7 +208,7 @@ class Coordinator:
     async def read(self, request: ReadRequest) -> ReadOutcome:
         """Reads a key as the request's level demands; its fence is for read_fenced()."""
         outcome: asyncio.Future[ReadOutcome] = asyncio.get_running_loop().create_future()
-        self.begin_read(request, partial(tasks.settle, outcome))
+        self.begin_read(request, partial(tasks.set_result_once, outcome))
         return await outcome
 
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]) -> None:
@@ -219,7 +219,7 @@ class Coordinator:
         own = self._own_id
         votes = len if topology.change is None else topology.votes[partition]
         if request.needed > topology.n or (request.level is Level.STRONG and request.needed < topology.majority):
-            request = replace(request, needed=fitted(request.level, topology.n, request.needed))
+            request = replace(request, needed=adjusted_quorum_size(request.level, topology.n, request.needed))
         may_be_alone = request.level is not Level.STRONG and request.needed == 1
         if may_be_alone and own in node_ids and votes((own,)) and self._is_readable(own):
             state = self._replica.peek_committed(request.key)
@@ -230,7 +230,7 @@ class Coordinator:
                 return
         alive = self._nearest_first(node_ids)
         if votes(alive) < request.needed:
-            on_outcome(Unavailable(request.needed, votes(alive), topology.names(alive)))
+            on_outcome(ReplicasUnavailable(request.needed, votes(alive), topology.names(alive)))
             return
         if votes is not len:  # first those who count in both sets, last those who may not have the key yet
             sets = topology.replica_sets[partition]
@@ -244,39 +244,39 @@ class Coordinator:
                 return
         reading.start()
 
-    async def read_fenced(self, request: ReadRequest, fence: Fence) -> FencedReadOutcome:
+    async def read_fenced(self, request: ReadRequest, fence: FencingToken) -> FencedReadOutcome:
         """Reads a key at the strong level, once it remembers the fence: from then on no earlier holder writes there."""
         deadline_s = self._context.clock.monotonic_s() + request.timeout_s
         refusal = await self.check_fence(fence, request.key, request.timeout_s)
         if refusal is not None:
             return refusal
         change = settle(self._context, fence)
-        settled: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        set_settled = partial(tasks.settle, settled)
+        settled: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
+        set_settled = partial(tasks.set_result_once, settled)
         self.submit_one(request.key, change, request.needed, deadline_s, set_settled)
         outcome = await settled
-        if isinstance(outcome, Settled):
+        if isinstance(outcome, ReadBackResult):
             names = outcome.replicas
             record = outcome.record
             if record is not None:
                 self._context.ballots.absorb(record.ballot)
-            return change.conflict(record, names) or Found(record, len(names), names)
-        if isinstance(outcome, Unavailable | Overloaded):
+            return change.conflict(record, names) or ReadOk(record, len(names), names)
+        if isinstance(outcome, ReplicasUnavailable | NodeOverloaded):
             return outcome
         heard = outcome.replicas if isinstance(outcome, Unknown) else ()
         return TimedOut(request.needed, len(heard), heard)
 
     async def check_fence(
-        self, fence: Fence, key: bytes, timeout_s: float
-    ) -> Conflict | BadFence | Unavailable | Overloaded | None:
+        self, fence: FencingToken, key: bytes, timeout_s: float
+    ) -> Conflict | InvalidFence | ReplicasUnavailable | NodeOverloaded | None:
         """Why the key must not be asked under this fence; None when it may be, and then it has the last word.
 
         A number that is too low for the key is called so, whether its lock granted it or somebody made it up.
         """
         refusal = await self._granted.check(fence, timeout_s)
-        if isinstance(refusal, BadFence) and fence.number < refusal.highest:
+        if isinstance(refusal, InvalidFence) and fence.number < refusal.highest:
             found = await self.read(ReadRequest(key, Level.STRONG, self._topology().majority, timeout_s))
-            if isinstance(found, Found) and (seen := highest_seen(found.record, fence)) > fence.number:
+            if isinstance(found, ReadOk) and (seen := highest_fence_seen(found.record, fence)) > fence.number:
                 there = found.record if found.record is not None and found.record.value is not None else None
                 version = there.version if there is not None else None
                 return Conflict(version, found.acks, found.replicas, fence=seen)
@@ -296,21 +296,21 @@ class Coordinator:
         returns the new value if the transaction has committed. If the verdict is out of reach, it returns the old one.
         """
         if record is None or not (record.expires_at_ms or record.content_type == INTENT_TYPE):
-            on_outcome(Found(record, len(replicas), replicas))
+            on_outcome(ReadOk(record, len(replicas), replicas))
             return
         if (intent := intent_of(record)) is None or intent.after is None:
-            on_outcome(Found(self.shown(request.key, record), len(replicas), replicas))
+            on_outcome(ReadOk(self.shown(request.key, record), len(replicas), replicas))
             return
 
         def looked_up(found: ReadOutcome) -> None:
-            verdict = decision_of(found.record).verdict if isinstance(found, Found) else None
+            verdict = txn_record_of(found.record).outcome if isinstance(found, ReadOk) else None
             committed = NONE if verdict is None else verdict.version_of(intent.attempt, request.key)
             shown = self.shown(request.key, record, is_committed=committed == intent.version)
-            on_outcome(Found(shown, len(replicas), replicas))
+            on_outcome(ReadOk(shown, len(replicas), replicas))
 
         timeout_s = min(VERDICT_LOOKUP_S, left_s / 2)
         self.begin_read(
-            ReadRequest(intent.attempt.register, Level.STRONG, self._topology().majority, timeout_s), looked_up
+            ReadRequest(intent.attempt.record_key, Level.STRONG, self._topology().majority, timeout_s), looked_up
         )
 
     def shown(self, key: bytes, record: Record | None, *, is_committed: bool = False) -> Record | None:
@@ -367,7 +367,7 @@ class _Reading:
         coordinator = self._coordinator
         if record is not None:
             coordinator._context.ballots.absorb(record.ballot)
-        safely(self._on_outcome, Found(record, 2, self._topology.names((coordinator._own_id, other))))
+        call_safely(self._on_outcome, ReadOk(record, 2, self._topology.names((coordinator._own_id, other))))
 
     def start(self) -> None:
         """Begins a conversation of its own."""
@@ -392,9 +392,9 @@ class _Reading:
             context, key, self._read.run(), self._node_ids, self.deadline_s, self._ended, self._expired, topology
         ).start()
 
-    def _ended(self, end: Agreed | Newest | NeedsSettling) -> None:
+    def _ended(self, end: Agreed | NewestRecord | NeedsReadBack) -> None:
         context = self._coordinator._context
-        if isinstance(end, NeedsSettling) or (isinstance(end, Agreed) and is_doubtful(context, end.record)):
+        if isinstance(end, NeedsReadBack) or (isinstance(end, Agreed) and is_doubtful(context, end.record)):
             change = settle(context)
             majority = self._topology.majority
             context.submit(self._request.key, change, majority, self.deadline_s, self._settled)
@@ -402,38 +402,40 @@ class _Reading:
         names = self._topology.names(end.node_ids)
         if end.record is not None:  # whoever read it here and writes here next means to replace it
             context.ballots.absorb(end.record.ballot)
-        if isinstance(end, Newest):
+        if isinstance(end, NewestRecord):
             left_s = self.deadline_s - context.clock.monotonic_s()
-            safely(self._coordinator.end_weak_read, self._request, end.record, names, left_s, self._on_outcome)
+            call_safely(self._coordinator.end_weak_read, self._request, end.record, names, left_s, self._on_outcome)
         else:
-            safely(self._on_outcome, Found(end.record, len(names), names))
+            call_safely(self._on_outcome, ReadOk(end.record, len(names), names))
         ReadRepair(context, self._topology, self._request.key).begin(end.record, self._read.held)
 
-    def _settled(self, outcome: Outcome) -> None:
+    def _settled(self, outcome: ChangeOutcome) -> None:
         """What the primary made of it; a read that met trouble may simply begin anew."""
-        if isinstance(outcome, Settled) and not is_intent(outcome.record):  # an older primary does not wait for one
+        if isinstance(outcome, ReadBackResult) and not is_intent(
+            outcome.record
+        ):  # an older primary does not wait for one
             names = tuple(sorted({*outcome.replicas, *self._topology.names(self._read.held)}))
-            safely(self._on_outcome, Found(outcome.record, len(names), names))
-        elif isinstance(outcome, Unavailable | Overloaded):
-            safely(self._on_outcome, outcome)
+            call_safely(self._on_outcome, ReadOk(outcome.record, len(names), names))
+        elif isinstance(outcome, ReplicasUnavailable | NodeOverloaded):
+            call_safely(self._on_outcome, outcome)
         else:
             self._expired()
 
     def _expired(self) -> None:
         heard = self._topology.names(self._read.held)
-        safely(self._on_outcome, TimedOut(self._request.needed, len(heard), heard))
+        call_safely(self._on_outcome, TimedOut(self._request.needed, len(heard), heard))
 
 
-def _put_of(request: WriteRequest, now_ms: int) -> Put:
+def _put_of(request: WriteRequest, now_ms: int) -> PutChange:
     moment_ms = request.expires_at_ms(now_ms)
-    return Put(
+    return PutChange(
         request.value,
         request.content_type,
         request.condition,
         moment_ms,
         now_ms,
         request.fence,
-        request.turn,
+        request.queue_ticket,
         False,
-        request.request,
+        request.request_id,
     )

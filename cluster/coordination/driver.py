@@ -16,12 +16,20 @@ from typing import Any
 from kvstore.cluster.link.transport import Transport
 from kvstore.cluster.membership.health import PeerHealth
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import Change, Outcome, PeerResult, Read, Refused, Request, UnderEpoch
-from kvstore.cluster.protocol.quorum import Quorum, VoteResult, Votes, quorum_of
-from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest, Step
+from kvstore.cluster.protocol.messages import (
+    Change,
+    ChangeOutcome,
+    PeerRequest,
+    PeerResult,
+    ReadRecord,
+    Refused,
+    UnderEpoch,
+)
+from kvstore.cluster.protocol.quorum import Quorum, VoteCounter, VoteResult, quorum_of
+from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest, Step
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.runtime.tasks import call_safely
 
 DEADLINE_CHECK_S = 0.02
 """How often deadlines are looked at, and so how exactly they are kept."""
@@ -82,17 +90,17 @@ class DeadlineTimer:
                 continue  # whoever was called before it has ended it, or has it begun: its time is not up
             if now_s >= item.deadline_s:
                 self.discard(item)
-                safely(item.expire, now_s)
+                call_safely(item.expire, now_s)
                 if now_s < item.deadline_s < float("inf"):
                     self._items[item] = None
             elif now_s >= item.slow_after_s:
-                safely(item.on_slow_replicas)
+                call_safely(item.on_slow_replicas)
         self._is_sweeping = bool(self._items)
         if self._is_sweeping:
             asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._sweep)
 
 
-OnOutcome = Callable[[Outcome], None]
+OnOutcome = Callable[[ChangeOutcome], None]
 Submit = Callable[[bytes, Change, int, float, OnOutcome], None]
 """(key, change, needed, deadline_s, on_outcome): lets the key's primary propose the change; see coordinator.py."""
 
@@ -114,7 +122,7 @@ class ProtocolContext:
         self.epoch = 0
         """The one that this node is in."""
 
-    def for_epoch(self, epoch: float, request: Request) -> Request:
+    def for_epoch(self, epoch: float, request: PeerRequest) -> PeerRequest:
         """The request as a conversation of that epoch has to send it: its frame will bear the node's."""
         return request if epoch >= self.epoch else UnderEpoch(int(epoch), request)  # type: ignore[arg-type]
 
@@ -136,7 +144,7 @@ class ProtocolDriver(HasDeadline):
         on_end: Callable[[Any], None],
         on_expire: Callable[[], None],
         topology: Topology | None = None,
-        votes: Votes | None = None,
+        votes: VoteCounter | None = None,
     ) -> None:
         """Exactly one is called: on_end with what the generator returns, or on_expire at the deadline.
 
@@ -161,7 +169,7 @@ class ProtocolDriver(HasDeadline):
         self._context.deadlines.add(self)
         self.advance(None)
 
-    def advance(self, answers: Replies | Outcome | None) -> None:
+    def advance(self, answers: Replies | ChangeOutcome | None) -> None:
         """Resumes the generator with what its last step brought."""
         self._round = None
         self.slow_after_s = float("inf")
@@ -173,7 +181,7 @@ class ProtocolDriver(HasDeadline):
             return
         if type(step) is SendRequest:
             self._ask(step)
-        elif type(step) is Pause:
+        elif type(step) is Backoff:
             self._pause(step)
         else:
             assert type(step) is Propose
@@ -195,7 +203,7 @@ class ProtocolDriver(HasDeadline):
         round_ = self._round
         if round_ is None:
             return
-        enough = round_.quorum.verdict is VoteResult.ACHIEVED
+        enough = round_.quorum.result is VoteResult.ACHIEVED
         if round_.ask.hedge or (round_.ask.linger and enough):
             self._wait_s *= 2
             self.advance(round_.answers)
@@ -204,7 +212,7 @@ class ProtocolDriver(HasDeadline):
         context = self._context
         if self._is_over:
             return
-        if not context.ballots.check_durable() and type(ask.request) is not Read:  # which bears no ballot
+        if not context.ballots.check_durable() and type(ask.request) is not ReadRecord:  # which bears no ballot
             context.ballots.when_durable(partial(self._ask, ask))
             return
         if self.epoch < context.epoch - 1:  # nobody serves it any more
@@ -217,16 +225,16 @@ class ProtocolDriver(HasDeadline):
         for node_id in node_ids:
             request = ask.request
             if node_id == ask.value_from:
-                assert type(request) is Read
-                request = Read(request.key, value=True)
+                assert type(request) is ReadRecord
+                request = ReadRecord(request.key, value=True)
             context.transport.send(node_id, context.for_epoch(self.epoch, request), round_.on_answer)
 
-    def _pause(self, pause: Pause) -> None:
+    def _pause(self, pause: Backoff) -> None:
         longest = min(BACKOFF_S_MIN * 2.0 ** min(pause.attempt, 64), BACKOFF_S_MAX)
         delay = longest * (0.5 + self._context.random.random() / 2)
         asyncio.get_running_loop().call_later(delay, self._resume)
 
-    def _proposed(self, outcome: Outcome) -> None:
+    def _proposed(self, outcome: ChangeOutcome) -> None:
         if not self._is_over:
             self.advance(outcome)
 
@@ -241,7 +249,7 @@ class _Round:
     def __init__(self, drive: ProtocolDriver, ask: SendRequest, quorum: Quorum) -> None:
         self.drive = drive
         self.ask = ask
-        self.grant = ask.request.grant
+        self.grant = ask.request.reply_type
         self.grants = ask.grants
         self.quorum = quorum
         self.answers: Replies = []
@@ -257,7 +265,7 @@ class _Round:
         verdict = self.quorum.add(is_granted, node_id)
         if verdict is VoteResult.PENDING:
             return
-        waits = self.ask.linger if verdict is VoteResult.ACHIEVED else self.ask.hear_out
+        waits = self.ask.linger if verdict is VoteResult.ACHIEVED else self.ask.wait_for_all
         if waits and self.quorum.outstanding:
             return
         self.drive.advance(self.answers)

@@ -8,8 +8,8 @@ primary (protocol/proposer.py), and what that leaves on a majority is the answer
 from __future__ import annotations
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.model.changes import Settle
-from kvstore.cluster.model.requests import Fence
+from kvstore.cluster.model.changes import ReadBack
+from kvstore.cluster.model.requests import FencingToken
 from kvstore.storage.record import Record, is_intent
 
 
@@ -28,6 +28,6 @@ def is_doubtful(context: ProtocolContext, record: Record | None) -> bool:
     return not context.peer_health.is_clock_right or is_expired(context, record)
 
 
-def settle(context: ProtocolContext, fence: Fence | None = None) -> Settle:
+def settle(context: ProtocolContext, fence: FencingToken | None = None) -> ReadBack:
     """The change that settles a key as of this node's time, and makes it remember the fence."""
-    return Settle(now_ms=context.ballots.now_ms() if context.peer_health.is_clock_right else 0, fence=fence)
+    return ReadBack(now_ms=context.ballots.now_ms() if context.peer_health.is_clock_right else 0, fence=fence)

@@ -14,8 +14,16 @@ from collections.abc import Awaitable, Callable
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import decode, lock_key
-from kvstore.cluster.model.requests import BadFence, Fence, Found, Overloaded, ReadOutcome, ReadRequest, Unavailable
-from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Mark
+from kvstore.cluster.model.requests import (
+    FencingToken,
+    InvalidFence,
+    NodeOverloaded,
+    ReadOk,
+    ReadOutcome,
+    ReadRequest,
+    ReplicasUnavailable,
+)
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker
 
 CACHED_FENCES_MAX = 10_000
 """Fences that a node knows to have been granted: 5 MB where all names are of the longest kind. One that has fallen out
@@ -30,9 +38,11 @@ class GrantedFences:
     def __init__(self, read: Read, majority: Callable[[], int]) -> None:
         self._read = read
         self._majority = majority
-        self._granted: OrderedDict[Fence, None] = OrderedDict()
+        self._granted: OrderedDict[FencingToken, None] = OrderedDict()
 
-    async def check(self, fence: Fence, timeout_s: float) -> BadFence | Unavailable | Overloaded | None:
+    async def check(
+        self, fence: FencingToken, timeout_s: float
+    ) -> InvalidFence | ReplicasUnavailable | NodeOverloaded | None:
         """Why a request must not bear this fence; None when the lock has granted it."""
         if fence in self._granted:
             self._granted.move_to_end(fence)
@@ -45,24 +55,24 @@ class GrantedFences:
             left_s = max(deadline_s - asyncio.get_running_loop().time(), 0.001)
             if not isinstance(value := await self._value(RESTORE_KEY, left_s), bytes | None):
                 return value
-            if fence.number < (restored := Mark.decode(value).fence):
-                return BadFence(restored, is_before_restore=True)
+            if fence.number < (restored := RestoreMarker.decode(value).fence):
+                return InvalidFence(restored, is_before_restore=True)
             if not state.may_have_granted(fence.number):
-                return BadFence(state.fence)
+                return InvalidFence(state.fence)
         self._remember(fence)
         return None
 
-    async def _value(self, register: bytes, timeout_s: float) -> bytes | Unavailable | Overloaded | None:
+    async def _value(self, register: bytes, timeout_s: float) -> bytes | ReplicasUnavailable | NodeOverloaded | None:
         needed = self._majority()
         outcome = await self._read(ReadRequest(register, Level.STRONG, needed, timeout_s))
-        if isinstance(outcome, Found):
+        if isinstance(outcome, ReadOk):
             return outcome.record.value if outcome.record is not None else None
-        if isinstance(outcome, Overloaded):
+        if isinstance(outcome, NodeOverloaded):
             return outcome
         reason = "too few replicas of the lock's register answer, so that nobody can say whether it granted the fence"
-        return Unavailable(needed, outcome.got, outcome.replicas, reason)
+        return ReplicasUnavailable(needed, outcome.got, outcome.replicas, reason)
 
-    def _remember(self, fence: Fence) -> None:
+    def _remember(self, fence: FencingToken) -> None:
         self._granted[fence] = None
         if len(self._granted) > CACHED_FENCES_MAX:
             self._granted.popitem(last=False)

@@ -30,8 +30,8 @@ from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.pending_versions import PendingVersions
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import Accept, Accepted, PeerResult, Refused
-from kvstore.cluster.protocol.weak_write import is_taken
-from kvstore.cluster.runtime.tasks import Tasks, safely, settle
+from kvstore.cluster.protocol.weak_write import is_acknowledged
+from kvstore.cluster.runtime.tasks import Tasks, call_safely, set_result_once
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import HintPage, StorageEngine, StorageError
 from kvstore.storage.group_commit import GroupCommit
@@ -142,7 +142,7 @@ class HintedHandoff:
         number = self._last_number
         hint = Hint(key, record, targets, sole)
         self._add(number, hint)
-        safely(self.on_added, self._entries[number].partition, record.version)
+        call_safely(self.on_added, self._entries[number].partition, record.version)
         ticket = self._commits.put_hint(number, hint)
         self._commits.on_durable(ticket, partial(self._enqueue, number))
         self._commits.on_durable(ticket, stored)
@@ -299,12 +299,12 @@ class HintedHandoff:
         self, answered: asyncio.Future[bool], number: int, hint: Hint, node_id: int, answer: PeerResult
     ) -> None:
         """answered: is told whether the target needs the hint no longer. It may come late, and counts all the same."""
-        is_taken_now = type(answer) is Accepted or is_taken(answer, hint.record)
+        is_taken_now = type(answer) is Accepted or is_acknowledged(answer, hint.record)
         if is_taken_now:
             self._done(number, node_id, hint)
         elif type(answer) is Refused:
             self._refused(number, node_id, hint)
-        settle(answered, is_taken_now or type(answer) is Refused)
+        set_result_once(answered, is_taken_now or type(answer) is Refused)
 
     def _refused(self, number: int, node_id: int, hint: Hint) -> None:
         """A promise, or a strong record, is in the way: the write has to be merged."""

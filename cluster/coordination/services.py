@@ -13,7 +13,7 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
-from kvstore.cluster.runtime.tasks import Tasks, settle
+from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.storage.engine import StorageEngine
 from kvstore.storage.group_commit import GroupCommit
 
@@ -57,5 +57,5 @@ class NodeServices:
     async def ballots_durable(self) -> None:
         """Returns when every ballot given out so far may leave this node."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.context.ballots.when_durable(partial(settle, done, None))
+        self.context.ballots.when_durable(partial(set_result_once, done, None))
         await done

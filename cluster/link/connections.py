@@ -56,8 +56,8 @@ from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.span_recorder import RecordedWait
 from kvstore.cluster.link.tls import TLS_FIRST_BYTES, TlsConnectionError, TlsLayer, TlsServerLayer, connect
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
-from kvstore.cluster.protocol.messages import NoReply, PeerReply, PeerResult, Request, WrongEpoch, has_more
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.protocol.messages import NoReply, PeerReply, PeerRequest, PeerResult, WrongEpoch, has_more
+from kvstore.cluster.runtime.tasks import call_safely
 
 IN_FLIGHT_MAX = 20_000
 """Requests of one peer that wait for an answer; more are refused unsent, for they would only wait longer."""
@@ -126,7 +126,7 @@ class PeerDialler:
         """Whether requests would leave now."""
         return self._connection is not None and self._connection.is_ready
 
-    def send(self, request: Request, on_reply: OnReply, encoded: Raw | None = None) -> None:
+    def send(self, request: PeerRequest, on_reply: OnReply, encoded: Raw | None = None) -> None:
         """Sends the request; on_answer(slot, answer) follows, never before this returns, and exactly once unless the
         answer says that it has more.
 
@@ -256,7 +256,7 @@ class _OutgoingConnection(FramedConnection):
         """Who is at the other end, once that is proved."""
         self._next = 0
         self._in_flight: dict[int, tuple[OnReply, RecordedWait | None]] = {}
-        self.outbox: Outbox[Request | Raw] = Outbox(self._send)
+        self.outbox: Outbox[PeerRequest | Raw] = Outbox(self._send)
         self._told: Topology | None = None
         self._hello: Hello | None = None
         self.is_ready = self._is_retired = False
@@ -294,7 +294,7 @@ class _OutgoingConnection(FramedConnection):
                 del self._in_flight[number]
                 if wait is not None:
                     self._local.recorder.end(wait, self.heard_s, replies.sent_s)
-            safely(on_reply, node_id, reply)
+            call_safely(on_reply, node_id, reply)
         if self._is_retired and not self._in_flight:
             self.fail(RENEWED)
 
@@ -350,7 +350,7 @@ class _OutgoingConnection(FramedConnection):
         self.ready.set_result(None)
         dialler._on_heard(dialler.peer.node_id)
 
-    def take(self, request: Request, on_reply: OnReply, encoded: Raw | None = None) -> bool:
+    def take(self, request: PeerRequest, on_reply: OnReply, encoded: Raw | None = None) -> bool:
         """Queues the request; False when it can't leave."""
         if not self.is_ready or not self.is_writable or len(self._in_flight) >= IN_FLIGHT_MAX:
             return False
@@ -365,10 +365,10 @@ class _OutgoingConnection(FramedConnection):
             self.outbox.put(self._next, encoded, len(encoded))
         return True
 
-    def _send(self, items: list[tuple[int, Request | Raw]]) -> None:
+    def _send(self, items: list[tuple[int, PeerRequest | Raw]]) -> None:
         sent_ms = int(self._local.clock.monotonic_s() * 1000)
         topology = self._local.topology()
-        requests = cast("list[tuple[int, Request]]", items)  # they are, some as bytes already
+        requests = cast("list[tuple[int, PeerRequest]]", items)  # they are, some as bytes already
         news = encode_topology(topology) if topology is not self._told and topology.is_changed else b""
         self._told = topology
         self.send_frame(encode(RequestFrame(topology.epoch, topology.fingerprint, sent_ms, requests, news)))

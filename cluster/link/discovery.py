@@ -27,7 +27,7 @@ from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.tls import TlsConnectionError, TlsProvider, connect
 from kvstore.cluster.link.tls_failures import HTTP_PORT
 from kvstore.cluster.membership.topology import Topology, decode_topology
-from kvstore.cluster.runtime.tasks import settle
+from kvstore.cluster.runtime.tasks import set_result_once
 
 DISCOVERY_TIMEOUT_S = 1.5
 
@@ -108,16 +108,16 @@ class _Knock(FramedConnection):
                 # Later versions ask of who knocks only for the secret at this point.
                 self.fail("it runs a version whose members are fixed; upgrade all nodes first")
             case HandshakeRejected(reason, topology):
-                settle(
+                set_result_once(
                     self.told, decode_topology(topology) if topology and self._is_proved else f"it refused: {reason}"
                 )
             case _:
                 raise PeerProtocolError("it broke the order of the handshake")
 
     def fail(self, reason: str) -> None:
-        settle(self.told, reason)
+        set_result_once(self.told, reason)
         if self.transport is not None:
             self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        settle(self.told, str(exc) if isinstance(exc, TlsConnectionError) else "it closed the connection")
+        set_result_once(self.told, str(exc) if isinstance(exc, TlsConnectionError) else "it closed the connection")

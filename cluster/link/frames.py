@@ -22,32 +22,32 @@ from kvstore.cluster.link.tls import TlsLayer, TlsProvider
 from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.intents import CommitOrAbort, WriteIntent
-from kvstore.cluster.model.operations import Edit, Edited
+from kvstore.cluster.model.operations import AtomicOperation, OperationResult
 from kvstore.cluster.protocol.messages import (
     Accept,
     DigestRead,
     Forward,
-    Forwarded,
     ForwardMany,
-    Held,
+    ForwardReply,
     PeerReply,
+    PeerRequest,
     PrepareMany,
     Promised,
-    Request,
+    ReadBackResult,
+    RecordReply,
     Respond,
-    Scanned,
-    Settled,
+    ScanReply,
     UnderEpoch,
     Unhealthy,
     WrongEpoch,
-    is_harmless,
-    may_be_behind,
+    allows_previous_epoch,
+    is_safe_with_bad_clock,
 )
-from kvstore.cluster.protocol.rebalancing_messages import Fetched
-from kvstore.cluster.protocol.snapshot_messages import CutPage
+from kvstore.cluster.protocol.rebalancing_messages import FetchStatesReply
+from kvstore.cluster.protocol.snapshot_messages import ReadSnapshotReply
 from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.runtime.clock import Clock
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.runtime.tasks import call_safely
 
 FRAME_BYTES_MAX = 64 * 1024 * 1024
 """A longer frame ends the connection. Frames are cut at FRAME_BYTES_SOFT, so only a message of its own is long:
@@ -65,7 +65,7 @@ UNSENT_BYTES_MAX = 64 * 1024 * 1024
 64 KiB every large value made it one for a moment, and its write went to a second proposer."""
 
 Message = TypeVar("Message")
-OnRequest = Callable[[Request, int, Respond, int], None]
+OnRequest = Callable[[PeerRequest, int, Respond, int], None]
 """(request, its age in ms since it was sent, respond, token for respond)"""
 
 
@@ -76,7 +76,7 @@ class RequestFrame(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: int
     """Of the topology: two of one epoch that differ must not vote together."""
     sent_ms: int
-    items: list[tuple[int, Request]]
+    items: list[tuple[int, PeerRequest]]
     topology: bytes = b""
     """In a connection's first frame of each epoch after the first: so nobody is asked under one unknown to him."""
 
@@ -100,19 +100,19 @@ decode_requests = msgspec.msgpack.Decoder(RequestFrame).decode
 decode_replies = msgspec.msgpack.Decoder(ReplyFrame).decode
 
 
-def estimate_size(message: Request | PeerReply) -> int:
+def estimate_size(message: PeerRequest | PeerReply) -> int:
     """About how many bytes the message takes."""
     extra = _EXTRA_BYTES.get(type(message))
     return MESSAGE_OVERHEAD_BYTES if extra is None else MESSAGE_OVERHEAD_BYTES + extra(message)
 
 
-def _value_bytes(message: Accept | Held | Promised | Settled | Merge) -> int:
+def _value_bytes(message: Accept | RecordReply | Promised | ReadBackResult | Merge) -> int:
     return len(message.record.value or b"") if message.record is not None else 0
 
 
 def _change_bytes(forward: Forward) -> int:
     change = forward.change
-    if isinstance(change, Edit | WriteIntent | CommitOrAbort):
+    if isinstance(change, AtomicOperation | WriteIntent | CommitOrAbort):
         return len(encode(change))
     return _value_bytes(change) if isinstance(change, Merge) else len(getattr(change, "value", None) or b"")
 
@@ -125,16 +125,16 @@ _EXTRA_BYTES: dict[type, Callable[[Any], int]] = {
     ForwardMany: lambda batch: sum(
         MESSAGE_OVERHEAD_BYTES + len(key) + len(put.value or b"") for key, put in batch.puts
     ),
-    Held: _value_bytes,
+    RecordReply: _value_bytes,
     Promised: _value_bytes,
-    Forwarded: lambda forwarded: estimate_size(forwarded.outcome) - MESSAGE_OVERHEAD_BYTES,
-    Settled: _value_bytes,
-    Edited: lambda edited: len(edited.returned_value.value) if edited.returned_value else 0,
-    Scanned: lambda _: SCAN_VALUE_BYTES_MAX,
-    CutPage: lambda _: SCAN_VALUE_BYTES_MAX,
+    ForwardReply: lambda forwarded: estimate_size(forwarded.outcome) - MESSAGE_OVERHEAD_BYTES,
+    ReadBackResult: _value_bytes,
+    OperationResult: lambda edited: len(edited.returned_value.value) if edited.returned_value else 0,
+    ScanReply: lambda _: SCAN_VALUE_BYTES_MAX,
+    ReadSnapshotReply: lambda _: SCAN_VALUE_BYTES_MAX,
     WrongEpoch: lambda reply: len(reply.topology),
     UnderEpoch: lambda wrapper: estimate_size(wrapper.request),
-    Fetched: lambda fetched: len(fetched.states),
+    FetchStatesReply: lambda fetched: len(fetched.states),
 }
 """What a message takes beyond the usual, by its type."""
 
@@ -170,7 +170,7 @@ class LocalNode:
     def receive_topology(self, topology: bytes) -> None:
         """What a peer has sent of its topology; mostly nothing."""
         if topology:
-            safely(self.on_topology, decode_topology(topology))
+            call_safely(self.on_topology, decode_topology(topology))
 
     def dispatch(self, requests: RequestFrame, peer: str, age_ms: int, respond: Respond) -> None:
         """Has the requests of a frame handled; who is too far behind is refused, and given the newer topology."""
@@ -182,14 +182,14 @@ class LocalNode:
             if requests.epoch == topology.epoch:
                 is_served = requests.fingerprint == topology.fingerprint
             else:
-                is_served = topology.serves(requests.epoch) and may_be_behind(request)
+                is_served = topology.serves(requests.epoch) and allows_previous_epoch(request)
             if not is_served:
                 respond(number, WrongEpoch(topology.epoch, b"" if has_sent_topology else encode_topology(topology)))
                 has_sent_topology = True
-            elif reason is not None and not is_harmless(request):
+            elif reason is not None and not is_safe_with_bad_clock(request):
                 respond(number, Unhealthy(reason))
             else:
-                safely(self.on_request, request, age_ms, respond, number)
+                call_safely(self.on_request, request, age_ms, respond, number)
 
 
 class FramedConnection(asyncio.Protocol):

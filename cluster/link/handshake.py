@@ -22,10 +22,10 @@ from hashlib import sha256
 
 import msgspec
 
-from kvstore.cluster.protocol.versions import FIXED_PROTOCOL, MOVING_PROTOCOL
+from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL, STATIC_MEMBERSHIP_PROTOCOL
 
-PROTOCOL_VERSION = FIXED_PROTOCOL
-"""What a node says of itself until members have changed; then MOVING_PROTOCOL, which older nodes refuse."""
+PROTOCOL_VERSION = STATIC_MEMBERSHIP_PROTOCOL
+"""What a node says of itself until members have changed; then REBALANCING_PROTOCOL, which older nodes refuse."""
 ANY_NODE = ""
 """Is dialled by who only knocks: see knocking.py."""
 WRONG_SECRET = "it does not know the cluster secret; give all nodes the same --cluster-secret-file"
@@ -152,7 +152,7 @@ def check_caller_identity(name: str, address: str, caller: NodeIdentity, found: 
 
 def check_compatible(own: NodeIdentity, other: NodeIdentity) -> str | None:
     """Why two nodes can't talk, in words for a log; None when they can."""
-    if other.protocol not in (FIXED_PROTOCOL, MOVING_PROTOCOL):
+    if other.protocol not in (STATIC_MEMBERSHIP_PROTOCOL, REBALANCING_PROTOCOL):
         return f"it speaks protocol {other.protocol}, this node {own.protocol}; run the same version on both"
     if other.cluster_id != own.cluster_id:
         return (

@@ -45,7 +45,7 @@ def join_keys(keys: Iterable[bytes]) -> bytes:
 
 
 _RECORDED_REQUESTS: dict[type, tuple[str, Callable[[Any], bytes]]] = {
-    messages.Read: ("read", lambda request: request.key),
+    messages.ReadRecord: ("read", lambda request: request.key),
     messages.DigestRead: ("compare versions", lambda batch: join_keys(batch.keys)),
     messages.Prepare: ("prepare", lambda request: request.key),
     messages.PrepareMany: ("prepare", lambda batch: join_keys([request.key for request in batch.prepares])),
@@ -108,7 +108,9 @@ class WaitRecorder:
         self._open.add(wait := RecordedWait(label, keys, now_s))
         return wait
 
-    def begin_request(self, request: messages.Request, node_id: int, number: int, now_s: float) -> RecordedWait | None:
+    def begin_request(
+        self, request: messages.PeerRequest, node_id: int, number: int, now_s: float
+    ) -> RecordedWait | None:
         """The same for a peer; None for a message that no application waits for."""
         if (recorded := _RECORDED_REQUESTS.get(type(request))) is None:
             return None

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, Protocol, cast
 
 from kvstore.cluster.link.tls_failures import HANDSHAKE_ABORTED, HTTP_PORT, NO_TLS, TlsFailure, classify_error
-from kvstore.cluster.runtime.tasks import settle
+from kvstore.cluster.runtime.tasks import set_result_once
 
 TLS_FIRST_BYTES = (b"\x16", b"\x15")
 """Of a handshake, or of the alert that refuses one. Neither a greeting nor HTTP begins so."""
@@ -319,7 +319,7 @@ class _TlsClientLayer(TlsLayer):
         if data.startswith(TLS_FIRST_BYTES):
             return
         if self._tls.allows_plaintext:
-            settle(self.outcome, NO_TLS)
+            set_result_once(self.outcome, NO_TLS)
             self.cancel()
         else:
             self.refuse(HTTP_PORT if data.startswith(b"HTTP/") else NO_TLS)
@@ -328,8 +328,8 @@ class _TlsClientLayer(TlsLayer):
         super()._opened(session)
         self._upper = self._protocol
         self._upper.connection_made(self)
-        settle(self.outcome, None)
+        set_result_once(self.outcome, None)
 
     def _failed(self, failure: TlsFailure) -> None:
         super()._failed(failure)
-        settle(self.outcome, failure)
+        set_result_once(self.outcome, failure)

@@ -16,9 +16,9 @@ from kvstore.cluster.link.frames import LocalNode, encode
 from kvstore.cluster.link.handshake import NodeIdentity, Proof, check_caller_identity
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import AcceptMany, NoReply, PeerResult, Request
-from kvstore.cluster.protocol.versions import MOVING_PROTOCOL
-from kvstore.cluster.runtime.tasks import Tasks, settle
+from kvstore.cluster.protocol.messages import AcceptMany, NoReply, PeerRequest, PeerResult
+from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
+from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 
 CACHED_ACCEPTS_BYTES_MAX = 128 * 1024
 """A larger accept round is not kept in memory to save the work of encoding it again."""
@@ -34,17 +34,17 @@ class Transport(Protocol):
     returns.
     """
 
-    def send(self, node_id: int, request: Request, on_reply: OnReply) -> None:
+    def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
         """Sends the request to the node in that slot."""
 
     def is_alive(self, node_id: int) -> bool:
         """Whether the node seems worth sending to. Advice, never safety."""
 
 
-async def send_request(transport: Transport, node_id: int, request: Request, timeout_s: float) -> PeerResult:
+async def send_request(transport: Transport, node_id: int, request: PeerRequest, timeout_s: float) -> PeerResult:
     """The answer to one request; Lost where none comes in time."""
     reply: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
-    transport.send(node_id, request, lambda _, result: settle(reply, result))
+    transport.send(node_id, request, lambda _, result: set_result_once(reply, result))
     try:
         async with asyncio.timeout(timeout_s):
             return await reply
@@ -54,7 +54,7 @@ async def send_request(transport: Transport, node_id: int, request: Request, tim
 
 async def broadcast(
     transport: Transport,
-    requests: Mapping[int, Request],
+    requests: Mapping[int, PeerRequest],
     timeout_s: float,
     *,
     is_enough: Callable[[dict[int, PeerResult]], bool] | None = None,
@@ -150,7 +150,7 @@ class PeerTransport:
         """Stops listening. The diallers end with the node's tasks."""
         await self._listener.stop()
 
-    def send(self, node_id: int, request: Request, on_reply: OnReply) -> None:
+    def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
         """See Transport."""
         if node_id == self.node_id:
             self.local.on_request(request, 0, on_reply, node_id)
@@ -258,7 +258,7 @@ class PeerTransport:
 
     def _on_up(self, node_id: int, identity: NodeIdentity) -> str | None:
         has_changed_membership = (
-            identity.protocol >= MOVING_PROTOCOL
+            identity.protocol >= REBALANCING_PROTOCOL
         )  # its zone may be a new one; its topology will say so
         reason = None if has_changed_membership else self.local.check_peer(identity.name, identity.zone)
         if reason is not None:

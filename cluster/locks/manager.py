@@ -32,31 +32,38 @@ import structlog
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, why_not_changed
 from kvstore.cluster.locks.wait_queue import STAMPS_PER_MS, Line
-from kvstore.cluster.model.locks.lease_tracker import LeaseWatch
-from kvstore.cluster.model.locks.lock import Lock
-from kvstore.cluster.model.locks.outcomes import LockBusy, LockGranted, LockLost, LockQueued, LockReleased, WaiterShown
+from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
+from kvstore.cluster.model.locks.lock import RegisterLock
+from kvstore.cluster.model.locks.outcomes import (
+    LockBusy,
+    LockGranted,
+    LockNotHeld,
+    LockQueued,
+    LockReleased,
+    WaiterStatus,
+)
 from kvstore.cluster.model.locks.register import RegisterError
-from kvstore.cluster.model.locks.state import Grant, Identity, LockState, Wish, decode, encode
+from kvstore.cluster.model.locks.state import GrantId, LockGrant, LockRequest, LockState, decode, encode
 from kvstore.cluster.protocol.lock_messages import (
-    Ended,
+    CollectWaiters,
+    CollectWaitersReply,
+    InspectLocks,
+    InspectLocksReply,
     LockAcquire,
-    LockAnswered,
     LockConfirm,
-    LockEnded,
-    LockLook,
-    LockMuster,
-    LockMustered,
-    LockNoted,
     LockOffer,
-    LocksLooked,
+    LockQueueReply,
     LockStep,
-    LockWaiting,
+    LockStepOutcome,
+    LockStepReply,
+    LockWaiterReply,
     LockWithdraw,
-    Waiting,
+    QueuedWaiter,
+    RegisterWaiters,
 )
 from kvstore.cluster.protocol.messages import NoReply, PeerResult, Respond
 from kvstore.cluster.runtime.clock import Clock
-from kvstore.cluster.runtime.tasks import Tasks, settle
+from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.storage.keyspace import partition_of
 
 CONFIRM_S = 0.3
@@ -78,7 +85,7 @@ REST_S_MIN = 0.005
 NAMED_MAX = 25
 """Waiters of one lock that are named to who looks: those of a whole page of locks fit a frame."""
 
-Request = LockAcquire | LockStep | LockWaiting | LockWithdraw | LockLook
+Request = LockAcquire | LockStep | RegisterWaiters | LockWithdraw | InspectLocks
 Step = Callable[[], Coroutine[Any, Any, None]]
 log = structlog.get_logger()
 
@@ -92,7 +99,7 @@ class Keeper:
         self._topology = registers.topology
         self._tasks = tasks
         self._clock = self._context.clock
-        self._watch = LeaseWatch(self._context.clock)
+        self._watch = LeaseTracker(self._context.clock)
         self._kept: dict[bytes, KeptLock] = {}
         self._reigns: dict[int, asyncio.Future[None]] = {}
         """Partition -> done once its desks have said who waits. Only while this node is its primary."""
@@ -112,14 +119,14 @@ class Keeper:
     def handle(self, request: Request, age_ms: int, respond: Respond, token: int) -> None:
         """Does what a desk asks; respond(token, reply) follows."""
 
-        async def answer(step: Coroutine[Any, Any, Ended]) -> None:
+        async def answer(step: Coroutine[Any, Any, LockStepOutcome]) -> None:
             try:
                 outcome = await step
             except RegisterError as error:
                 outcome = why_not_changed(error)
             finally:
                 self.unanswered -= 1
-            respond(token, LockEnded(outcome))
+            respond(token, LockStepReply(outcome))
 
         self.unanswered += isinstance(request, LockAcquire | LockStep)
         match request:
@@ -134,35 +141,35 @@ class Keeper:
                     kept.submit(lambda: answer(kept.release(secret, left_s)))
                 else:
                     self._tasks.spawn(answer(kept.renew(secret, left_s)), "renew a lock")
-            case LockWaiting(waiting=announced):
-                respond(token, LockNoted([(one.number, self._keep(one.key).add(one)) for one in announced]))
+            case RegisterWaiters(waiting=announced):
+                respond(token, LockQueueReply([(one.number, self._keep(one.key).add(one)) for one in announced]))
             case LockWithdraw(key=key):
                 if key in self._kept:
                     self._kept[key].line.remove(request.node_id, request.number)
-                respond(token, LockNoted([]))
-            case LockLook(locks=locks):
+                respond(token, LockQueueReply([]))
+            case InspectLocks(locks=locks):
                 lines = [self._look(key, value) for key, value in locks]
-                respond(token, LocksLooked(lines, [self._head(key) for key, _ in locks]))
+                respond(token, InspectLocksReply(lines, [self._head(key) for key, _ in locks]))
 
-    def _head(self, key: bytes) -> list[WaiterShown]:
+    def _head(self, key: bytes) -> list[WaiterStatus]:
         first = islice(self._kept[key].line, NAMED_MAX) if key in self._kept else ()
         name_of = self._topology().name_of
-        return [WaiterShown(one.wish.owner, name_of(one.node_id), one.stamp // STAMPS_PER_MS) for one in first]
+        return [WaiterStatus(one.request.owner, name_of(one.node_id), one.ticket // STAMPS_PER_MS) for one in first]
 
     def _look(self, key: bytes, value: bytes) -> tuple[int, list[tuple[int, float]]]:
         state = decode(value)
-        self._watch.heard_of(key, state)
+        self._watch.observe_reported(key, state)
         self.seen(key)
         kept = self._kept.get(key)
         if kept is not None and len(state.grants) < state.permits:
             kept.may_be_free()
-        left = [(grant.fence, self._watch.left_s(key, grant)) for grant in state.grants]
+        left = [(grant.fence, self._watch.remaining_s(key, grant)) for grant in state.grants]
         return len(kept.line) if kept is not None else 0, left
 
     def _keep(self, key: bytes) -> KeptLock:
         kept = self._kept.get(key)
         if kept is None:
-            lock = Lock(key, self._registers.of(key), self._watch)
+            lock = RegisterLock(key, self._registers.of(key), self._watch)
             kept = self._kept[key] = KeptLock(lock, self._watch, self, self._clock, self._tasks)
         return kept
 
@@ -182,38 +189,38 @@ class Keeper:
             self._muster(partition, mustered)
         if not mustered.done():
             await asyncio.wait([mustered], timeout=MUSTER_S)
-            settle(mustered, None)
+            set_result_once(mustered, None)
 
     def _muster(self, partition: int, mustered: asyncio.Future[None]) -> None:
         transport = self._context.transport
         asked = {member.node_id for member in self._topology().members if transport.is_alive(member.node_id)}
 
         def answered(node_id: int, answer: PeerResult) -> None:
-            if isinstance(answer, LockMustered):
+            if isinstance(answer, CollectWaitersReply):
                 for waiting in answer.waiting:
                     self._keep(waiting.key).add(waiting)
             asked.discard(node_id)
             if not asked:
-                settle(mustered, None)
+                set_result_once(mustered, None)
 
         for node_id in list(asked):
-            transport.send(node_id, LockMuster(partition), answered)
+            transport.send(node_id, CollectWaiters(partition), answered)
 
-    async def confirm(self, waiting: Waiting) -> bool | None:
+    async def confirm(self, waiting: QueuedWaiter) -> bool | None:
         """Whether its client is still there; None where its node does not say."""
         answer = await send_request(self._context.transport, waiting.node_id, LockConfirm(waiting.number), CONFIRM_S)
-        if isinstance(answer, LockAnswered):
+        if isinstance(answer, LockWaiterReply):
             return answer.yes
         self._silent_until_s[waiting.node_id] = self._clock.monotonic_s() + SILENT_S
         return None
 
-    def offer(self, waiting: Waiting, grant: Grant) -> None:
+    def offer(self, waiting: QueuedWaiter, grant: LockGrant) -> None:
         """Tells its desk that its wish is granted; a grant that surely nobody is or was told of is given back."""
-        offer = LockOffer(waiting.number, granted(grant, waiting.wish))
+        offer = LockOffer(waiting.number, granted(grant, waiting.request))
         self._context.transport.send(waiting.node_id, offer, partial(self._offered, waiting, grant))
 
-    def _offered(self, waiting: Waiting, grant: Grant, node_id: int, answer: PeerResult) -> None:
-        is_told = answer.yes if isinstance(answer, LockAnswered) else None
+    def _offered(self, waiting: QueuedWaiter, grant: LockGrant, node_id: int, answer: PeerResult) -> None:
+        is_told = answer.yes if isinstance(answer, LockWaiterReply) else None
         if is_told:
             return
         if is_told is None and (grant.renewals or (isinstance(answer, NoReply) and answer.sent)):
@@ -228,7 +235,7 @@ class Keeper:
         """Where another node has become its keeper meanwhile, those in that one's line would wait for a free lock."""
         if state is not None and len(state.grants) < state.permits and not self._registers.is_own(key):
             for node_id in self._topology().replicas_of(key):
-                self._context.transport.send(node_id, LockLook([(key, encode(state))]), lambda *_: None)
+                self._context.transport.send(node_id, InspectLocks([(key, encode(state))]), lambda *_: None)
 
     def silent(self) -> frozenset[int]:
         """The nodes whose waiters are passed over for now."""
@@ -242,7 +249,7 @@ class Keeper:
 
     def seen(self, key: bytes) -> None:
         """The lock was looked at: its leases are to be watched."""
-        ends_s = self._watch.next_end_s(key)
+        ends_s = self._watch.next_expiry_s(key)
         if ends_s is not None and key not in self._watched:
             self._watched.add(key)
             heappush(self._ends, (self._clock.monotonic_s() + ends_s, key))
@@ -265,7 +272,7 @@ class Keeper:
         while self._ends and self._ends[0][0] <= now_s:
             _, key = heappop(self._ends)
             self._watched.discard(key)
-            if not self._watch.over(key):
+            if not self._watch.expired_grants(key):
                 self.seen(key)  # it was renewed, or granted anew
             elif self._registers.is_own(key):
                 kept = self._keep(key)
@@ -275,13 +282,13 @@ class Keeper:
         replica_ids = self._topology().replica_ids
         for partition in list(self._reigns):
             if not self._registers.leads(replica_ids[partition]):
-                settle(self._reigns.pop(partition), None)
+                set_result_once(self._reigns.pop(partition), None)
 
 
 class KeptLock:
     """One lock that somebody asks for: who waits, and the work on it, one piece at a time."""
 
-    def __init__(self, lock: Lock, watch: LeaseWatch, keeper: Keeper, clock: Clock, tasks: Tasks) -> None:
+    def __init__(self, lock: RegisterLock, watch: LeaseTracker, keeper: Keeper, clock: Clock, tasks: Tasks) -> None:
         self._lock = lock
         self._watch = watch
         self._keeper = keeper
@@ -297,7 +304,7 @@ class KeptLock:
 
     # -- what is asked of it -----------------------------------------------------------------------------------
 
-    def add(self, waiting: Waiting) -> int:
+    def add(self, waiting: QueuedWaiter) -> int:
         """Somebody waits; its stamp."""
         stamp = self.line.add(waiting, self._clock.monotonic_s(), self._clock.wall_ms())
         self._begin()
@@ -313,31 +320,31 @@ class KeptLock:
         self._steps.append(step)
         self._begin()
 
-    async def acquire(self, waiting: Waiting, waits: bool, timeout_s: float) -> Ended:
+    async def acquire(self, waiting: QueuedWaiter, waits: bool, timeout_s: float) -> LockStepOutcome:
         """A step: grants the wish, or puts it in the line. Raises RegisterError."""
         if not self.line:
-            grant = await self._lock.acquire(waiting.wish, timeout_s)
+            grant = await self._lock.acquire(waiting.request, timeout_s)
             self._seen()
             if grant is not None:
-                return granted(grant, waiting.wish)
-        return LockQueued(self.add(waiting)) if waits else self._busy(waiting.wish)
+                return granted(grant, waiting.request)
+        return LockQueued(self.add(waiting)) if waits else self._busy(waiting.request)
 
-    async def renew(self, token: bytes, timeout_s: float) -> Ended:
+    async def renew(self, token: bytes, timeout_s: float) -> LockStepOutcome:
         """No step: a lease that runs must not wait for the line's work. Raises RegisterError."""
         grant = await self._lock.renew(token, timeout_s)
         self._seen()
         permits = self._lock.state.permits if self._lock.state is not None else 1
-        return LockLost() if grant is None else LockGranted(grant.owner, grant.fence, grant.ttl_ms, permits)
+        return LockNotHeld() if grant is None else LockGranted(grant.owner, grant.fence, grant.ttl_ms, permits)
 
-    async def release(self, token: bytes, timeout_s: float, only: Identity | None = None) -> Ended:
+    async def release(self, token: bytes, timeout_s: float, only: GrantId | None = None) -> LockStepOutcome:
         """A step: gives the grant back, and to who is next in the same change, if somebody is.
 
         only: this very grant, not renewed since, or none. Raises RegisterError.
         """
         heir = await self._next_confirmed() if self.line else None
-        wish = None if heir is None else heir.wish
+        wish = None if heir is None else heir.request
         try:
-            given_back, grant = await self._lock.hand_on(token, wish, timeout_s, only)
+            given_back, grant = await self._lock.release_to_next(token, wish, timeout_s, only)
         except RegisterError:
             self._is_doubtful = True
             raise
@@ -345,7 +352,7 @@ class KeptLock:
         self._keeper.released(self._lock.key, self._lock.state)
         if heir is not None and grant is not None:
             self._give(heir, grant)
-        return LockLost() if given_back is None else LockReleased(given_back.fence)
+        return LockNotHeld() if given_back is None else LockReleased(given_back.fence)
 
     async def expire(self) -> None:
         """A step: takes away what is over, so that everybody sees that nobody holds it."""
@@ -355,7 +362,7 @@ class KeptLock:
             log.info("a lease is over, and could not be ended yet", reason=str(error))
         self._seen()
 
-    async def give_back(self, grant: Grant) -> None:
+    async def give_back(self, grant: LockGrant) -> None:
         """A step: nobody can be told of this grant, so it ends at once. Tried until it is done, or its lease over.
 
         If it was renewed meanwhile, it was another keeper that found it, and its holder may have been told there.
@@ -363,7 +370,7 @@ class KeptLock:
         try:
             await self.release(grant.token, STEP_S, grant.identity)
         except RegisterError:
-            if not self._watch.over(self._lock.key):
+            if not self._watch.expired_grants(self._lock.key):
                 await asyncio.sleep(PAUSE_S)
                 self.submit(partial(self.give_back, grant))
 
@@ -388,7 +395,7 @@ class KeptLock:
     def _may_be_had(self) -> bool:
         """Whether it is worth trying: there is a permit left, or a lease is over, or nobody knows."""
         state = self._lock.state
-        if state is None or self._is_doubtful or self._watch.over(self._lock.key):
+        if state is None or self._is_doubtful or self._watch.expired_grants(self._lock.key):
             return True
         return len(state.grants) < state.permits
 
@@ -399,7 +406,7 @@ class KeptLock:
             return not self.line
         self._is_doubtful = False
         try:
-            grant = await self._lock.acquire(waiting.wish, STEP_S)
+            grant = await self._lock.acquire(waiting.request, STEP_S)
         except RegisterError as error:
             log.info("a lock could not be granted yet", reason=str(error))
             self._is_doubtful = True
@@ -410,7 +417,7 @@ class KeptLock:
             self._give(waiting, grant)
         return grant is not None
 
-    async def _next_confirmed(self) -> Waiting | None:
+    async def _next_confirmed(self) -> QueuedWaiter | None:
         """The first in the line whose client is there; None where there is none just now."""
         while (waiting := self.line.first(self._clock.monotonic_s(), self._keeper.silent())) is not None:
             is_there = await self._keeper.confirm(waiting)
@@ -422,7 +429,7 @@ class KeptLock:
 
     async def _rest(self) -> None:
         """Until somebody asks for something, a lease is over, or it is time to look again."""
-        ends_s = self._watch.next_end_s(self._lock.key)
+        ends_s = self._watch.next_expiry_s(self._lock.key)
         look_s = self._seen_s + LOOK_AGAIN_S - self._clock.monotonic_s()  # however often it is woken meanwhile
         if look_s <= 0:
             self._is_doubtful, self._seen_s = True, self._clock.monotonic_s()
@@ -433,7 +440,7 @@ class KeptLock:
             async with asyncio.timeout(max(longest_s, REST_S_MIN)):
                 await self._wake.wait()
 
-    def _give(self, waiting: Waiting, grant: Grant) -> None:
+    def _give(self, waiting: QueuedWaiter, grant: LockGrant) -> None:
         self.line.remove(waiting.node_id, waiting.number)
         self._keeper.offer(waiting, grant)
 
@@ -442,14 +449,14 @@ class KeptLock:
         self._keeper.seen(self._lock.key)
         self._wake.set()
 
-    def _busy(self, wish: Wish) -> LockBusy:
+    def _busy(self, wish: LockRequest) -> LockBusy:
         state = self._lock.state
         if state is None or state.is_free:  # others wait, and come first
             first = self.line.first(self._clock.monotonic_s(), ())
-            return LockBusy(first.wish.owner if first is not None else "", 0.0, wish.permits)
-        return LockBusy(state.grants[0].owner, self._watch.next_end_s(self._lock.key) or 0.0, state.permits)
+            return LockBusy(first.request.owner if first is not None else "", 0.0, wish.permits)
+        return LockBusy(state.grants[0].owner, self._watch.next_expiry_s(self._lock.key) or 0.0, state.permits)
 
 
-def granted(grant: Grant, wish: Wish) -> LockGranted:
+def granted(grant: LockGrant, wish: LockRequest) -> LockGranted:
     """What is told of a grant."""
     return LockGranted(grant.owner, grant.fence, grant.ttl_ms, wish.permits)

@@ -24,34 +24,34 @@ from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.locks.outcomes import (
     AcquireOutcome,
-    Client,
     LockBusy,
     LockGranted,
-    LockLost,
+    LockNotHeld,
     LockQueued,
     LockReleased,
     ReleaseOutcome,
     RenewOutcome,
+    WaiterConnection,
 )
-from kvstore.cluster.model.locks.state import Wish
-from kvstore.cluster.model.requests import Overloaded, Unavailable, Unknown
+from kvstore.cluster.model.locks.state import LockRequest
+from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown
 from kvstore.cluster.protocol.lock_messages import (
-    Ended,
+    CollectWaiters,
+    CollectWaitersReply,
     LockAcquire,
-    LockAnswered,
     LockConfirm,
-    LockEnded,
-    LockMuster,
-    LockMustered,
-    LockNoted,
     LockOffer,
+    LockQueueReply,
     LockStep,
-    LockWaiting,
+    LockStepOutcome,
+    LockStepReply,
+    LockWaiterReply,
     LockWithdraw,
-    Waiting,
+    QueuedWaiter,
+    RegisterWaiters,
 )
 from kvstore.cluster.protocol.messages import NoReply, PeerResult, Respond
-from kvstore.cluster.runtime.tasks import Tasks, settle, watched
+from kvstore.cluster.runtime.tasks import Tasks, await_with_timer, set_result_once
 from kvstore.storage.keyspace import partition_of
 
 TICK_S = 0.1
@@ -69,17 +69,17 @@ TOLD_MAX = 20_000
 NUMBER_BITS = 60
 """Of the first waiter's number: two runs of a node never meet, and a signed word has room for all that follow."""
 
-DeskRequest = LockConfirm | LockOffer | LockMuster
+DeskRequest = LockConfirm | LockOffer | CollectWaiters
 
 
 class _Waiter:
     """One client that asks for a lock."""
 
-    def __init__(self, waiting: Waiting, client: Client, waits: bool, now_s: float) -> None:
+    def __init__(self, waiting: QueuedWaiter, client: WaiterConnection, waits: bool, now_s: float) -> None:
         self.waiting = waiting
         self.client = client
         self.waits = waits
-        self.ended: asyncio.Future[Ended | None] = asyncio.get_running_loop().create_future()
+        self.ended: asyncio.Future[LockStepOutcome | None] = asyncio.get_running_loop().create_future()
         """What became of it; None where the client has gone."""
         self.confirmed_s = now_s
         """When the client was last known to be there, before the grant."""
@@ -89,9 +89,9 @@ class _Waiter:
         self.asked = 0
         """How often a keeper was asked for it."""
 
-    def end(self, how: Ended | None) -> None:
+    def end(self, how: LockStepOutcome | None) -> None:
         """The first end counts."""
-        settle(self.ended, how)
+        set_result_once(self.ended, how)
 
 
 class LockDesk:
@@ -118,13 +118,19 @@ class LockDesk:
     # -- what clients ask --------------------------------------------------------------------------------------
 
     async def acquire(
-        self, key: bytes, wish: Wish, wait_s: float, timeout_s: float, client: Client, waited_s: float = 0.0
+        self,
+        key: bytes,
+        wish: LockRequest,
+        wait_s: float,
+        timeout_s: float,
+        client: WaiterConnection,
+        waited_s: float = 0.0,
     ) -> AcquireOutcome | None:
         """See ClusterLocks. None where the wait is over, or nobody is there any more to be told."""
         deadline_s = self._clock.monotonic_s() + wait_s
         self._numbers += 1
         stamp = max(1, self._clock.wall_ms() - round(waited_s * 1000)) * STAMPS_PER_MS if waited_s else 0
-        waiting = Waiting(key, self._own_id, self._numbers, stamp, wish)
+        waiting = QueuedWaiter(key, self._own_id, self._numbers, stamp, wish)
         while True:
             waiter = _Waiter(waiting, client, wait_s > 0, self._clock.monotonic_s())
             left_s = deadline_s - waiter.confirmed_s if waiter.waits else timeout_s
@@ -132,21 +138,21 @@ class LockDesk:
             if isinstance(outcome, Unknown):
                 self._give_back(key, wish.token)
             if not isinstance(outcome, LockGranted):
-                assert not isinstance(outcome, LockQueued | LockReleased | LockLost)
+                assert not isinstance(outcome, LockQueued | LockReleased | LockNotHeld)
                 return outcome
             told = await self._fresh(waiter, outcome, timeout_s)
             if told is not None:
                 return told
             waiting = waiter.waiting  # its lease was over before it could be told: it has its place in the line again
 
-    async def _ended(self, waiter: _Waiter, left_s: float, timeout_s: float) -> Ended | None:
+    async def _ended(self, waiter: _Waiter, left_s: float, timeout_s: float) -> LockStepOutcome | None:
         """What the keeper makes of it, within that time."""
         number = waiter.waiting.number
         if waiter.waits:
             if self._closed:
                 return self._unavailable()
             self._waiters[number] = waiter
-            waiter.client.when_gone(partial(waiter.end, None))
+            waiter.client.on_disconnect(partial(waiter.end, None))
             self._announcing = self._tasks.keep_running(self._announcing, self._announce, "announce who waits")
         self._ask(waiter, timeout_s)
         ends_s = self._clock.monotonic_s() + left_s
@@ -160,7 +166,7 @@ class LockDesk:
             return left_s if waiter.waits else min(left_s, TICK_S)
 
         try:
-            return await watched(waiter.ended, left_s if waiter.waits else min(left_s, TICK_S), look)
+            return await await_with_timer(waiter.ended, left_s if waiter.waits else min(left_s, TICK_S), look)
         finally:
             is_told = number in self._told  # then the keeper knows
             if self._waiters.pop(number, None) is not None and waiter.keeper >= 0 and not is_told:
@@ -170,8 +176,8 @@ class LockDesk:
     async def _fresh(self, waiter: _Waiter, granted: LockGranted, timeout_s: float) -> AcquireOutcome | None:
         """What its client is told of the grant; None where it is over already."""
         key = waiter.waiting.key
-        wish = waiter.waiting.wish
-        if not waiter.client.is_here:
+        wish = waiter.waiting.request
+        if not waiter.client.is_connected:
             self._give_back(key, wish.token)
             return granted
         if self._clock.monotonic_s() - waiter.confirmed_s <= wish.ttl_ms / 1000 * FRESH_SHARE:
@@ -179,7 +185,7 @@ class LockDesk:
         renewed = await self.renew(key, wish.token, timeout_s)
         if isinstance(renewed, LockGranted):
             return renewed
-        if isinstance(renewed, LockLost):
+        if isinstance(renewed, LockNotHeld):
             return None
         self._give_back(key, wish.token)
         return Unknown(self._topology().majority, 0, (), None)
@@ -202,8 +208,8 @@ class LockDesk:
         for waiter in list(self._waiters.values()):
             waiter.end(self._unavailable())
 
-    def _unavailable(self) -> Unavailable:
-        return Unavailable(self._topology().majority, 0, (), self._closed)
+    def _unavailable(self) -> ReplicasUnavailable:
+        return ReplicasUnavailable(self._topology().majority, 0, (), self._closed)
 
     # -- asking the keeper -------------------------------------------------------------------------------------
 
@@ -217,21 +223,21 @@ class LockDesk:
         deadline_s = self._clock.monotonic_s() + timeout_s
         waiter.asked = this = waiter.asked + 1
         candidates = self._keepers(key)
-        if isinstance(candidates, Unavailable):
+        if isinstance(candidates, ReplicasUnavailable):
             waiter.end(candidates)
             return
 
         def offer() -> None:
             budget_s = deadline_s - self._clock.monotonic_s()
             if not candidates or budget_s <= 0:
-                waiter.end(Unavailable(self._topology().majority, 0, ()))
+                waiter.end(ReplicasUnavailable(self._topology().majority, 0, ()))
                 return
             waiter.keeper, waiter.announced_s = candidates.pop(0), self._clock.monotonic_s()
             acquire = LockAcquire(waiter.waiting, waiter.waits, int(budget_s * BUDGET_SHARE * 1000))
             self._context.transport.send(waiter.keeper, acquire, answered)
 
         def answered(node_id: int, answer: PeerResult) -> None:
-            if isinstance(answer, LockEnded):
+            if isinstance(answer, LockStepReply):
                 if waiter.asked == this or isinstance(answer.outcome, LockGranted):
                     self._answered(waiter, answer.outcome)
             elif waiter.asked != this:
@@ -243,18 +249,18 @@ class LockDesk:
 
         offer()
 
-    def _answered(self, waiter: _Waiter, outcome: Ended) -> None:
+    def _answered(self, waiter: _Waiter, outcome: LockStepOutcome) -> None:
         if isinstance(outcome, LockQueued):
-            self._placed(waiter, outcome.stamp)
+            self._placed(waiter, outcome.ticket)
         elif not isinstance(outcome, LockGranted):
             waiter.end(outcome)
         elif not self._tell(waiter, outcome):
-            self._give_back(waiter.waiting.key, waiter.waiting.wish.token)
+            self._give_back(waiter.waiting.key, waiter.waiting.request.token)
 
     def _tell(self, waiter: _Waiter, granted: LockGranted) -> bool | None:
         """Whether the client is, or was, told of this very grant; None where that can't be said."""
         number = waiter.waiting.number
-        if waiter.ended.done() or not waiter.client.is_here:
+        if waiter.ended.done() or not waiter.client.is_connected:
             return self._was_told(number, granted)
         self._told[number] = granted.fence
         if len(self._told) > TOLD_MAX:
@@ -272,22 +278,22 @@ class LockDesk:
 
     def _placed(self, waiter: _Waiter, stamp: int) -> None:
         one = waiter.waiting
-        waiter.waiting = Waiting(one.key, one.node_id, one.number, stamp, one.wish)
+        waiter.waiting = QueuedWaiter(one.key, one.node_id, one.number, stamp, one.request)
 
-    def _keepers(self, key: bytes) -> list[int] | Unavailable:
+    def _keepers(self, key: bytes) -> list[int] | ReplicasUnavailable:
         """Whom to ask, in this order; why there is no use in asking."""
         topology = self._topology()
         alive = self._context.peer_health.writable(topology.replicas_of(key), needs_space=False)
         if len(alive) < topology.majority:
-            return Unavailable(topology.majority, len(alive), topology.names(alive))
+            return ReplicasUnavailable(topology.majority, len(alive), topology.names(alive))
         return alive
 
     async def _step(
         self, key: bytes, token: bytes, is_release: bool, timeout_s: float
-    ) -> LockGranted | LockReleased | LockLost | Unavailable | Overloaded | Unknown:
+    ) -> LockGranted | LockReleased | LockNotHeld | ReplicasUnavailable | NodeOverloaded | Unknown:
         """Renewing twice does no harm, nor does releasing; so whoever may have done it is not waited for."""
         candidates = self._keepers(key)
-        if isinstance(candidates, Unavailable):
+        if isinstance(candidates, ReplicasUnavailable):
             return candidates
         majority = self._topology().majority
         deadline_s = self._clock.monotonic_s() + timeout_s
@@ -298,27 +304,27 @@ class LockDesk:
                 break
             step = LockStep(key, token, is_release, int(left_s * BUDGET_SHARE * 1000))
             answer = await self._answer(node_id, step, deadline_s)
-            if isinstance(answer, LockEnded):
+            if isinstance(answer, LockStepReply):
                 outcome = answer.outcome
                 assert not isinstance(outcome, LockBusy | LockQueued)
-                if isinstance(outcome, LockLost) and is_release and may_be_done:
+                if isinstance(outcome, LockNotHeld) and is_release and may_be_done:
                     break  # by the one that was asked before, or the token never held it
                 return outcome
             may_be_done = may_be_done or (isinstance(answer, NoReply) and answer.sent)
-        return Unknown(majority, 0, (), None) if may_be_done else Unavailable(majority, 0, ())
+        return Unknown(majority, 0, (), None) if may_be_done else ReplicasUnavailable(majority, 0, ())
 
     async def _answer(self, node_id: int, step: LockStep, deadline_s: float) -> PeerResult:
         """What comes from that node, until the deadline, or until it seems to have died."""
         answered: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
-        self._context.transport.send(node_id, step, lambda _, answer: settle(answered, answer))
+        self._context.transport.send(node_id, step, lambda _, answer: set_result_once(answered, answer))
 
         def look() -> float:
             left_s = deadline_s - self._clock.monotonic_s()
             if left_s <= 0 or not self._is_there(node_id):
-                settle(answered, NoReply(sent=True))
+                set_result_once(answered, NoReply(sent=True))
             return min(left_s, TICK_S)
 
-        return await watched(answered, min(deadline_s - self._clock.monotonic_s(), TICK_S), look)
+        return await await_with_timer(answered, min(deadline_s - self._clock.monotonic_s(), TICK_S), look)
 
     def _is_there(self, node_id: int) -> bool:
         """One that stops still answers what it was asked."""
@@ -336,15 +342,15 @@ class LockDesk:
         """Answers a keeper at once."""
         match request:
             case LockConfirm(number=number):
-                respond(token, LockAnswered(self._confirm(number)))
+                respond(token, LockWaiterReply(self._confirm(number)))
             case LockOffer(number=number, granted=granted):
-                respond(token, LockAnswered(self._offered(number, granted)))
-            case LockMuster(partition=partition):
-                respond(token, LockMustered(self._muster(partition)))
+                respond(token, LockWaiterReply(self._offered(number, granted)))
+            case CollectWaiters(partition=partition):
+                respond(token, CollectWaitersReply(self._muster(partition)))
 
     def _confirm(self, number: int) -> bool:
         waiter = self._waiters.get(number)
-        if waiter is None or waiter.ended.done() or not waiter.client.is_here:
+        if waiter is None or waiter.ended.done() or not waiter.client.is_connected:
             return False
         waiter.confirmed_s = self._clock.monotonic_s()
         return True
@@ -353,7 +359,7 @@ class LockDesk:
         waiter = self._waiters.get(number)
         return self._was_told(number, granted) if waiter is None else self._tell(waiter, granted)
 
-    def _muster(self, partition: int) -> list[Waiting]:
+    def _muster(self, partition: int) -> list[QueuedWaiter]:
         partitions = self._topology().partitions
         return [
             waiter.waiting
@@ -386,12 +392,12 @@ class LockDesk:
         for keeper, waiters in due.items():
             for start in range(0, len(waiters), ANNOUNCED_MAX):
                 some = waiters[start : start + ANNOUNCED_MAX]
-                message = LockWaiting([waiter.waiting for waiter in some])
+                message = RegisterWaiters([waiter.waiting for waiter in some])
                 self._context.transport.send(keeper, message, partial(self._noted, some))
 
     def _noted(self, waiters: list[_Waiter], node_id: int, answer: PeerResult) -> None:
-        if isinstance(answer, LockNoted):
-            for number, stamp in answer.stamps:
+        if isinstance(answer, LockQueueReply):
+            for number, stamp in answer.tickets:
                 waiter = self._waiters.get(number)
                 if waiter is not None:
                     self._placed(waiter, stamp)

@@ -15,31 +15,37 @@ from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import Compute, Computed, Put
+from kvstore.cluster.model.changes import Compute, ComputeResult, PutChange
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.locks.register import Changed, Function, MayBeChanged, NotChanged, RegisterError
+from kvstore.cluster.model.locks.register import (
+    MayBeChanged,
+    NotChanged,
+    RegisterError,
+    RegisterFunction,
+    RegisterResult,
+)
 from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
     Conflict,
-    Found,
-    Overloaded,
+    NodeOverloaded,
+    ReadOk,
     ReadOutcome,
     ReadRequest,
+    ReplicasUnavailable,
     TimedOut,
-    Unavailable,
     Unknown,
-    Written,
+    WriteOk,
 )
-from kvstore.cluster.protocol.messages import Outcome
-from kvstore.cluster.runtime.tasks import settle
+from kvstore.cluster.protocol.messages import ChangeOutcome
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.record import Record
 
 CONTENT_TYPE = "application/x-kvstore-register"
 RETRY_AFTER_S = 1.0
 _ABSENT = Condition(ConditionKind.IF_ABSENT)
 
-Ended = Outcome | Computed
+Ended = ChangeOutcome | ComputeResult
 
 
 class ReplicatedRegisters:
@@ -93,7 +99,7 @@ class ReplicatedRegister:
         record = await self._record(timeout_s)
         return record.value if record is not None else None
 
-    async def change(self, function: Function, timeout_s: float) -> Changed:
+    async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
         """See Register. `why` is an Unavailable or Overloaded, or an Unknown."""
         deadline_s = self._clock.monotonic_s() + timeout_s
         if self._registers.is_own(self.key):
@@ -102,41 +108,41 @@ class ReplicatedRegister:
             try:
                 record = await self._record(left_s)
             except NotChanged as refusal:
-                if isinstance(refusal.why, TimedOut):
-                    raise NotChanged(Unavailable(refusal.why.needed, refusal.why.got, ())) from None
+                if isinstance(refusal.reason, TimedOut):
+                    raise NotChanged(ReplicasUnavailable(refusal.reason.needed, refusal.reason.got, ())) from None
                 raise
             before = record.value if record is not None else None
             after = function(before, self._registers.context.ballots.now_ms())
             if after is None:
-                return Changed(before, is_new=False)
+                return RegisterResult(before, is_new=False)
             condition = _ABSENT
             if record is not None and before is not None:
                 condition = Condition(ConditionKind.IF_VERSION, record.version)
-            outcome = await self._propose(Put(after, CONTENT_TYPE, condition), deadline_s)
-            if isinstance(outcome, Written):
-                return Changed(after, is_new=True)
+            outcome = await self._propose(PutChange(after, CONTENT_TYPE, condition), deadline_s)
+            if isinstance(outcome, WriteOk):
+                return RegisterResult(after, is_new=True)
             if not isinstance(outcome, Conflict):
                 raise _failure(outcome)
-        raise NotChanged(Overloaded(RETRY_AFTER_S))  # others were faster each time
+        raise NotChanged(NodeOverloaded(RETRY_AFTER_S))  # others were faster each time
 
     async def _record(self, timeout_s: float) -> Record | None:
         found = await self._registers.read(ReadRequest(self.key, Level.STRONG, self._registers.majority, timeout_s))
-        if isinstance(found, Found):
+        if isinstance(found, ReadOk):
             return found.record
         raise NotChanged(found)
 
-    async def _compute(self, function: Function, deadline_s: float) -> Changed:
+    async def _compute(self, function: RegisterFunction, deadline_s: float) -> RegisterResult:
         compute = Compute(function, self._registers.context.ballots.now_ms(), CONTENT_TYPE)
         outcome = await self._propose(compute, deadline_s)
-        if isinstance(outcome, Computed):
-            return Changed(outcome.record.value if outcome.record is not None else None, outcome.is_new)
+        if isinstance(outcome, ComputeResult):
+            return RegisterResult(outcome.record.value if outcome.record is not None else None, outcome.is_new)
         raise _failure(outcome)
 
-    async def _propose(self, change: Put | Compute, deadline_s: float) -> Ended:
+    async def _propose(self, change: PutChange | Compute, deadline_s: float) -> Ended:
         """How it ended. Whoever awaits it may be cancelled; what was sent goes on."""
         ended: asyncio.Future[Ended] = asyncio.get_running_loop().create_future()
         majority = self._registers.majority
-        on_outcome = partial(settle, ended)
+        on_outcome = partial(set_result_once, ended)
         if isinstance(change, Compute):  # its proposer is this node
             self._registers.primary.submit(batch_of_one(self.key, change, majority, deadline_s, on_outcome))
         else:
@@ -145,11 +151,11 @@ class ReplicatedRegister:
 
 
 def _failure(outcome: Ended) -> NotChanged | MayBeChanged:
-    return NotChanged(outcome) if isinstance(outcome, Unavailable | Overloaded) else MayBeChanged(outcome)
+    return NotChanged(outcome) if isinstance(outcome, ReplicasUnavailable | NodeOverloaded) else MayBeChanged(outcome)
 
 
-def why_not_changed(failure: RegisterError) -> Unavailable | Overloaded | Unknown:
+def why_not_changed(failure: RegisterError) -> ReplicasUnavailable | NodeOverloaded | Unknown:
     """What is told of a change that did not come about, or may have."""
-    why = failure.why
-    assert isinstance(why, Unavailable | Overloaded | Unknown), why
+    why = failure.reason
+    assert isinstance(why, ReplicasUnavailable | NodeOverloaded | Unknown), why
     return why

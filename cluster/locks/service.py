@@ -19,19 +19,25 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import outcomes
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
-from kvstore.cluster.model.locks.state import LockState, Wish, decode, lock_key, name_of_lock
-from kvstore.cluster.model.locks.vote import Decision, Proposal, Vote, Voted, vote_key
+from kvstore.cluster.model.locks.state import LockRequest, LockState, decode, lock_key, lock_name_of
+from kvstore.cluster.model.locks.vote import Proposal, Vote, VoteDecision, VoteOutcome, vote_key
 from kvstore.cluster.model.requests import (
-    Listed,
+    ListOk,
     ListOutcome,
     ListRequest,
-    Overloaded,
+    NodeOverloaded,
     ReadOutcome,
     ReadRequest,
+    ReplicasUnavailable,
     TimedOut,
-    Unavailable,
 )
-from kvstore.cluster.protocol.lock_messages import LockAcquire, LockLook, LockRequest, LocksLooked, LockStep
+from kvstore.cluster.protocol.lock_messages import (
+    InspectLocks,
+    InspectLocksReply,
+    LockAcquire,
+    LockPeerRequest,
+    LockStep,
+)
 from kvstore.cluster.protocol.messages import Respond, Unhealthy
 from kvstore.cluster.runtime.tasks import Tasks
 
@@ -41,7 +47,7 @@ LIST_LOOK_S = 1.5
 """The same for a list, where its time allows: who looks for a stuck lock needs the word of a slow keeper, too."""
 PAGE = 500
 
-_Look = tuple[int, dict[int, float], Sequence[outcomes.WaiterShown]]
+_Look = tuple[int, dict[int, float], Sequence[outcomes.WaiterStatus]]
 """How many wait, the seconds left of each grant by its fence, and who waits first."""
 
 
@@ -66,7 +72,9 @@ class ClusterLocks:
         self.desk = LockDesk(context, topology, own_id, tasks)
         self.keeper = Keeper(self.registers, tasks)
 
-    def handle(self, request: LockRequest, age_ms: int, why_unfit: str | None, respond: Respond, token: int) -> None:
+    def handle(
+        self, request: LockPeerRequest, age_ms: int, why_unfit: str | None, respond: Respond, token: int
+    ) -> None:
         """Answers another node, or this one. why_unfit: what stands against this node's proposing anything."""
         if isinstance(request, DeskRequest):
             self.desk.handle(request, respond, token)
@@ -83,7 +91,13 @@ class ClusterLocks:
     # -- what clients ask --------------------------------------------------------------------------------------
 
     async def acquire(
-        self, name: str, wish: Wish, wait_s: float, timeout_s: float, client: outcomes.Client, waited_s: float = 0.0
+        self,
+        name: str,
+        wish: LockRequest,
+        wait_s: float,
+        timeout_s: float,
+        client: outcomes.WaiterConnection,
+        waited_s: float = 0.0,
     ) -> outcomes.AcquireOutcome:
         """Takes the lock, if need be after waiting in the order of arrival for up to wait_s.
 
@@ -93,10 +107,10 @@ class ClusterLocks:
         outcome = await self.desk.acquire(lock_key(name), wish, wait_s, timeout_s, client, waited_s)
         if outcome is not None:
             return outcome
-        shown = await self.show(name, timeout_s) if client.is_here else None
+        shown = await self.show(name, timeout_s) if client.is_connected else None
         if isinstance(shown, TimedOut):
-            return Unavailable(shown.needed, shown.got, shown.replicas)
-        if isinstance(shown, Unavailable | Overloaded):
+            return ReplicasUnavailable(shown.needed, shown.got, shown.replicas)
+        if isinstance(shown, ReplicasUnavailable | NodeOverloaded):
             return shown
         if shown is None or not shown.holders:  # gone, or just released: those who waited before have the turn
             return outcomes.LockBusy("", 0.0, wish.permits)
@@ -116,7 +130,7 @@ class ClusterLocks:
         """Ends whoever waits here, at once, with Unavailable and the reason; nobody waits from now on. Idempotent."""
         self.desk.stop_waiting("it is stopping")
 
-    async def show(self, name: str, timeout_s: float) -> outcomes.LockShown | outcomes.LookFailure:
+    async def show(self, name: str, timeout_s: float) -> outcomes.LockStatus | outcomes.LockReadFailure:
         """The lock as it stands; without holders where nobody holds it."""
         key = lock_key(name)
         try:
@@ -128,10 +142,10 @@ class ClusterLocks:
 
     async def list_held(
         self, prefix: str, after: str | None, limit: int, timeout_s: float
-    ) -> outcomes.LocksListed | outcomes.LookFailure:
+    ) -> outcomes.LockList | outcomes.LockReadFailure:
         """The locks that somebody holds."""
         deadline_s = self._context.clock.monotonic_s() + timeout_s
-        held: list[outcomes.LockShown] = []
+        held: list[outcomes.LockStatus] = []
         behind = lock_key(after) if after is not None else None
         while True:
             left_s = deadline_s - self._context.clock.monotonic_s()
@@ -139,18 +153,18 @@ class ClusterLocks:
             if left_s <= 0:
                 return TimedOut(majority, 0, ())
             listed = await self._page(ListRequest(lock_key(prefix), behind, PAGE, True, Level.STRONG, majority, left_s))
-            if not isinstance(listed, Listed):
+            if not isinstance(listed, ListOk):
                 return listed
             values = [(entry.key, entry.record.value or b"") for entry in listed.entries]
             look_s = max(LOOK_S, min(LIST_LOOK_S, left_s / 3))
             held += [shown for shown in await self._shown(values, look_s) if shown.holders]
             behind = listed.next_after
             if len(held) > limit or (len(held) == limit and behind is not None):
-                return outcomes.LocksListed(held[:limit], held[limit - 1].name)
+                return outcomes.LockList(held[:limit], held[limit - 1].name)
             if behind is None:
-                return outcomes.LocksListed(held, None)
+                return outcomes.LockList(held, None)
 
-    async def _shown(self, values: Sequence[tuple[bytes, bytes]], look_s: float) -> list[outcomes.LockShown]:
+    async def _shown(self, values: Sequence[tuple[bytes, bytes]], look_s: float) -> list[outcomes.LockStatus]:
         """The locks in these registers, with what their keepers know of them."""
         states = {key: decode(value) if value else LockState() for key, value in values}
         by_keeper: defaultdict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
@@ -161,23 +175,23 @@ class ClusterLocks:
         looks: dict[bytes, _Look] = {}
         for found in await asyncio.gather(*(self._look(node_id, some, look_s) for node_id, some in by_keeper.items())):
             looks |= found
-        return [_shown(name_of_lock(key), states[key], looks.get(key)) for key, _ in values]
+        return [_shown(lock_name_of(key), states[key], looks.get(key)) for key, _ in values]
 
     async def _look(self, node_id: int, locks: list[tuple[bytes, bytes]], look_s: float) -> dict[bytes, _Look]:
-        answer = await send_request(self._context.transport, node_id, LockLook(locks), look_s)
-        if not isinstance(answer, LocksLooked):
+        answer = await send_request(self._context.transport, node_id, InspectLocks(locks), look_s)
+        if not isinstance(answer, InspectLocksReply):
             return {}
-        looks = zip(locks, answer.lines, answer.heads or [[] for _ in locks], strict=False)
+        looks = zip(locks, answer.queues, answer.first_waiters or [[] for _ in locks], strict=False)
         return {key: (waiters, dict(left), head) for (key, _), (waiters, left), head in looks}
 
-    async def propose(self, name: str, proposal: Proposal, timeout_s: float) -> Voted | outcomes.LockFailure:
+    async def propose(self, name: str, proposal: Proposal, timeout_s: float) -> VoteOutcome | outcomes.LockFailure:
         """Decides the vote, if nobody has."""
         try:
             return await self._vote(name).propose(proposal, timeout_s)
         except RegisterError as failure:
             return why_not_changed(failure)
 
-    async def decision(self, name: str, timeout_s: float) -> Decision | outcomes.LookFailure | None:
+    async def decision(self, name: str, timeout_s: float) -> VoteDecision | outcomes.LockReadFailure | None:
         """What the vote has decided; None while nothing is."""
         try:
             return await self._vote(name).decision(timeout_s)
@@ -188,17 +202,17 @@ class ClusterLocks:
         return Vote(self.registers.of(vote_key(name)))
 
 
-def _shown(name: str, state: LockState, look: _Look | None) -> outcomes.LockShown:
+def _shown(name: str, state: LockState, look: _Look | None) -> outcomes.LockStatus:
     waiters, left, head = look if look is not None else (0, {}, ())
     holders = tuple(
-        outcomes.HolderShown(grant.owner, grant.fence, grant.ttl_ms, left.get(grant.fence), grant.renewals)
+        outcomes.HolderStatus(grant.owner, grant.fence, grant.ttl_ms, left.get(grant.fence), grant.renewals)
         for grant in state.grants
         if left.get(grant.fence) != 0.0  # over, though its keeper has not ended it yet
     )
-    return outcomes.LockShown(name, state.fence, state.permits, holders, waiters, tuple(head))
+    return outcomes.LockStatus(name, state.fence, state.permits, holders, waiters, tuple(head))
 
 
-def _why_not_read(refusal: NotChanged) -> outcomes.LookFailure:
-    why = refusal.why
-    assert isinstance(why, Unavailable | Overloaded | TimedOut), why
+def _why_not_read(refusal: NotChanged) -> outcomes.LockReadFailure:
+    why = refusal.reason
+    assert isinstance(why, ReplicasUnavailable | NodeOverloaded | TimedOut), why
     return why

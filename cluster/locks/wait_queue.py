@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import insort
 from collections.abc import Collection, Iterator
 
-from kvstore.cluster.protocol.lock_messages import Waiting
+from kvstore.cluster.protocol.lock_messages import QueuedWaiter
 
 HEARD_S_MAX = 6.0
 """Three times as long as desks take between two announcements."""
@@ -20,30 +20,30 @@ class Line:
     """Those who wait for one lock."""
 
     def __init__(self) -> None:
-        self._waiting: list[Waiting] = []
+        self._waiting: list[QueuedWaiter] = []
         self._heard_s: dict[tuple[int, int], float] = {}
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def __iter__(self) -> Iterator[Waiting]:
+    def __iter__(self) -> Iterator[QueuedWaiter]:
         return iter(self._waiting)
 
-    def add(self, waiting: Waiting, now_s: float, now_ms: int) -> int:
+    def add(self, waiting: QueuedWaiter, now_s: float, now_ms: int) -> int:
         """Puts somebody in at its place, or at the end if it has none yet; its stamp. Adding twice changes nothing."""
         name = waiting.node_id, waiting.number
         if name in self._heard_s:
             self._heard_s[name] = now_s
-            return next(one.stamp for one in self._waiting if (one.node_id, one.number) == name)
-        stamp = waiting.stamp
+            return next(one.ticket for one in self._waiting if (one.node_id, one.number) == name)
+        stamp = waiting.ticket
         if not stamp:
-            last = self._waiting[-1].stamp if self._waiting else 0
+            last = self._waiting[-1].ticket if self._waiting else 0
             stamp = max(last + 1, now_ms * STAMPS_PER_MS)
         self._heard_s[name] = now_s
         insort(
             self._waiting,
-            Waiting(waiting.key, waiting.node_id, waiting.number, stamp, waiting.wish),
-            key=lambda one: one.place,
+            QueuedWaiter(waiting.key, waiting.node_id, waiting.number, stamp, waiting.request),
+            key=lambda one: one.sort_key,
         )
         return stamp
 
@@ -52,7 +52,7 @@ class Line:
         if self._heard_s.pop((node_id, number), None) is not None:
             self._waiting = [one for one in self._waiting if (one.node_id, one.number) != (node_id, number)]
 
-    def first(self, now_s: float, silent: Collection[int]) -> Waiting | None:
+    def first(self, now_s: float, silent: Collection[int]) -> QueuedWaiter | None:
         """Whose turn it is: the first whose node is not silent. Forgets those who were not heard of for long."""
         while self._waiting:
             found = next((one for one in self._waiting if one.node_id not in silent), None)

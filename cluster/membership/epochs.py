@@ -32,7 +32,7 @@ from kvstore.cluster.membership.topology import (
     Topology,
 )
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.model.placement import rearranged
+from kvstore.cluster.model.placement import rebalance_replica_sets
 from kvstore.storage.ballot import NODE_IDS_MAX
 
 FORCED_EPOCH_GAP = 100
@@ -168,7 +168,7 @@ def _compute_placement(
 ) -> Placement:
     zones = {member.name: member.zone for member in members}
     node_ids = {member.name: member.node_id for member in members}
-    placed = rearranged(sets, zones, replicas, joining=joining, balance=balance)
+    placed = rebalance_replica_sets(sets, zones, replicas, joining=joining, balance=balance)
     return tuple(tuple(node_ids[name] for name in names) for names in placed)
 
 

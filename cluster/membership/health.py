@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntFlag
 
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, MOVING_PROTOCOL, REQUEST_LOG_PROTOCOL
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, REBALANCING_PROTOCOL, REQUEST_LOG_PROTOCOL
 
 
 class HealthFlag(IntFlag):
@@ -139,7 +139,7 @@ class PeerHealth:
 
     def supports_rebalancing(self, node_id: int) -> bool:
         """Whether the node seems alive, and understands what is said about members that change."""
-        return self.protocols.get(node_id, 0) >= MOVING_PROTOCOL and self._is_alive(node_id)
+        return self.protocols.get(node_id, 0) >= REBALANCING_PROTOCOL and self._is_alive(node_id)
 
     def note_flags(self, node_id: int, flags: int) -> None:
         """A peer has said what stands against it."""

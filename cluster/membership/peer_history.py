@@ -22,7 +22,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec import structs
 
-from kvstore.cluster.protocol.heartbeat_messages import Remembered
+from kvstore.cluster.protocol.heartbeat_messages import RememberedState
 
 PEERS = "peers"
 """The fact under which this is on disk."""
@@ -78,7 +78,7 @@ class PeerHistory:
         """Of whom anything is remembered."""
         return frozenset(self._records)
 
-    def history_for(self, node_id: int, boot: int) -> Remembered | None:
+    def history_for(self, node_id: int, boot: int) -> RememberedState | None:
         """What to tell that run of a member about itself; None when nothing was remembered before it."""
         record = self._records.get(node_id)
         if record is None:
@@ -190,5 +190,5 @@ def keep_only_incarnations(written: bytes | None) -> bytes:
     return _encode({node_id: PeerRecord(run) for node_id, run in runs.items()})
 
 
-def _remembered(run: PeerRun, is_superseded: bool = False) -> Remembered:
-    return Remembered(run.incarnation, run.commit_sequence, is_superseded, run.is_recovering)
+def _remembered(run: PeerRun, is_superseded: bool = False) -> RememberedState:
+    return RememberedState(run.incarnation, run.commit_sequence, is_superseded, run.is_recovering)

@@ -17,7 +17,7 @@ import msgspec
 
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.placement import replica_set
-from kvstore.cluster.protocol.quorum import Joint, Votes
+from kvstore.cluster.protocol.quorum import JointVotes, VoteCounter
 from kvstore.storage.ballot import NODE_IDS_MAX
 from kvstore.storage.keyspace import partition_of, slices_of
 
@@ -48,7 +48,7 @@ class RemovedMember(msgspec.Struct, frozen=True):
 
 Placement = tuple[tuple[int, ...], ...]
 """The slots that hold each partition, in order of preference."""
-ReplicaQuorum = tuple[tuple[int, ...], Votes]
+ReplicaQuorum = tuple[tuple[int, ...], VoteCounter]
 """Slots in ascending order, for whom they prefer is one to those who vote; and what they are counted with."""
 
 
@@ -191,10 +191,10 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         )
 
     @cached_property
-    def votes(self) -> tuple[Votes, ...]:
+    def votes(self) -> tuple[VoteCounter, ...]:
         """What the replicas of each partition are counted with."""
         return tuple(
-            len if len(sets) == 1 and len(sets[0]) == self.n else Joint(self.n, tuple(map(frozenset, sets)))
+            len if len(sets) == 1 and len(sets[0]) == self.n else JointVotes(self.n, tuple(map(frozenset, sets)))
             for sets in self.replica_sets
         )
 
@@ -227,7 +227,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         """The slots that hold the key, in order of preference."""
         return self.replica_ids[partition_of(key, self.partitions)]
 
-    def votes_of(self, key: bytes) -> Votes:
+    def votes_of(self, key: bytes) -> VoteCounter:
         """What the replicas of the key are counted with."""
         return len if self.change is None else self.votes[partition_of(key, self.partitions)]
 

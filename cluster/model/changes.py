@@ -11,17 +11,17 @@ from collections.abc import Callable
 
 import msgspec
 
-from kvstore.cluster.model.requests import ALWAYS, FENCES_MAX, Condition, Conflict, Fence
+from kvstore.cluster.model.requests import ALWAYS, FENCES_MAX, Condition, Conflict, FencingToken
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.fences import merge_fences
 from kvstore.storage.record import Lineage, NonNegativeInt64, Record, is_intent
 from kvstore.storage.request_log import RequestId
 
-OLDEST = NONE + 1
+LOWEST_BALLOT = NONE + 1
 """The lowest ballot that there is: every write's is above it."""
 
 
-class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """Write this value (None deletes) where the condition holds, and no higher fence was seen."""
 
     value: bytes | None
@@ -31,12 +31,12 @@ class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """When the value expires, in Unix milliseconds; 0 is never."""
     now_ms: NonNegativeInt64 = 0
     """The coordinator's clock when it decided to write: what had expired by then is absent for this write."""
-    fence: Fence | None = None
-    turn: NonNegativeInt64 = 0
+    fence: FencingToken | None = None
+    queue_ticket: NonNegativeInt64 = 0
     """See WriteRequest."""
     keeps_value: bool = False
     """True if the put stands for a run of touches (coordination/writing/coalescing.py)."""
-    request: RequestId | None = None
+    request_id: RequestId | None = None
     """Set if the write is safe to retry (retries.py)."""
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
@@ -45,29 +45,29 @@ class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
             return None
         fences = base.fences if base is not None else None
         if self.fence is not None:
-            if self.highest_seen(base) > self.fence.number or self.is_one_too_many(base):
+            if self.highest_fence_seen(base) > self.fence.number or self.exceeds_fence_limit(base):
                 return None
             fences = merge_fences(fences, {self.fence.lock: self.fence.number})
         record = Record(ballot, ballot, False, self.value, self.content_type, self.expires_at_ms, fences)
         return record.derived_from(base, keeps_value=self.keeps_value) if self.condition.kind else record
 
-    def highest_seen(self, base: Record | None) -> int:
+    def highest_fence_seen(self, base: Record | None) -> int:
         """The highest fence of this write's lock that the key has seen; 0 for none."""
-        return 0 if self.fence is None else highest_seen(base, self.fence)
+        return 0 if self.fence is None else highest_fence_seen(base, self.fence)
 
-    def is_one_too_many(self, base: Record | None) -> bool:
+    def exceeds_fence_limit(self, base: Record | None) -> bool:
         """Whether the key would bear the fence of one lock more than it may."""
-        return self.fence is not None and is_one_too_many(base, self.fence)
+        return self.fence is not None and exceeds_fence_limit(base, self.fence)
 
     def conflict(self, settled: Record | None, replicas: tuple[str, ...]) -> Conflict:
         """Why it was not applied to this record, which is on a majority, and so are its fences."""
         is_there = settled is not None and settled.value is not None
         version = settled.version if settled is not None and is_there else None
-        seen = self.highest_seen(settled)
+        seen = self.highest_fence_seen(settled)
         if self.fence is not None and seen > self.fence.number:
             return Conflict(version, len(replicas), replicas, fence=seen)
-        is_full = self.condition.holds(settled) and self.is_one_too_many(settled)
-        return Conflict(version, len(replicas), replicas, is_full=is_full)
+        is_full = self.condition.holds(settled) and self.exceeds_fence_limit(settled)
+        return Conflict(version, len(replicas), replicas, too_many_fences=is_full)
 
 
 class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
@@ -104,22 +104,22 @@ class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
         return (base.root_version if self.is_pending else base.value_version) >= self.record.version
 
 
-class Settle(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
+class ReadBack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     """Leave the value as it is: the newest record on a majority, whatever it is; of an expired value the tombstone."""
 
-    renew: bool = False
+    force_accept: bool = False
     """Propose the record again even where a majority agrees on it: brings a replica along that a promise, whose
     proposer has died, keeps from taking a repair."""
     now_ms: NonNegativeInt64 = 0
     """The reader's clock, by which the value may have expired; 0 leaves it to the primary's."""
-    fence: Fence | None = None
+    fence: FencingToken | None = None
     """That of a reader who holds a lock: the key is to remember it, so that no earlier holder writes from now on."""
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Always None: there is nothing to propose but what is there."""
         return None
 
-    def marked(self, base: Record | None, ballot: int, floor: int) -> Record | None:
+    def with_reader_fence(self, base: Record | None, ballot: int, floor: int) -> Record | None:
         """What is there, bearing the fence; itself (`is`) where it does, has seen a higher one, or can take no more.
 
         A key that holds nothing is given a tombstone, to bear it. That is no write of anybody's, so it is older than
@@ -127,25 +127,25 @@ class Settle(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
         good would else come back over it.
         """
         fence = self.fence
-        if fence is None or highest_seen(base, fence) >= fence.number or is_one_too_many(base, fence):
+        if fence is None or highest_fence_seen(base, fence) >= fence.number or exceeds_fence_limit(base, fence):
             return base
         if base is None:
-            base = Record(ballot, max(floor, OLDEST), False, None)
+            base = Record(ballot, max(floor, LOWEST_BALLOT), False, None)
         return base.with_fences({fence.lock: fence.number})
 
-    def is_remembered(self, settled: Record | None) -> bool:
+    def has_reader_fence(self, settled: Record | None) -> bool:
         """Whether what was settled bears the reader's fence, and no higher one of that lock."""
-        return self.fence is not None and highest_seen(settled, self.fence) == self.fence.number
+        return self.fence is not None and highest_fence_seen(settled, self.fence) == self.fence.number
 
     def conflict(self, settled: Record | None, replicas: tuple[str, ...]) -> Conflict | None:
         """Why the reader must not go by this record, which is on a majority, and so are its fences; None if it may."""
-        if self.fence is None or self.is_remembered(settled):
+        if self.fence is None or self.has_reader_fence(settled):
             return None
         version = settled.version if settled is not None and settled.value is not None else None
-        seen = highest_seen(settled, self.fence)
+        seen = highest_fence_seen(settled, self.fence)
         if seen > self.fence.number:
             return Conflict(version, len(replicas), replicas, fence=seen)
-        return Conflict(version, len(replicas), replicas, is_full=True)
+        return Conflict(version, len(replicas), replicas, too_many_fences=True)
 
 
 class Compute:
@@ -172,7 +172,7 @@ class Compute:
         return Record(ballot, ballot, False, value, self._content_type, 0, base.fences if base is not None else None)
 
 
-class Computed(msgspec.Struct, frozen=True, gc=False):
+class ComputeResult(msgspec.Struct, frozen=True, gc=False):
     """What a Compute left on a majority, and whether it put it there."""
 
     record: Record | None
@@ -181,27 +181,29 @@ class Computed(msgspec.Struct, frozen=True, gc=False):
 
 def is_plain_put(change: object) -> bool:
     """Whether it asks for nothing but to be written."""
-    return type(change) is Put and change.condition == ALWAYS and change.fence is None and change.request is None
+    return (
+        type(change) is PutChange and change.condition == ALWAYS and change.fence is None and change.request_id is None
+    )
 
 
 def is_unconditional_put(change: object) -> bool:
     """Return True for a put or a delete that has no condition and no fence. It may have a request id."""
-    return type(change) is Put and not change.condition.kind and change.fence is None
+    return type(change) is PutChange and not change.condition.kind and change.fence is None
 
 
-def highest_seen(base: Record | None, fence: Fence) -> int:
+def highest_fence_seen(base: Record | None, fence: FencingToken) -> int:
     """The highest fence of that lock that the key has seen; 0 for none."""
     if base is None or base.fences is None:
         return 0
     return base.fences.get(fence.lock, 0)
 
 
-def is_one_too_many(base: Record | None, fence: Fence) -> bool:
+def exceeds_fence_limit(base: Record | None, fence: FencingToken) -> bool:
     """Whether the key would bear the fence of one lock more than it may."""
     if base is None or base.fences is None:
         return False
     return fence.lock not in base.fences and len(base.fences) >= FENCES_MAX
 
 
-SETTLE = Settle()
-RENEW = Settle(renew=True)
+READ_BACK = ReadBack()
+FORCED_READ_BACK = ReadBack(force_accept=True)

@@ -30,16 +30,16 @@ def majority(n: int) -> int:
     return n // 2 + 1
 
 
-def quorum_size(level: Level, n: int, asked: int | str | None) -> int:
+def quorum_size(level: Level, n: int, requested: int | str | None) -> int:
     """How many of n replicas must answer a read or acknowledge a write.
 
     asked is the request's `r` or `w`: a number, "one", "quorum", "all", or None for the level's own count
     (a majority when strong, else one). Raises QuorumTooSmall or QuorumTooLarge, whose texts a client may see.
     """
     named = {"one": 1, "quorum": majority(n), "all": n}
-    if asked is None:
+    if requested is None:
         return majority(n) if level is Level.STRONG else 1
-    count = named[asked] if isinstance(asked, str) else asked
+    count = named[requested] if isinstance(requested, str) else requested
     if count > n:
         raise QuorumTooLarge(f"{count} replicas were asked for, but only {n} hold this key; ask for {n} or fewer")
     if count < 1:
@@ -52,6 +52,6 @@ def quorum_size(level: Level, n: int, asked: int | str | None) -> int:
     return count
 
 
-def fitted(level: Level, n: int, needed: int) -> int:
+def adjusted_quorum_size(level: Level, n: int, needed: int) -> int:
     """What becomes of a quorum_size() where N has changed since it was worked out."""
     return min(n, max(needed, majority(n) if level is Level.STRONG else 1))

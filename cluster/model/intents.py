@@ -12,28 +12,35 @@ from __future__ import annotations
 from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
 
-from kvstore.cluster.model.operations import Edit, Edited, Evaluated, Failed, run, with_lineage
-from kvstore.cluster.model.requests import Overloaded
+from kvstore.cluster.model.operations import (
+    AtomicOperation,
+    Evaluated,
+    OperationFailed,
+    OperationResult,
+    evaluate,
+    with_lineage,
+)
+from kvstore.cluster.model.requests import NodeOverloaded
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import INTENT_TYPE, Record, is_intent
 
 COMMIT_MS_MAX = 180_000
 """An attempt that is older can't commit: that it was aborted may be forgotten by then. Longer than any timeout."""
-ABORT_KEPT_MS = COMMIT_MS_MAX + 120_000
+ABORT_RETENTION_MS = COMMIT_MS_MAX + 120_000
 """The rest is for ballots that were promised a minute before their use, and for clocks that differ."""
-VERDICT_KEPT_MS = 600_000 + 70_000
+OUTCOME_RETENTION_MS = 600_000 + 70_000
 """Ten minutes from the answer, however long that took."""
-DECISIONS = b"\0decision/"
+TXN_RECORD_PREFIX = b"\0decision/"
 """What the keys of their registers begin with."""
-DECISION_TYPE = "application/x-kvstore-decision"
-BUSY = Overloaded(0.05)
+TXN_RECORD_TYPE = "application/x-kvstore-decision"
+BUSY = NodeOverloaded(0.05)
 """Another holds the key, or has come between: worth a new attempt at once."""
 
 
-class Attempt(Struct, frozen=True, array_like=True):
+class TxnAttempt(Struct, frozen=True, array_like=True):
     """One try of a transaction."""
 
-    register: bytes
+    record_key: bytes
     """The key at which it is decided: the same for all attempts of a request, and of its repetitions."""
     number: int
     """Drawn by chance, but for its last bit."""
@@ -43,7 +50,7 @@ class Attempt(Struct, frozen=True, array_like=True):
     """By that one's ballots."""
 
     @property
-    def has_precedence(self) -> bool:
+    def has_priority(self) -> bool:
         """Whether it waits for all of its keys at once (transactions/precedence.py). Only speed rests on it."""
         return bool(self.number & 1)
 
@@ -51,7 +58,7 @@ class Attempt(Struct, frozen=True, array_like=True):
 class Intent(Struct, frozen=True, array_like=True):
     """The value of a key that is locked."""
 
-    attempt: Attempt
+    attempt: TxnAttempt
     version: int
     """The ballot that first bore it, and the version of `after`. A lock that comes again, late, has another."""
     before: Record
@@ -76,10 +83,10 @@ class _IntentOutline(Struct, array_like=True, gc=False):
     before: _RecordOutline
 
 
-class Applied(Struct, frozen=True, array_like=True, tag=1):
+class TxnApplied(Struct, frozen=True, array_like=True, tag=1):
     """All edits are."""
 
-    results: list[Edited]
+    results: list[OperationResult]
 
 
 class TxnOutcome(Struct, frozen=True, array_like=True):
@@ -90,12 +97,12 @@ class TxnOutcome(Struct, frozen=True, array_like=True):
     versions: dict[bytes, int]
     """Of the intents that are committed, by key."""
     fingerprint: bytes
-    answer: Applied | Failed
+    result: TxnApplied | OperationFailed
     """The request's legacy fingerprint and its result, for retries."""
     versioned_fingerprint: bytes = b""
     """Empty if an older release wrote or rewrote this verdict. Older releases ignore the field."""
 
-    def version_of(self, attempt: Attempt, key: bytes) -> int:
+    def version_of(self, attempt: TxnAttempt, key: bytes) -> int:
         """Which intent of that attempt is committed at the key; NONE for none."""
         return self.versions.get(key, NONE) if attempt.number == self.number else NONE
 
@@ -103,35 +110,39 @@ class TxnOutcome(Struct, frozen=True, array_like=True):
 class TxnRecord(Struct, frozen=True, array_like=True):
     """The value of a register."""
 
-    verdict: TxnOutcome | None = None
+    outcome: TxnOutcome | None = None
     aborted: tuple[int, ...] = ()
     """The numbers of attempts that must not give the verdict."""
     kept_until_ms: int = 0
-    is_needed: bool = False
+    has_open_intents: bool = False
     """Whether an intent that it commits may still stand. So long it does not expire."""
 
     def record(self, ballot: int) -> Record:
         """As it is proposed."""
-        return Record(ballot, ballot, False, _encode(self), DECISION_TYPE, 0 if self.is_needed else self.kept_until_ms)
+        return Record(
+            ballot, ballot, False, _encode(self), TXN_RECORD_TYPE, 0 if self.has_open_intents else self.kept_until_ms
+        )
 
 
 class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
     """Put an intent in the value's place, if there is none and all of the edits apply."""
 
-    attempt: Attempt
-    edits: tuple[Edit, ...]
+    attempt: TxnAttempt
+    operations: tuple[AtomicOperation, ...]
     waits: bool = False
     """For the end of another's intent."""
-    holds_others: bool = False
+    holds_other_keys: bool = False
     """Then it goes before those that keep nobody waiting."""
     now_ms: int = 0
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """base: where the key is absent a tombstone, as old as the floor."""
         assert base is not None
-        if is_intent(base) or not isinstance(ran := run(self.edits, base, ballot), Evaluated):
+        if is_intent(base) or not isinstance(ran := evaluate(self.operations, base, ballot), Evaluated):
             return None
-        after = with_lineage(ran.record, base, self.edits) if any(edit.writes for edit in self.edits) else None
+        after = (
+            with_lineage(ran.record, base, self.operations) if any(edit.writes for edit in self.operations) else None
+        )
         intent = _encode(Intent(self.attempt, ballot, replace(base, requests=None), after))
         return Record(ballot, base.version, False, intent, INTENT_TYPE, 0, ran.record.fences)
 
@@ -139,7 +150,7 @@ class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
 class ResolveIntent(Struct, frozen=True, array_like=True, tag=6):
     """End this attempt's intent: with its value if it is the one that was committed, else with what was there."""
 
-    attempt: Attempt
+    attempt: TxnAttempt
     committed: int = NONE
     """See Verdict.version_of."""
     now_ms = 0
@@ -159,24 +170,26 @@ class ResolveIntent(Struct, frozen=True, array_like=True, tag=6):
 class CommitOrAbort(Struct, frozen=True, array_like=True, tag=7):
     """Give this verdict, unless there is one or the attempt is aborted. Without one: abort it, unless it gave one."""
 
-    attempt: Attempt
-    verdict: TxnOutcome | None = None
+    attempt: TxnAttempt
+    outcome: TxnOutcome | None = None
     now_ms = 0
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """An attempt that has lost is remembered for as long as it could win where all is forgotten."""
         if is_intent(base):  # a group's
             return None
-        was = decision_of(base)
+        was = txn_record_of(base)
         number = self.attempt.number
         began_ms = self.attempt.began_ms
-        until_ms = max(was.kept_until_ms, began_ms + ABORT_KEPT_MS)
-        if was.verdict is not None or number in was.aborted:
-            now = TxnRecord(was.verdict, was.aborted, until_ms, was.is_needed)
-        elif self.verdict is None or self.is_too_late(ballot):
+        until_ms = max(was.kept_until_ms, began_ms + ABORT_RETENTION_MS)
+        if was.outcome is not None or number in was.aborted:
+            now = TxnRecord(was.outcome, was.aborted, until_ms, was.has_open_intents)
+        elif self.outcome is None or self.is_too_late(ballot):
             now = TxnRecord(None, (*was.aborted, number), until_ms)
         else:
-            now = TxnRecord(self.verdict, (), max(until_ms, began_ms + VERDICT_KEPT_MS), bool(self.verdict.versions))
+            now = TxnRecord(
+                self.outcome, (), max(until_ms, began_ms + OUTCOME_RETENTION_MS), bool(self.outcome.versions)
+            )
         return None if now == was else now.record(ballot)
 
     def is_too_late(self, ballot: int) -> bool:
@@ -192,23 +205,27 @@ class AllowExpiry(Struct, frozen=True, array_like=True, tag=8):
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """None where that is known."""
-        was = decision_of(base)
-        if not was.is_needed or was.verdict is None or was.verdict.number != self.number:
+        was = txn_record_of(base)
+        if not was.has_open_intents or was.outcome is None or was.outcome.number != self.number:
             return None
-        return TxnRecord(was.verdict, (), was.kept_until_ms).record(ballot)
+        return TxnRecord(was.outcome, (), was.kept_until_ms).record(ballot)
 
 
 TransactionStep = WriteIntent | ResolveIntent | CommitOrAbort | AllowExpiry
 _encode = msgpack.Encoder().encode
 _decode_intent = msgpack.Decoder(Intent).decode
-_decode_decision = msgpack.Decoder(TxnRecord).decode
+_decode_txn_record = msgpack.Decoder(TxnRecord).decode
 _decode_outline = msgpack.Decoder(_IntentOutline).decode
 _NIL = Raw(_encode(None))
 
 
-def keeps_others_waiting(change: object) -> bool:
+def blocks_other_writes(change: object) -> bool:
     """Whether it is a step of who holds keys. To refuse it for overload would make that worse."""
-    return change.holds_others if isinstance(change, WriteIntent) else isinstance(change, ResolveIntent | CommitOrAbort)
+    return (
+        change.holds_other_keys
+        if isinstance(change, WriteIntent)
+        else isinstance(change, ResolveIntent | CommitOrAbort)
+    )
 
 
 def intent_of(record: Record | None) -> Intent | None:
@@ -221,12 +238,12 @@ def locks_absent_key(record: Record) -> bool:
     return _decode_outline(record.value or b"").before.value == _NIL
 
 
-def decision_of(record: Record | None) -> TxnRecord:
+def txn_record_of(record: Record | None) -> TxnRecord:
     """Of a register's record."""
-    return _decode_decision(record.value) if record and record.value and not is_intent(record) else TxnRecord()
+    return _decode_txn_record(record.value) if record and record.value and not is_intent(record) else TxnRecord()
 
 
-def visible(record: Record | None) -> Record | None:
+def visible_record(record: Record | None) -> Record | None:
     """What is shown to who does not wait for a transaction: in the place of an intent, what was there before."""
     intent = intent_of(record)
     return record if intent is None else intent.before

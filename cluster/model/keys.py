@@ -11,7 +11,7 @@ KEY_BYTES_MAX = 1_024
 of them fit aiohttp's 8,190."""
 Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 
-REGISTER = b"\0"
+REGISTER_PREFIX = b"\0"
 """What the key of a register begins with, and no application's."""
-TOKENS_KEY = REGISTER + b"tokens"
+TOKENS_KEY = REGISTER_PREFIX + b"tokens"
 """That of the register which every node with authentication reads all the time."""

@@ -12,8 +12,8 @@ from typing import Literal, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvstore.cluster.model.changes import highest_seen, is_one_too_many
-from kvstore.cluster.model.requests import ALWAYS, Condition, Conflict, Fence
+from kvstore.cluster.model.changes import exceeds_fence_limit, highest_fence_seen
+from kvstore.cluster.model.requests import ALWAYS, Condition, Conflict, FencingToken
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import NonNegativeInt64, Record, is_intent
 from kvstore.storage.request_log import RequestId
@@ -24,33 +24,33 @@ COUNTER_TYPE = "text/plain; charset=utf-8"
 LOGGED_VALUE_BYTES_MAX = 256
 """The largest previous value, with its content type, that a getset with a request id returns. The result stays in the
 key's request log, and the log is sent with every later write of the key."""
-_WHOLE = re.compile(rb"\s{0,8}[-+]?[0-9]{1,%d}\s{0,8}" % DIGITS_MAX)
-_NOTHING = Record(NONE, NONE, False, None)
+_INTEGER = re.compile(rb"\s{0,8}[-+]?[0-9]{1,%d}\s{0,8}" % DIGITS_MAX)
+_ABSENT = Record(NONE, NONE, False, None)
 
 
-class Get(Struct, frozen=True, array_like=True, tag=1):
+class GetAction(Struct, frozen=True, array_like=True, tag=1):
     """Tell the value."""
 
 
-class Set(Struct, frozen=True, array_like=True, tag=2):
+class SetAction(Struct, frozen=True, array_like=True, tag=2):
     """Write this value; None deletes."""
 
     value: bytes | None
     content_type: str = ""
     keeps_ttl: bool = False
-    tells_old: bool = False
+    returns_old: bool = False
 
 
-class Add(Struct, frozen=True, array_like=True, tag=3):
+class AddAction(Struct, frozen=True, array_like=True, tag=3):
     """Add to a value that is a decimal number, or to 0. Numbers are texts here: messages have none above 64 bits."""
 
     by: str = "1"
-    least: str | None = None
-    most: str | None = None
+    minimum: str | None = None
+    maximum: str | None = None
     """A sum beyond one of these is refused."""
 
 
-class Append(Struct, frozen=True, array_like=True, tag=4):
+class AppendAction(Struct, frozen=True, array_like=True, tag=4):
     """Put bytes behind the value, which keeps its type, unless it would be longer than bytes_max then."""
 
     value: bytes
@@ -58,11 +58,11 @@ class Append(Struct, frozen=True, array_like=True, tag=4):
     bytes_max: int
 
 
-class Touch(Struct, frozen=True, array_like=True, tag=5):
+class TouchAction(Struct, frozen=True, array_like=True, tag=5):
     """Give the value a new time to live, or none."""
 
 
-class Edited(Struct, frozen=True, array_like=True, tag=7):
+class OperationResult(Struct, frozen=True, array_like=True, tag=7):
     """What came of an edit."""
 
     version: int
@@ -85,49 +85,51 @@ class InvalidValue(Struct, frozen=True, array_like=True, tag=8):
     replicas: tuple[str, ...] = ()
 
 
-class Edit(Struct, frozen=True, array_like=True, tag=4):
+class AtomicOperation(Struct, frozen=True, array_like=True, tag=4):
     """One action on a key, if all its conditions hold."""
 
-    action: Get | Set | Add | Append | Touch | None
+    action: GetAction | SetAction | AddAction | AppendAction | TouchAction | None
     """None only compares."""
     condition: Condition = ALWAYS
     equals: bytes | None = None
     """The value that must be there."""
-    fence: Fence | None = None
+    fence: FencingToken | None = None
     ttl_ms: NonNegativeInt64 = 0
     """0 is for ever. For Add, Append and a Set that keeps the old one, only where they make the key."""
-    turn: NonNegativeInt64 = 0
+    queue_ticket: NonNegativeInt64 = 0
     """See WriteRequest."""
     now_ms: NonNegativeInt64 = 0
     """The coordinator's clock."""
-    request: RequestId | None = None
+    request_id: RequestId | None = None
     """Set if the edit runs alone and is safe to retry (retries.py)."""
 
     @property
     def writes(self) -> bool:
         """Whether the key has a new version afterwards."""
-        return self.action is not None and type(self.action) is not Get
+        return self.action is not None and type(self.action) is not GetAction
 
     @property
     def reads(self) -> bool:
         """Whether the result or the new record depends on the value that is there."""
         action = self.action
-        is_blind = type(action) is Set and not (action.keeps_ttl or action.tells_old)
+        is_blind = type(action) is SetAction and not (action.keeps_ttl or action.returns_old)
         return not is_blind or bool(self.condition.kind) or self.equals is not None
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """As a change by itself: the record to propose, or None."""
-        ran = None if is_intent(base) else run([self], base, ballot)
+        ran = None if is_intent(base) else evaluate([self], base, ballot)
         return with_lineage(ran.record, base, [self]) if isinstance(ran, Evaluated) else None
 
-    def outcome(self, base: Record | None, version: int, replicas: tuple[str, ...]) -> Edited | Conflict | InvalidValue:
+    def outcome(
+        self, base: Record | None, version: int, replicas: tuple[str, ...]
+    ) -> OperationResult | Conflict | InvalidValue:
         """What is told of it, once these replicas have settled what it makes of that record."""
-        ran = run([self], base, version)
+        ran = evaluate([self], base, version)
         if isinstance(ran, Evaluated):
             return replace(ran.results[0], replicas=replicas)
-        if isinstance(ran.why, Conflict):
-            return replace(ran.why, acks=len(replicas), replicas=replicas)
-        return replace(ran.why, replicas=replicas)
+        if isinstance(ran.reason, Conflict):
+            return replace(ran.reason, acks=len(replicas), replicas=replicas)
+        return replace(ran.reason, replicas=replicas)
 
 
 class Evaluated(NamedTuple):
@@ -135,39 +137,39 @@ class Evaluated(NamedTuple):
 
     record: Record
     """What they leave, with their fences. Where none of them writes, that is all that is new."""
-    results: list[Edited]
+    results: list[OperationResult]
 
 
-class Failed(Struct, frozen=True, array_like=True, tag=2):
+class OperationFailed(Struct, frozen=True, array_like=True, tag=2):
     """The edit at this place does not apply, and so none was."""
 
-    place: int
-    why: Conflict | InvalidValue
+    index: int
+    reason: Conflict | InvalidValue
 
 
-def run(edits: Iterable[Edit], base: Record | None, version: int) -> Evaluated | Failed:
+def evaluate(edits: Iterable[AtomicOperation], base: Record | None, version: int) -> Evaluated | OperationFailed:
     """Each on what the one before has left. base: a tombstone, if it has expired. version: of what is written."""
-    record = base or _NOTHING
+    record = base or _ABSENT
     results = []
     for place, edit in enumerate(edits):
-        after = _refusal(edit, record) or _acted(edit, record, version)
+        after = _check_conditions(edit, record) or _apply_action(edit, record, version)
         if not isinstance(after, Record):
-            return Failed(place, after)
+            return OperationFailed(place, after)
         results.append(_result(edit, record, after))
         record = after if edit.fence is None else after.with_fences({edit.fence.lock: edit.fence.number})
     return Evaluated(record, results)
 
 
-def with_lineage(record: Record, base: Record | None, edits: Sequence[Edit]) -> Record:
+def with_lineage(record: Record, base: Record | None, edits: Sequence[AtomicOperation]) -> Record:
     """Return `record`, which the edits made of `base`, marked with the writes that it derives from."""
     if not any(edit.reads for edit in edits):
         return record
-    return record.derived_from(base, keeps_value=only_touch(edits))
+    return record.derived_from(base, keeps_value=is_touch_only(edits))
 
 
-def only_touch(edits: Iterable[Edit]) -> bool:
+def is_touch_only(edits: Iterable[AtomicOperation]) -> bool:
     """Return True if none of the edits changes the value."""
-    return all(type(edit.action) is Touch for edit in edits if edit.writes)
+    return all(type(edit.action) is TouchAction for edit in edits if edit.writes)
 
 
 def fits_request_log(value: bytes | None, content_type: str) -> bool:
@@ -175,19 +177,23 @@ def fits_request_log(value: bytes | None, content_type: str) -> bool:
     return value is None or len(value) + len(content_type) <= LOGGED_VALUE_BYTES_MAX
 
 
-def _refusal(edit: Edit, record: Record) -> Conflict | InvalidValue | None:
+def _check_conditions(edit: AtomicOperation, record: Record) -> Conflict | InvalidValue | None:
     fence = edit.fence
     version = _version(record)
-    if fence is not None and (seen := highest_seen(record, fence)) > fence.number:
+    if fence is not None and (seen := highest_fence_seen(record, fence)) > fence.number:
         return Conflict(version, 0, (), fence=seen)
     if not edit.condition.holds(record):
         return Conflict(version, 0, ())
     if edit.equals not in (None, record.value):
         return InvalidValue("value-mismatch", version)
-    return Conflict(version, 0, (), is_full=True) if fence is not None and is_one_too_many(record, fence) else None
+    return (
+        Conflict(version, 0, (), too_many_fences=True)
+        if fence is not None and exceeds_fence_limit(record, fence)
+        else None
+    )
 
 
-def _acted(edit: Edit, record: Record, version: int) -> Record | InvalidValue:
+def _apply_action(edit: AtomicOperation, record: Record, version: int) -> Record | InvalidValue:
     old = record.value
     anew_ms = edit.ttl_ms and edit.now_ms + edit.ttl_ms
     kept_ms = anew_ms if old is None else record.expires_at_ms
@@ -196,42 +202,44 @@ def _acted(edit: Edit, record: Record, version: int) -> Record | InvalidValue:
         return Record(version, version, False, value, content_type, expires_at_ms, record.fences)
 
     match edit.action:
-        case Set(tells_old=True) if edit.request is not None and not fits_request_log(old, record.content_type):
+        case SetAction(returns_old=True) if edit.request_id is not None and not fits_request_log(
+            old, record.content_type
+        ):
             return InvalidValue("too-large", record.version)
-        case Set(None):
+        case SetAction(None):
             return written(None, "", 0)
-        case Set(value, content_type, keeps_ttl):
+        case SetAction(value, content_type, keeps_ttl):
             return written(value, content_type, kept_ms if keeps_ttl else anew_ms)
-        case Add() as add:
+        case AddAction() as add:
             total = _sum(add, record)
             return written(total, record.content_type or COUNTER_TYPE, kept_ms) if isinstance(total, bytes) else total
-        case Append(more, _, bytes_max) if len(old or b"") + len(more) > bytes_max:
+        case AppendAction(more, _, bytes_max) if len(old or b"") + len(more) > bytes_max:
             return InvalidValue("too-large", _version(record))
-        case Append(more, content_type):
+        case AppendAction(more, content_type):
             return written((old or b"") + more, record.content_type or content_type, kept_ms)
-        case Touch():
+        case TouchAction():
             return InvalidValue("not-found", None) if old is None else written(old, record.content_type, anew_ms)
     return record
 
 
-def _sum(add: Add, record: Record) -> bytes | InvalidValue:
-    if record.value is not None and not _WHOLE.fullmatch(record.value):
+def _sum(add: AddAction, record: Record) -> bytes | InvalidValue:
+    if record.value is not None and not _INTEGER.fullmatch(record.value):
         return InvalidValue("not-a-number", record.version)
     number = int(record.value or 0)
     total = number + int(add.by)
-    if int(add.least or total) <= total <= int(add.most or total) and _WHOLE.fullmatch(text := b"%d" % total):
+    if int(add.minimum or total) <= total <= int(add.maximum or total) and _INTEGER.fullmatch(text := b"%d" % total):
         return text
     return InvalidValue("out-of-range", _version(record), str(number))
 
 
-def _result(edit: Edit, before: Record, after: Record) -> Edited:
+def _result(edit: AtomicOperation, before: Record, after: Record) -> OperationResult:
     told = None
     match edit.action:
-        case Add():
+        case AddAction():
             told = after.without_fences()
-        case Get() | Set(tells_old=True) if before.value is not None:
+        case GetAction() | SetAction(returns_old=True) if before.value is not None:
             told = before.without_fences()
-    return Edited(after.version, len(after.value or b""), after.expires_at_ms, told)
+    return OperationResult(after.version, len(after.value or b""), after.expires_at_ms, told)
 
 
 def _version(record: Record) -> int | None:

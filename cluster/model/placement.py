@@ -44,7 +44,7 @@ def replica_set(partition: int, zones: Mapping[str, str], replicas: int) -> tupl
     return tuple(chosen)
 
 
-def rearranged(
+def rebalance_replica_sets(
     sets: Sequence[Sequence[str]],
     zones: Mapping[str, str],
     replicas: int,

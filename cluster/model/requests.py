@@ -6,7 +6,7 @@ type whether the write is applied, surely not applied, or unknown; nothing else 
     WriteOutcome            applied?
     ├── Written             yes
     ├── Conflict            no: the condition was false at a settled value, or the key has seen a higher fence
-    ├── BadFence            no: the lock never granted that fence
+    ├── InvalidFence            no: the lock never granted that fence
     ├── Unavailable         no: too few replicas, known before anything was sent
     ├── Overloaded          no: too many requests wait already
     ├── NoDiskSpace              no: the disk of the node that was asked is full
@@ -19,7 +19,7 @@ type whether the write is applied, surely not applied, or unknown; nothing else 
     ├── TimedOut            they did not answer in time
     │                       a read that bears a fence, besides:
     ├── Conflict            the key has seen a higher one, or can take no more
-    └── BadFence            the lock never granted it
+    └── InvalidFence            the lock never granted it
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ FENCES_MAX = 100
 make 26 KB of them. Where more than a few locks guard one key, their names are made up anew each time."""
 
 
-class Fence(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class FencingToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a write or a read bears that is made under a lock: a key that has seen a higher number of it refuses it."""
 
     lock: str
@@ -90,12 +90,12 @@ class WriteRequest(msgspec.Struct, frozen=True, gc=False):
     """Anything but ALWAYS at the strong level only."""
     ttl_ms: int = 0
     """How long the value lasts, from when the coordinator begins; 0 is for ever."""
-    fence: Fence | None = None
+    fence: FencingToken | None = None
     """At the strong level only."""
-    turn: NonNegativeInt64 = 0
+    queue_ticket: NonNegativeInt64 = 0
     """That of the Conflict which was the answer to the try before, if this is one more: who has tried for longest goes
     first. See coordination/writing/contests.py."""
-    request: RequestId | None = None
+    request_id: RequestId | None = None
     """Makes a strong write safe to retry (protocol/retries.py)."""
 
     def expires_at_ms(self, now_ms: int) -> int:
@@ -111,7 +111,7 @@ class ReadRequest(msgspec.Struct, frozen=True, gc=False):
     needed: int
     """Replicas that must answer, from levels.quorum_size; under a fence: that must have it on disk."""
     timeout_s: float
-    fence: Fence | None = None
+    fence: FencingToken | None = None
     """The key is to remember it before the answer. At the strong level only."""
     at_least: int = 0
     """No older version is shown."""
@@ -129,7 +129,7 @@ class ListRequest(msgspec.Struct, frozen=True, gc=False):
     timeout_s: float
 
 
-class Found(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ReadOk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A read's answer. record is None, or a tombstone, where there is no value."""
 
     record: Record | None
@@ -139,7 +139,7 @@ class Found(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Their names."""
 
 
-class Written(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+class WriteOk(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """The write is applied, or a newer weak write has superseded it already."""
 
     version: int
@@ -162,13 +162,13 @@ class Conflict(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     replicas: tuple[str, ...]
     fence: int | None = None
     """The highest fence of that lock that the key has seen, where that was the reason."""
-    is_full: bool = False
+    too_many_fences: bool = False
     """Whether the key bears the fences of FENCES_MAX other locks, and that was the reason."""
-    turn: NonNegativeInt64 = 0
+    queue_ticket: NonNegativeInt64 = 0
     """For the next try, where another wrote first; 0 where that would change nothing."""
 
 
-class BadFence(msgspec.Struct, frozen=True, gc=False):
+class InvalidFence(msgspec.Struct, frozen=True, gc=False):
     """The lock never granted that fence; surely not applied, for nothing was sent."""
 
     highest: int
@@ -176,7 +176,7 @@ class BadFence(msgspec.Struct, frozen=True, gc=False):
     is_before_restore: bool = False
 
 
-class Unavailable(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
+class ReplicasUnavailable(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     """Too few replicas; surely not applied."""
 
     needed: int
@@ -186,14 +186,14 @@ class Unavailable(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3)
     """In words, where it is the node that was asked that can't do it now: what is wrong, and what to do."""
 
 
-class VersionMissing(Unavailable, frozen=True, gc=False):
+class VersionMissing(ReplicasUnavailable, frozen=True, gc=False):
     """The cluster does not have the version that a read requires. This outcome is never sent to another node."""
 
     is_before_restore: bool = False
     """Whether the version is older than the restore of this cluster from a backup."""
 
 
-class Overloaded(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
+class NodeOverloaded(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     """Too much waits already; surely not applied. Worth trying again after retry_after_s."""
 
     retry_after_s: float
@@ -224,7 +224,7 @@ class TimedOut(msgspec.Struct, frozen=True, array_like=True, gc=False):
     replicas: tuple[str, ...]
 
 
-class Listed(msgspec.Struct, frozen=True, gc=False):
+class ListOk(msgspec.Struct, frozen=True, gc=False):
     """One page: live keys in byte order, each with its version, size and type (and value if asked for)."""
 
     entries: list[ScanEntry]
@@ -234,9 +234,9 @@ class Listed(msgspec.Struct, frozen=True, gc=False):
     replicas: tuple[str, ...]
 
 
-WriteOutcome = Written | Conflict | BadFence | Unavailable | Overloaded | NoDiskSpace | Unknown
+WriteOutcome = WriteOk | Conflict | InvalidFence | ReplicasUnavailable | NodeOverloaded | NoDiskSpace | Unknown
 WriteOutcomes = Sequence[tuple[int, WriteOutcome]]
 """What became of some of several writes, by their places among them."""
-ReadOutcome = Found | Unavailable | Overloaded | TimedOut
-FencedReadOutcome = ReadOutcome | Conflict | BadFence
-ListOutcome = Listed | Unavailable | Overloaded | TimedOut
+ReadOutcome = ReadOk | ReplicasUnavailable | NodeOverloaded | TimedOut
+FencedReadOutcome = ReadOutcome | Conflict | InvalidFence
+ListOutcome = ListOk | ReplicasUnavailable | NodeOverloaded | TimedOut

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from msgspec import Struct, msgpack
 
-from kvstore.cluster.model.keys import REGISTER, Key
+from kvstore.cluster.model.keys import REGISTER_PREFIX, Key
 from kvstore.storage.ballot import Ballot
 from kvstore.storage.record import NonNegativeInt64, Record
 
-RESTORE_KEY = REGISTER + b"restore"
+RESTORE_KEY = REGISTER_PREFIX + b"restore"
 
 
-class Entry(Struct, frozen=True, array_like=True, gc=False):
+class SnapshotEntry(Struct, frozen=True, array_like=True, gc=False):
     """A key of an application, or one of the cluster's own registers. See Record."""
 
     key: Key
@@ -22,26 +22,26 @@ class Entry(Struct, frozen=True, array_like=True, gc=False):
     fences: dict[str, NonNegativeInt64] | None = None
 
     @classmethod
-    def of(cls, key: bytes, record: Record) -> Entry:
+    def from_record(cls, key: bytes, record: Record) -> SnapshotEntry:
         """Without what differs between replicas."""
         return cls(key, record.version, record.value, record.content_type, record.expires_at_ms, record.fences)
 
-    def under(self, ballot: int) -> Record:
+    def to_record(self, ballot: int) -> Record:
         """As a write of that version."""
         return Record(ballot, ballot, False, self.value, self.content_type, self.expires_at_ms, self.fences)
 
     @property
-    def is_nothing(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether it says no more than an absence."""
         return self.value is None and not self.fences
 
     @property
-    def is_value(self) -> bool:
+    def is_user_value(self) -> bool:
         """Whether an application finds something there."""
-        return self.value is not None and not self.key.startswith(REGISTER)
+        return self.value is not None and not self.key.startswith(REGISTER_PREFIX)
 
 
-class Mark(Struct, frozen=True):
+class RestoreMarker(Struct, frozen=True):
     """The value of RESTORE_KEY: the last restore that was begun."""
 
     backup: str = ""
@@ -51,6 +51,6 @@ class Mark(Struct, frozen=True):
     is_done: bool = True
 
     @classmethod
-    def decode(cls, value: bytes | None) -> Mark:
+    def decode(cls, value: bytes | None) -> RestoreMarker:
         """None: there was no restore."""
         return cls() if value is None else msgpack.decode(value, type=cls)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 
-class Times(msgspec.Struct, frozen=True):
+class LatencyStats(msgspec.Struct, frozen=True):
     """How long something has taken."""
 
     p50_ms: float
@@ -14,7 +14,7 @@ class Times(msgspec.Struct, frozen=True):
     """The median of the last few seconds alone."""
 
 
-class Traffic(msgspec.Struct, frozen=True):
+class TrafficStats(msgspec.Struct, frozen=True):
     """The requests of one operation and level that a node has answered."""
 
     operation: str
@@ -27,16 +27,16 @@ class Traffic(msgspec.Struct, frozen=True):
     p99_ms: float | None
 
 
-class Figures(msgspec.Struct, frozen=True):
+class StatsSample(msgspec.Struct, frozen=True):
     """One member's. Times are None where nothing was timed."""
 
     window_s: float
-    total: Traffic
-    requests: list[Traffic]
-    round_trips: dict[str, Times]
+    total: TrafficStats
+    requests: list[TrafficStats]
+    round_trips: dict[str, LatencyStats]
     """Of heartbeats, by the peer's name."""
-    commit: Times | None
-    loop_lag: Times | None
+    commit: LatencyStats | None
+    loop_lag: LatencyStats | None
     stalled: float
     """The share of the last few seconds in which the process was due to run, and did not."""
     cpu: float

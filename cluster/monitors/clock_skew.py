@@ -100,7 +100,7 @@ class ClockSkewMonitor:
 
     def _follow_wall_clock(self) -> None:
         majority_agrees = self._assessment.status is ClockStatus.RIGHT
-        step_s = self._ballots.follow_wall(self._allowed_offset_s, is_shared=majority_agrees)
+        step_s = self._ballots.sync_with_wall_clock(self._allowed_offset_s, is_shared=majority_agrees)
         is_large_step = abs(step_s) > self._allowed_offset_s
         if is_large_step and majority_agrees:
             log.warning("the wall clock stepped, and a majority agrees with it; followed", step_s=round(step_s, 3))

@@ -14,7 +14,7 @@ from functools import partial
 import structlog
 
 from kvstore.cluster.membership.health import HealthFlag, NodeHealth
-from kvstore.cluster.runtime.tasks import Tasks, safely
+from kvstore.cluster.runtime.tasks import Tasks, call_safely
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageEngine, StorageError, WriteLocked
 from kvstore.storage.group_commit import GroupCommit
 
@@ -76,7 +76,7 @@ class DiskMonitor:
     async def run(self) -> None:
         """Looks, for ever."""
         while True:
-            safely(self.check)
+            call_safely(self.check)
             await asyncio.sleep(NEARLY_FULL_INTERVAL_S if self._is_nearly_full else INTERVAL_S)
 
     def check(self) -> None:

@@ -54,7 +54,7 @@ from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.record import Record, ReplicaState
 
 
-class Decision(msgspec.Struct, frozen=True, gc=False):
+class AcceptorDecision(msgspec.Struct, frozen=True, gc=False):
     """What the acceptor decided: the reply may be sent once `state` (and `displaced`) are on disk."""
 
     state: ReplicaState
@@ -71,49 +71,55 @@ NOT_PROMISED_NEXT = Accepted(False)
 class Acceptor:
     """Decides; remembers nothing. Small methods, so that a test can break one rule at a time."""
 
-    def prepare(self, state: ReplicaState, message: Prepare) -> Decision:
+    def prepare(self, state: ReplicaState, message: Prepare) -> AcceptorDecision:
         """Grants the promise when the ballot is above everything promised and accepted."""
         if message.ballot > state.promised and message.ballot > state.ballot:
             promised = ReplicaState(message.ballot, state.record, state.watermark)
-            return Decision(promised, Promised(state.record, state.watermark))
-        return Decision(state, self.refusal(state))
+            return AcceptorDecision(promised, Promised(state.record, state.watermark))
+        return AcceptorDecision(state, self.refusal(state))
 
-    def accept(self, state: ReplicaState, message: Accept) -> Decision:
+    def accept(self, state: ReplicaState, message: Accept) -> AcceptorDecision:
         """Grants the record when it is newer than what is here and no promise stands in its way."""
         record = message.record
         held = state.record
-        if not self.is_sound(record):
-            return Decision(state, Unhealthy("a record has no ballot, or one below its origin; the sender is at fault"))
+        if not self.is_well_formed(record):
+            return AcceptorDecision(
+                state, Unhealthy("a record has no ballot, or one below its origin; the sender is at fault")
+            )
         if held is not None and record.ballot == held.ballot:
             return self.accept_again(state, message)
         if not self.may_accept(state, message):
-            return Decision(state, self.refusal(state))
+            return AcceptorDecision(state, self.refusal(state))
         promised = max(state.promised, message.next_ballot or record.ballot)
         displaced = held if self.displaces(held, record) else None
         if held is not None and (held.fences is not None or held.requests is not None):
-            record = self.inheriting(self.fenced(record, held), held)
+            record = self.with_requests_of(self.with_fences_of(record, held), held)
             displaced = displaced and displaced.without_fences()  # they stay here
         if record.requests is not None and not message.next_ballot:
             # A tombstone is purged when the floor passes its promise, which must not happen before it passes these ids.
             newest_ms = max((entry.id.created_ms for entry in record.requests.entries), default=0)
             if (record.value is None or record.expires_at_ms) and newest_ms > unix_ms_of(promised):
                 promised = ballot_of(newest_ms, 0, 0)
-        is_promised = promised == message.next_ballot and self.knew_fences(message, record)
+        is_promised = promised == message.next_ballot and self.sender_knew_fences_and_requests(message, record)
         reply = PROMISED_NEXT if is_promised else NOT_PROMISED_NEXT
-        return Decision(ReplicaState(promised, record), reply, displaced)
+        return AcceptorDecision(ReplicaState(promised, record), reply, displaced)
 
-    def accept_again(self, state: ReplicaState, message: Accept) -> Decision:
+    def accept_again(self, state: ReplicaState, message: Accept) -> AcceptorDecision:
         """The record is here already; the promise that rides along still counts, and so do its fences."""
         assert state.record is not None, "a ballot that is here bears a record"
         if state.version != message.record.version:
-            return Decision(state, Unhealthy("one ballot came with two different writes; the sender is at fault"))
+            return AcceptorDecision(
+                state, Unhealthy("one ballot came with two different writes; the sender is at fault")
+            )
         promised = max(state.promised, message.next_ballot)
-        record = self.inheriting(self.fenced(state.record, message.record), message.record)
+        record = self.with_requests_of(self.with_fences_of(state.record, message.record), message.record)
         if promised != state.promised or record is not state.record:
             state = ReplicaState(promised, record)
-        return Decision(state, Accepted(promised == message.next_ballot and self.knew_fences(message, record)))
+        return AcceptorDecision(
+            state, Accepted(promised == message.next_ballot and self.sender_knew_fences_and_requests(message, record))
+        )
 
-    def restore(self, state: ReplicaState, record: Record | None, promised: int) -> Decision:
+    def restore(self, state: ReplicaState, record: Record | None, promised: int) -> AcceptorDecision:
         """What a round settled that left this replica out takes the place of what it forgot.
 
         Not a door past the rule: until this is on disk the replica takes part in nothing for the key, and what it may
@@ -128,18 +134,22 @@ class Acceptor:
             displaced = held if self.displaces(held, record) else None
         if kept is not None and record is not None and held is not None:
             kept = (
-                self.fenced(self.fenced(kept, held), record)
+                self.with_fences_of(self.with_fences_of(kept, held), record)
                 .with_inherited_requests(held)
                 .with_inherited_requests(record)
             )
         promised = max(promised, state.promised, kept.ballot if kept is not None else NONE)
-        return Decision(ReplicaState(promised, kept, NONE if kept else state.watermark), Accepted(False), displaced)
+        return AcceptorDecision(
+            ReplicaState(promised, kept, NONE if kept else state.watermark), Accepted(False), displaced
+        )
 
-    def sealed(self, state: ReplicaState, message: Accept, seal: int) -> Decision | None:
+    def refuse_below_barrier(self, state: ReplicaState, message: Accept, seal: int) -> AcceptorDecision | None:
         """The refusal of what is new and at or below a seal (cluster/replica/barriers.py); None for all else."""
         if message.record.ballot > seal or message.record.ballot == state.ballot:
             return None
-        return Decision(state, self.refusal(ReplicaState(max(state.promised, seal), state.record, state.watermark)))
+        return AcceptorDecision(
+            state, self.refusal(ReplicaState(max(state.promised, seal), state.record, state.watermark))
+        )
 
     def may_accept(self, state: ReplicaState, message: Accept) -> bool:
         """The rule, and the courtesy of a weak write to a strong proposer."""
@@ -149,23 +159,23 @@ class Acceptor:
             return False
         return ballot > accepted and ballot >= state.promised
 
-    def is_sound(self, record: Record) -> bool:
+    def is_well_formed(self, record: Record) -> bool:
         """Whether the record can have come from a proposer that keeps the rules (proposer.py)."""
         return NONE < record.version <= record.ballot
 
-    def fenced(self, record: Record, other: Record) -> Record:
+    def with_fences_of(self, record: Record, other: Record) -> Record:
         """The record with the other's fences joined to its own; itself (`is`) where they add nothing."""
         return record.with_fences(other.fences)
 
-    def inheriting(self, record: Record, earlier: Record) -> Record:
+    def with_requests_of(self, record: Record, earlier: Record) -> Record:
         """Return the record with the logged requests that its proposer could not know (rule 6)."""
         return record.with_inherited_requests(earlier)
 
-    def knew_fences(self, message: Accept, record: Record) -> bool:
+    def sender_knew_fences_and_requests(self, message: Accept, record: Record) -> bool:
         """Return True if the sender knew all fences and all logged requests of the record that is here now."""
         if record.requests is not message.record.requests and record.requests != message.record.requests:
             return False
-        return record.fences is None or self.fenced(message.record, record) is message.record
+        return record.fences is None or self.with_fences_of(message.record, record) is message.record
 
     def displaces(self, held: Record | None, record: Record) -> bool:
         """Whether accepting `record` pushes out a weak write that nothing newer and weak replaces."""

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Generator
 
-from kvstore.cluster.model.changes import RENEW
+from kvstore.cluster.model.changes import FORCED_READ_BACK
 from kvstore.cluster.protocol.messages import Accept, Accepted, PeerResult, Refused
-from kvstore.cluster.protocol.quorum import Votes
-from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest, Step
+from kvstore.cluster.protocol.quorum import VoteCounter
+from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest, Step
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
 
-class Spread:
+class ExtraReplication:
     """Brings one settled record to `needed` replicas. `slots` may be looked at from outside at any moment."""
 
-    def __init__(self, key: bytes, record: Record, *, needed: int, majority: int, votes: Votes = len) -> None:
+    def __init__(self, key: bytes, record: Record, *, needed: int, majority: int, votes: VoteCounter = len) -> None:
         self.key = key
         self.record = record
         self.needed = needed
@@ -33,15 +33,15 @@ class Spread:
         attempt = 0
         while True:
             accept = Accept(self.key, self.record, NONE, yielding=self.record.weak)
-            answers = yield SendRequest(accept, self.needed, grants=self.is_there, hedge=True)
-            self.node_ids = tuple(node_id for node_id, answer in answers if self.is_there(answer))
+            answers = yield SendRequest(accept, self.needed, grants=self.has_record, hedge=True)
+            self.node_ids = tuple(node_id for node_id, answer in answers if self.has_record(answer))
             if self._votes(self.node_ids) >= self.needed:
                 return self.node_ids
             if attempt:  # not late, then, but kept away by a promise: a round of its own brings it past that
-                yield Propose(RENEW, self.majority)
+                yield Propose(FORCED_READ_BACK, self.majority)
             attempt += 1
-            yield Pause(attempt)
+            yield Backoff(attempt)
 
-    def is_there(self, answer: PeerResult) -> bool:
+    def has_record(self, answer: PeerResult) -> bool:
         """Whether the replica has the record on disk, or one accepted after it."""
         return type(answer) is Accepted or (type(answer) is Refused and answer.ballot > self.record.ballot)

@@ -3,8 +3,8 @@
 Two nodes have a part in each wait (cluster/locks/): the desk, on the node that the client is connected to, and the
 keeper, on the primary of the lock's key.
 
-    desk to keeper      LockAcquire, LockStep, LockWaiting, LockWithdraw, LockLook
-    keeper to desk      LockConfirm, LockOffer, LockMuster
+    desk to keeper      LockAcquire, LockStep, RegisterWaiters, LockWithdraw, InspectLocks
+    keeper to desk      LockConfirm, LockOffer, CollectWaiters
 """
 
 from __future__ import annotations
@@ -13,15 +13,24 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from kvstore.cluster.model.locks.outcomes import LockBusy, LockGranted, LockLost, LockQueued, LockReleased, WaiterShown
-from kvstore.cluster.model.locks.state import Wish
-from kvstore.cluster.model.requests import Overloaded, Unavailable, Unknown
+from kvstore.cluster.model.locks.outcomes import (
+    LockBusy,
+    LockGranted,
+    LockNotHeld,
+    LockQueued,
+    LockReleased,
+    WaiterStatus,
+)
+from kvstore.cluster.model.locks.state import LockRequest
+from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown
 
 LockKey = Annotated[bytes, msgspec.Meta(min_length=1, max_length=1_024)]
-Ended = LockGranted | LockReleased | LockBusy | LockLost | LockQueued | Unavailable | Overloaded | Unknown
+LockStepOutcome = (
+    LockGranted | LockReleased | LockBusy | LockNotHeld | LockQueued | ReplicasUnavailable | NodeOverloaded | Unknown
+)
 
 
-class Waiting(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class QueuedWaiter(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Somebody who waits."""
 
     key: LockKey
@@ -29,51 +38,51 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Of the node that the client is connected to."""
     number: int
     """By which that node knows it."""
-    stamp: int
+    ticket: int
     """Its place in the line; 0 where no keeper has given it one yet."""
-    wish: Wish
+    request: LockRequest
 
     @property
-    def place(self) -> tuple[int, int, int]:
+    def sort_key(self) -> tuple[int, int, int]:
         """What the line is sorted by."""
-        return self.stamp, self.node_id, self.number
+        return self.ticket, self.node_id, self.number
 
 
 # -- replies ---------------------------------------------------------------------------------------------------
 
 
-class LockEnded(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
+class LockStepReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
     """What became of a step."""
 
-    outcome: Ended
+    outcome: LockStepOutcome
 
 
-class LockNoted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
+class LockQueueReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
     """Those who wait stand in the line, at these places."""
 
-    stamps: list[tuple[int, int]]
+    tickets: list[tuple[int, int]]
     """(number, stamp)"""
 
 
-class LockAnswered(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=43):
+class LockWaiterReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=43):
     """Whether the client still waits, or was told."""
 
     yes: bool | None
     """None: nobody can say whether it was told, for an earlier run of this node knew it, or it was long ago."""
 
 
-class LockMustered(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=44):
+class CollectWaitersReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=44):
     """All who wait here for the locks of a partition."""
 
-    waiting: list[Waiting]
+    waiting: list[QueuedWaiter]
 
 
-class LocksLooked(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=45):
+class InspectLocksReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=45):
     """In the order in which they were asked for: how many wait, and how long each grant still stands."""
 
-    lines: list[tuple[int, list[tuple[int, float]]]]
+    queues: list[tuple[int, list[tuple[int, float]]]]
     """(waiters, [(fence, seconds left)])"""
-    heads: list[list[WaiterShown]] = []
+    first_waiters: list[list[WaiterStatus]] = []
     """Who stands first in each line; older nodes don't say."""
 
 
@@ -83,8 +92,8 @@ class LocksLooked(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=45
 class LockAcquire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
     """Grant the wish; if others hold the lock, put it in the line if it waits, and say so at once."""
 
-    grant: ClassVar[type] = LockEnded
-    waiting: Waiting
+    reply_type: ClassVar[type] = LockStepReply
+    waiting: QueuedWaiter
     waits: bool
     budget_ms: int
     """Milliseconds left when it was sent, for the attempt, not for the wait."""
@@ -93,57 +102,59 @@ class LockAcquire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41
 class LockStep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
     """Renew what this token holds, or give it back."""
 
-    grant: ClassVar[type] = LockEnded
+    reply_type: ClassVar[type] = LockStepReply
     key: LockKey
     token: bytes
     is_release: bool
     budget_ms: int
 
 
-class LockWaiting(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=43):
+class RegisterWaiters(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=43):
     """These wait here for locks that you keep."""
 
-    grant: ClassVar[type] = LockNoted
-    waiting: list[Waiting]
+    reply_type: ClassVar[type] = LockQueueReply
+    waiting: list[QueuedWaiter]
 
 
 class LockWithdraw(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=44):
     """This one waits no longer."""
 
-    grant: ClassVar[type] = LockNoted
+    reply_type: ClassVar[type] = LockQueueReply
     key: LockKey
     node_id: int
     number: int
 
 
-class LockLook(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=45):
+class InspectLocks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=45):
     """How long are the lines, and the leases? With the value of each lock's register, as it was just read."""
 
-    grant: ClassVar[type] = LocksLooked
+    reply_type: ClassVar[type] = InspectLocksReply
     locks: list[tuple[LockKey, bytes]]
 
 
 class LockConfirm(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=46):
     """Does it still wait? Its turn may have come."""
 
-    grant: ClassVar[type] = LockAnswered
+    reply_type: ClassVar[type] = LockWaiterReply
     number: int
 
 
 class LockOffer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=47):
     """Its wish is granted: tell its client."""
 
-    grant: ClassVar[type] = LockAnswered
+    reply_type: ClassVar[type] = LockWaiterReply
     number: int
     granted: LockGranted
 
 
-class LockMuster(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=48):
+class CollectWaiters(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=48):
     """I keep the locks of this partition from now on: who waits for them with you?"""
 
-    grant: ClassVar[type] = LockMustered
+    reply_type: ClassVar[type] = CollectWaitersReply
     partition: int
 
 
-LockRequest = LockAcquire | LockStep | LockWaiting | LockWithdraw | LockLook | LockConfirm | LockOffer | LockMuster
-LockReply = LockEnded | LockNoted | LockAnswered | LockMustered | LocksLooked
+LockPeerRequest = (
+    LockAcquire | LockStep | RegisterWaiters | LockWithdraw | InspectLocks | LockConfirm | LockOffer | CollectWaiters
+)
+LockPeerReply = LockStepReply | LockQueueReply | LockWaiterReply | CollectWaitersReply | InspectLocksReply

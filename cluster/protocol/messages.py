@@ -11,31 +11,31 @@ from typing import ClassVar
 
 import msgspec
 
-from kvstore.cluster.model.changes import Merge, Put, Settle
+from kvstore.cluster.model.changes import Merge, PutChange, ReadBack
 from kvstore.cluster.model.intents import TransactionStep
 from kvstore.cluster.model.keys import Key
-from kvstore.cluster.model.operations import Edit, Edited, InvalidValue
-from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown, Written
-from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat
-from kvstore.cluster.protocol.lock_messages import LockReply, LockRequest
-from kvstore.cluster.protocol.prepared import Summary
-from kvstore.cluster.protocol.rebalancing_messages import MovingReply, MovingRequest
+from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationResult
+from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply
+from kvstore.cluster.protocol.lock_messages import LockPeerReply, LockPeerRequest
+from kvstore.cluster.protocol.prepared import RecordSummary
+from kvstore.cluster.protocol.rebalancing_messages import RebalancingReply, RebalancingRequest
 from kvstore.cluster.protocol.repair_messages import Inventory, RaisePromise, RepairReply, RepairRequest
 from kvstore.cluster.protocol.snapshot_messages import SnapshotReply, SnapshotRequest
-from kvstore.cluster.protocol.stats_messages import AskStats, Stats
-from kvstore.cluster.protocol.trace_messages import Recount, Recounted
-from kvstore.cluster.protocol.watch_messages import AskExpiring, Expiring, Follow, Notes
+from kvstore.cluster.protocol.stats_messages import StatsReply, StatsRequest
+from kvstore.cluster.protocol.trace_messages import FetchSpans, FetchSpansReply
+from kvstore.cluster.protocol.watch_messages import ChangeLogPage, ExpiringKeys, ListExpiringKeys, ReadChangeLog
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
 
-UNSEEN = -1
+UNKNOWN_BALLOT = -1
 """In place of a ballot: it is not known."""
 
 # -- replies ---------------------------------------------------------------------------------------------------
 
 
-class Held(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
+class RecordReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
     """A replica's record (without the value where only its ballots were asked for); None if it has none."""
 
     record: Record | None
@@ -43,7 +43,7 @@ class Held(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
     """The value was left out."""
 
 
-class Digests(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=30):
+class DigestReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=30):
     """Under which ballots the keys' records are on this replica's disk, in the order asked."""
 
     ballots: list[int]
@@ -56,7 +56,7 @@ class Promised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
     """The ballot is promised; this is the record accepted so far."""
 
     record: Record | None
-    floor: Ballot = NONE
+    watermark: Ballot = NONE
     """Where there is no record: nothing as old as this may come back."""
 
 
@@ -69,7 +69,7 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
 class AcceptedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=39):
     """What became of an AcceptMany: all of its records are on this replica's disk, but for those left out."""
 
-    left: list[int]
+    skipped: list[int]
     """Places of the accepts that this replica did not grant at once. Nothing is said of why: ask again, one by one."""
     unpromised: list[int]
     """Places of those that it granted without the promise of the next ballot."""
@@ -78,10 +78,10 @@ class AcceptedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3
 class PromisedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     """What became of a PrepareMany: all of its ballots are promised, but for those left out."""
 
-    left: list[int]
+    skipped: list[int]
     """Places of the keys that this replica did not promise, or of which it holds what bears fences. Nothing is said of
     why: ask again, one by one."""
-    summaries: list[Summary] | None = None
+    summaries: list[RecordSummary] | None = None
     """The response to `wants_summaries`, one for each prepare. Older nodes send None."""
 
 
@@ -121,38 +121,47 @@ class NoReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=26):
     sent: bool
 
 
-class Settled(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
+class ReadBackResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
     """What a Settle, or a Merge that found something newer, left on a majority."""
 
     record: Record | None
     replicas: tuple[str, ...]
 
 
-Change = Put | Merge | Settle | Edit | TransactionStep
-Outcome = Written | Conflict | Unavailable | Overloaded | Unknown | Settled | Edited | InvalidValue
+Change = PutChange | Merge | ReadBack | AtomicOperation | TransactionStep
+ChangeOutcome = (
+    WriteOk
+    | Conflict
+    | ReplicasUnavailable
+    | NodeOverloaded
+    | Unknown
+    | ReadBackResult
+    | OperationResult
+    | InvalidValue
+)
 
 
-class Running(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
+class TxnRunningReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
     """Whether the attempt is."""
 
-    is_so: bool
+    is_running: bool
 
 
-class Forwarded(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=27):
+class ForwardReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=27):
     """How a change ended that was handed to the primary."""
 
-    outcome: Outcome
+    outcome: ChangeOutcome
 
 
-class ForwardedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
+class ForwardManyReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     """How some of the puts of a ForwardMany ended, by their places in it."""
 
-    outcomes: list[tuple[int, Outcome]]
+    outcomes: list[tuple[int, ChangeOutcome]]
     is_last: bool
     """All have ended: no more of these follow."""
 
 
-class Scanned(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=28):
+class ScanReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=28):
     """A replica's keys in byte order; `complete` is False when it has more behind the last."""
 
     entries: list[ScanEntry]
@@ -162,10 +171,10 @@ class Scanned(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=28):
 # -- requests --------------------------------------------------------------------------------------------------
 
 
-class Read(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+class ReadRecord(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """Tell your record of this key, with its value or only its ballots."""
 
-    grant: ClassVar[type] = Held
+    reply_type: ClassVar[type] = RecordReply
     key: Key
     value: bool
 
@@ -173,7 +182,7 @@ class Read(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 class DigestRead(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
     """Tell the ballots of your records of these keys, as far as that takes no waiting."""
 
-    grant: ClassVar[type] = Digests
+    reply_type: ClassVar[type] = DigestReply
     keys: list[Key]
     wants_sizes: bool = False
     """Asks for the sizes of the values in place of the ballots. Older nodes ignore it, and send no sizes."""
@@ -182,7 +191,7 @@ class DigestRead(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
 class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     """Promise to accept nothing below this ballot."""
 
-    grant: ClassVar[type] = Promised
+    reply_type: ClassVar[type] = Promised
     key: Key
     ballot: Ballot
 
@@ -190,7 +199,7 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 class PrepareMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
     """Prepares of different keys. Each is decided on its own, and the reply contains no values."""
 
-    grant: ClassVar[type] = PromisedMany
+    reply_type: ClassVar[type] = PromisedMany
     prepares: list[Prepare]
     wants_summaries: bool = False
     """Asks which record each key holds, for changes that depend on it. Older nodes ignore the field."""
@@ -199,7 +208,7 @@ class PrepareMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9)
 class Accept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     """Take this record, and promise next_ballot with it if that is not NONE."""
 
-    grant: ClassVar[type] = Accepted
+    reply_type: ClassVar[type] = Accepted
     key: Key
     record: Record
     next_ballot: Ballot
@@ -210,20 +219,20 @@ class Accept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
 class AcceptMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
     """Accepts of different keys, each to be decided for itself."""
 
-    grant: ClassVar[type] = AcceptedMany
+    reply_type: ClassVar[type] = AcceptedMany
     accepts: list[Accept]
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     """Be the proposer of this change. Dropped when it arrives with its time used up."""
 
-    grant: ClassVar[type] = Forwarded
+    reply_type: ClassVar[type] = ForwardReply
     key: Key
     change: Change
     needed: int
     budget_ms: int
     """Milliseconds left when it was sent."""
-    passes: int = 0
+    hops: int = 0
     """How often former primaries have passed it on. Older nodes skip it."""
 
 
@@ -231,8 +240,8 @@ class ForwardMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8)
     """Be the proposer of these puts: those of one batch that have this primary. Each is a change for itself, and told
     of as soon as it has ended: so this is the one request with several replies (has_more)."""
 
-    grant: ClassVar[type] = ForwardedMany
-    puts: list[tuple[Key, Put]]
+    reply_type: ClassVar[type] = ForwardManyReply
+    puts: list[tuple[Key, PutChange]]
     needed: int
     budget_ms: int
 
@@ -240,37 +249,37 @@ class ForwardMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8)
 class Scan(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
     """Tell your keys from here on, tombstones included."""
 
-    grant: ClassVar[type] = Scanned
+    reply_type: ClassVar[type] = ScanReply
     prefix: bytes
     after: bytes | None
     limit: int
     values: bool
 
 
-class AskRunning(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
+class IsTxnRunning(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
     """Is your attempt of a transaction with this number still under way?"""
 
-    grant: ClassVar[type] = Running
+    reply_type: ClassVar[type] = TxnRunningReply
     number: int
 
 
 class UnderEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
     """A request of a conversation that runs under this epoch, whichever its node has entered since."""
 
-    grant: ClassVar[type] = object
+    reply_type: ClassVar[type] = object
     epoch: int
-    request: Read | DigestRead | Prepare | PrepareMany | Accept | AcceptMany | Scan | RepairRequest
+    request: ReadRecord | DigestRead | Prepare | PrepareMany | Accept | AcceptMany | Scan | RepairRequest
 
 
-class OnTopology(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=51):
+class TopologyRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=51):
     """A request to the register of the topology (cluster/rebalancing/topology_register.py); its key is the epoch."""
 
-    grant: ClassVar[type] = object
-    request: Read | Prepare | Accept
+    reply_type: ClassVar[type] = object
+    request: ReadRecord | Prepare | Accept
 
 
-Request = (
-    Read
+PeerRequest = (
+    ReadRecord
     | DigestRead
     | Prepare
     | PrepareMany
@@ -280,21 +289,21 @@ Request = (
     | ForwardMany
     | Scan
     | Heartbeat
-    | AskRunning
-    | AskStats
-    | Recount
-    | Follow
-    | AskExpiring
+    | IsTxnRunning
+    | StatsRequest
+    | FetchSpans
+    | ReadChangeLog
+    | ListExpiringKeys
     | SnapshotRequest
     | RepairRequest
-    | LockRequest
+    | LockPeerRequest
     | UnderEpoch
-    | OnTopology
-    | MovingRequest
+    | TopologyRequest
+    | RebalancingRequest
 )
 PeerReply = (
-    Held
-    | Digests
+    RecordReply
+    | DigestReply
     | Promised
     | PromisedMany
     | Accepted
@@ -302,43 +311,43 @@ PeerReply = (
     | Refused
     | Unhealthy
     | WrongEpoch
-    | Forwarded
-    | ForwardedMany
-    | Scanned
-    | Alive
-    | Running
-    | Stats
-    | Recounted
-    | Notes
-    | Expiring
+    | ForwardReply
+    | ForwardManyReply
+    | ScanReply
+    | HeartbeatReply
+    | TxnRunningReply
+    | StatsReply
+    | FetchSpansReply
+    | ChangeLogPage
+    | ExpiringKeys
     | SnapshotReply
     | RepairReply
-    | LockReply
-    | MovingReply
+    | LockPeerReply
+    | RebalancingReply
 )
 PeerResult = PeerReply | NoReply
 """What the asking side gets: a reply, or the news that none will come."""
-ReplicaRequest = Read | Prepare | Accept
+ReplicaRequest = ReadRecord | Prepare | Accept
 Respond = Callable[[int, PeerReply], None]
 """Called with the token that a request came with and the reply: once, unless that says that it has more."""
 
 
 def has_more(reply: PeerReply) -> bool:
     """Whether others follow to the same request."""
-    return type(reply) is ForwardedMany and not reply.is_last
+    return type(reply) is ForwardManyReply and not reply.is_last
 
 
-def may_be_behind(request: Request) -> bool:
+def allows_previous_epoch(request: PeerRequest) -> bool:
     """Whether it is granted to a node that is one epoch behind: not where its answer is taken to be of that epoch."""
-    return not isinstance(request, Heartbeat | RaisePromise | Inventory | OnTopology | MovingRequest)
+    return not isinstance(request, Heartbeat | RaisePromise | Inventory | TopologyRequest | RebalancingRequest)
 
 
-def is_harmless(request: Request) -> bool:
+def is_safe_with_bad_clock(request: PeerRequest) -> bool:
     """Whether the request may be granted to a node whose clock is off: it brings no ballot, and no write, of that one.
 
     Without heartbeats nobody would learn that the clock is right again.
     """
     kind = type(request.request if type(request) is UnderEpoch else request)
     if kind is Forward:
-        return type(request.change) is Settle  # type: ignore[union-attr]
-    return kind is Heartbeat or kind is Read or kind is DigestRead or kind is Scan or kind is AskStats
+        return type(request.change) is ReadBack  # type: ignore[union-attr]
+    return kind is Heartbeat or kind is ReadRecord or kind is DigestRead or kind is Scan or kind is StatsRequest

@@ -27,29 +27,29 @@ PREPARED_MS_MAX = 60_000
 PREPARED_MAX = 131_072
 """Keys with a prepared ballot: as many as the cache holds small records of. About 250 bytes each, so 32 MB; a key that
 falls out pays one more round trip."""
-PREPARED_STEP = 1_024
+EVICTION_BATCH = 1_024
 """So many fall out together."""
 
 
-class Prepared(NamedTuple):
+class PreparedBallot(NamedTuple):
     """The ballot, and the record that a majority held when they promised it."""
 
     ballot: int
     base: Record | None
-    floor: int = NONE
+    watermark: int = NONE
     """If there is no record: the ballot up to which the key may have been deleted and purged."""
 
 
-Summary = tuple[int, int, int]
+RecordSummary = tuple[int, int, int]
 """Identifies the record that a replica held when it promised: its ballot, the digest of its request log, the floor."""
 
 
-def summary_of(record: Record | None, floor: int) -> Summary:
+def summary_of(record: Record | None, floor: int) -> RecordSummary:
     """Return the summary of a record that has no fences."""
     return (NONE, 0, floor) if record is None else (record.ballot, request_log_digest(record.requests), NONE)
 
 
-def prepared_from(ballot: int, own: ReplicaState | None, summaries: Iterable[Summary]) -> Prepared | None:
+def prepared_from(ballot: int, own: ReplicaState | None, summaries: Iterable[RecordSummary]) -> PreparedBallot | None:
     """Return the prepared ballot if the majority that promised it holds the same record as this node's replica.
 
     The replicas then need not send their values. Return None if any of them holds something else.
@@ -62,7 +62,7 @@ def prepared_from(ballot: int, own: ReplicaState | None, summaries: Iterable[Sum
         if held_ballot != own_ballot or held_log != own_log:
             return None
         highest_floor = max(highest_floor, floor)
-    return Prepared(ballot, own.record, highest_floor)
+    return PreparedBallot(ballot, own.record, highest_floor)
 
 
 class PreparedBallots:
@@ -84,14 +84,14 @@ class PreparedBallots:
     def put(self, key: bytes, ballot: int, base: Record | None, floor: int = NONE) -> None:
         """Remembers that a majority has `base` and promised `ballot`."""
         if len(self._ballots) >= PREPARED_MAX:
-            for oldest in list(islice(self._ballots, PREPARED_STEP)):  # one by one, the search for it grows each time
+            for oldest in list(islice(self._ballots, EVICTION_BATCH)):  # one by one, the search for it grows each time
                 del self._ballots[oldest]
         if base is None:
             self._ballots[key] = (ballot, NONE, floor, None)
         else:
             self._ballots[key] = (ballot, base.ballot, fences_digest(base.fences), base.requests)
 
-    def take(self, key: bytes, expired_up_to: int | None = None) -> Prepared | None:
+    def take(self, key: bytes, expired_up_to: int | None = None) -> PreparedBallot | None:
         """The prepared ballot, gone from here; None if there is none or it is not worth trying.
 
         expired_up_to: what that has just said, from those who take many.
@@ -103,10 +103,10 @@ class PreparedBallots:
         if state is None:
             return None
         if (record := state.record) is None:
-            return Prepared(found[0], None, found[2]) if (state.promised, NONE) == found[:2] else None
+            return PreparedBallot(found[0], None, found[2]) if (state.promised, NONE) == found[:2] else None
         if (state.promised, record.ballot, fences_digest(record.fences), record.requests) != found:
             return None
-        return Prepared(found[0], record)
+        return PreparedBallot(found[0], record)
 
     def clear(self) -> None:
         """Forgets all, as a change of epoch demands."""

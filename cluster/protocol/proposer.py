@@ -45,25 +45,25 @@ from collections.abc import Callable, Generator
 
 import msgspec
 
-from kvstore.cluster.model.changes import OLDEST, Compute, Merge, Put, Settle, is_unconditional_put
+from kvstore.cluster.model.changes import LOWEST_BALLOT, Compute, Merge, PutChange, ReadBack, is_unconditional_put
 from kvstore.cluster.model.intents import TransactionStep, WriteIntent
-from kvstore.cluster.model.operations import Edit
+from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import newest
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,
     Change,
-    Held,
     PeerReply,
     Prepare,
     Promised,
-    Read,
+    ReadRecord,
+    RecordReply,
     Refused,
 )
-from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
-from kvstore.cluster.protocol.quorum import Votes
-from kvstore.cluster.protocol.steps import Pause, Replies, SendRequest
+from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
+from kvstore.cluster.protocol.quorum import VoteCounter
+from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 
@@ -74,11 +74,11 @@ class Chosen(msgspec.Struct, frozen=True, gc=False):
     record: Record
     node_ids: tuple[int, ...]
     """The replicas known to have it on disk."""
-    over: Record | None = None
+    base: Record | None = None
     """What the change was applied to, where it had a conversation of its own."""
 
 
-class Refuted(msgspec.Struct, frozen=True, gc=False):
+class ChangeRejected(msgspec.Struct, frozen=True, gc=False):
     """The change does not apply to this record, which is on a majority; of an expired value to its tombstone."""
 
     record: Record | None
@@ -94,8 +94,8 @@ class Uncertain(msgspec.Struct, frozen=True, gc=False):
     """True if the change was never proposed, because the key's log has its request id for a different operation."""
 
 
-Steps = Generator[SendRequest | Pause, Replies, Chosen | Refuted | Uncertain]
-_STRAIGHT = Put | Compute | TransactionStep
+Steps = Generator[SendRequest | Backoff, Replies, Chosen | ChangeRejected | Uncertain]
+_FAST_PATH_CHANGES = PutChange | Compute | TransactionStep
 
 
 def _no_clock() -> int:
@@ -111,13 +111,13 @@ class Proposer:
         change: Change | Compute,
         *,
         majority: int,
-        tick: Callable[[int], int],
+        new_ballot: Callable[[int], int],
         prepared: PreparedBallots,
         now_ms: Callable[[], int] = _no_clock,
         clock_offset_max_ms: int = 0,
-        votes: Votes = len,
+        votes: VoteCounter = len,
         above: int = NONE,
-        floor: Callable[[], int] = lambda: NONE,
+        watermark: Callable[[], int] = lambda: NONE,
     ) -> None:
         """tick(above) gives a new ballot above that one; now_ms() this node's time, and without one nothing expires.
 
@@ -128,39 +128,39 @@ class Proposer:
         self.change = change
         self.majority = majority
         self._votes = votes
-        self._tick = tick
+        self._new_ballot = new_ballot
         self._prepared = prepared
         self._now_ms = now_ms
         self._clock_offset_max_ms = clock_offset_max_ms
         self._above = change.record.version if isinstance(change, Merge) else above
-        self._request = retries.request_of(change)
-        self._partition_floor = floor
+        self._request_id = retries.request_id_of(change)
+        self._partition_watermark = watermark
         self.may_be_applied = False
         """True once an accept has carried the change, or the log has shown an earlier attempt of it."""
         self.sent: int | None = None
         """The origin of our value once an accept bears it: from here on nobody may say `not applied`."""
         self._sent_under = NONE
         """The lowest ballot of our accepts that may have been chosen."""
-        self._over: Record | None = None
-        self._is_repeatable = isinstance(change, TransactionStep) or self._request is not None
-        self._floor = NONE
+        self._sent_base: Record | None = None
+        self._is_idempotent = isinstance(change, TransactionStep) or self._request_id is not None
+        self._watermark = NONE
         """Up to here the key may have been deleted for good, as those say that promised the last ballot."""
         self.promised = self.accepted = 0
         """How many replicas granted the last prepare, and the last accept."""
 
-    def carry_on(self, begun: Accept) -> Steps:
+    def resume(self, begun: Accept) -> Steps:
         """The whole conversation from where straight_accept() has begun it.
 
         It asks for that accept once more: who has it says so, and it is one accept all the same.
         """
-        self.may_be_applied = self._request is not None
-        if not self._is_repeatable:
+        self.may_be_applied = self._request_id is not None
+        if not self._is_idempotent:
             self.sent = begun.record.version
             self._sent_under = begun.record.ballot
-        ended = yield from self._ask_to_accept(begun, is_new=True)
+        ended = yield from self._send_accept(begun, is_new=True)
         if ended is not None:
             return ended
-        yield Pause(1)
+        yield Backoff(1)
         return (yield from self.run())
 
     def run(self, just_promised: tuple[int, ...] = ()) -> Steps:
@@ -174,29 +174,31 @@ class Proposer:
         while True:
             prepared = self._prepared.take(self.key)
             just_promised = () if attempt else just_promised
-            if prepared is not None and prepared.ballot > self._above and not self._is_renewal:
+            if prepared is not None and prepared.ballot > self._above and not self._must_accept:
                 # one round trip less
                 ballot = prepared.ballot
                 base = prepared.base
                 agreed = just_promised
-                self._floor = prepared.floor
+                self._watermark = prepared.watermark
             else:
-                ballot = self._tick(self._above)
+                ballot = self._new_ballot(self._above)
                 answers = yield SendRequest(Prepare(self.key, ballot), self.majority)
                 promises = self._promises(answers)
                 self.promised = self._votes([node_id for node_id, _ in promises])
                 if self.promised < self.majority:
                     attempt += 1
-                    yield Pause(attempt)
+                    yield Backoff(attempt)
                     continue
-                base = self.with_all_fences(newest([record for _, record in promises]), promises)
+                base = self.with_all_fences_and_requests(newest([record for _, record in promises]), promises)
                 agreed = self._agreed(promises, base)
             if self.is_uncertain(base):
                 return Uncertain(self.sent or NONE, ())
             told = base
-            base = self.marked(self.as_of_now(base), ballot)
-            if isinstance(step := self._apply_once(base, ballot), retries.Status):
-                return Uncertain(NONE, (), is_id_reused=step is retries.Status.REUSED and not self.may_be_applied)
+            base = self.with_reader_fence(self.with_expiry_applied(base), ballot)
+            if isinstance(step := self._apply_once(base, ballot), retries.RequestStatus):
+                return Uncertain(
+                    NONE, (), is_id_reused=step is retries.RequestStatus.REUSED and not self.may_be_applied
+                )
             base, record = step
             is_changed = base is not told or self.may_be_applied
             if is_changed or self.sent is not None:
@@ -205,41 +207,43 @@ class Proposer:
                 agreed = ()
             if self.sent is not None and record is None and base is None:
                 return Uncertain(self.sent, ())
-            renew = self._is_renewal and base is not None
+            renew = self._must_accept and base is not None
             is_prepared = prepared is not None and ballot == prepared.ballot
-            may_ask = not (renew or is_changed) and self.sent is None and self.is_shown_by_reads(base, is_prepared)
+            may_ask = not (renew or is_changed) and self.sent is None and self.can_confirm_by_read(base, is_prepared)
             if record is None and not agreed and may_ask:
-                agreed = yield from self._check_still_settled(base)
+                agreed = yield from self._confirm_by_read(base)
             if record is None and agreed and not renew:
-                self._keep_unspent(ballot, base)
-                return Refuted(base, agreed)
+                self._keep_unused_ballot(ballot, base)
+                return ChangeRejected(base, agreed)
             if record is None and base is None and is_prepared:
                 continue  # The key may exist by now. An absence cannot be proposed again, so a prepare has to show.
             ended = yield from self._accept(ballot, base, record)
             if ended is not None:
                 return ended
             attempt += 1
-            yield Pause(attempt)
+            yield Backoff(attempt)
 
     def _accept(
         self, ballot: int, base: Record | None, record: Record | None
-    ) -> Generator[SendRequest, Replies, Chosen | Refuted | Uncertain | None]:
+    ) -> Generator[SendRequest, Replies, Chosen | ChangeRejected | Uncertain | None]:
         """Proposes `record`, or `base` once more where the change does not apply. None: try again."""
         proposal = record
         if proposal is None:
             assert base is not None, "an absent key is agreed on by every majority"
             proposal = base.with_ballot(ballot, base.weak)
-        elif not self._is_repeatable:
+        elif not self._is_idempotent:
             if not self.is_own(base):  # else an earlier accept of ours may have been chosen, and nothing rules it out
                 self._sent_under = ballot
-                self._over = base
+                self._sent_base = base
             self.sent = proposal.version
-        self.may_be_applied |= record is not None and self._request is not None
+        self.may_be_applied |= record is not None and self._request_id is not None
         # After a merge comes the next weak write, if anything: a promise would stand in its way.
-        next_ballot = NONE if isinstance(self.change, Merge) else self._tick(ballot)
-        return (yield from self._ask_to_accept(Accept(self.key, proposal, next_ballot), record is not None))
+        next_ballot = NONE if isinstance(self.change, Merge) else self._new_ballot(ballot)
+        return (yield from self._send_accept(Accept(self.key, proposal, next_ballot), record is not None))
 
-    def _ask_to_accept(self, accept: Accept, is_new: bool) -> Generator[SendRequest, Replies, Chosen | Refuted | None]:
+    def _send_accept(
+        self, accept: Accept, is_new: bool
+    ) -> Generator[SendRequest, Replies, Chosen | ChangeRejected | None]:
         """is_new: whether it bears the change, and not what was there."""
         answers = yield SendRequest(accept, self.majority)
         node_ids = tuple(node_id for node_id, answer in answers if type(answer) is Accepted)
@@ -250,11 +254,11 @@ class Proposer:
         promising = [node_id for node_id, answer in answers if type(answer) is Accepted and answer.promised_next]
         if self._votes(promising) >= self.majority:
             self._prepared.put(self.key, accept.next_ballot, accept.record)
-        return Chosen(accept.record, node_ids, self._over) if is_new else Refuted(accept.record, node_ids)
+        return Chosen(accept.record, node_ids, self._sent_base) if is_new else ChangeRejected(accept.record, node_ids)
 
     def note_failed_accept(self, answers: Replies) -> None:
         """No majority took it: aim higher. Whatever the refusals say, our value may be somewhere."""
-        self._look_above(answers)
+        self._note_higher_ballots(answers)
 
     def is_uncertain(self, base: Record | None) -> bool:
         """A retry that meets another's newer write can't know what became of its own.
@@ -264,15 +268,17 @@ class Proposer:
         """
         if self.sent is None or isinstance(self.change, Merge) or self.is_own(base):
             return False
-        if isinstance(self.change, Edit) and _write_of(self.as_of_now(base)) != _write_of(self._over):
+        if isinstance(self.change, AtomicOperation) and _write_of(self.with_expiry_applied(base)) != _write_of(
+            self._sent_base
+        ):
             return True
-        return _ballot(base) > self._sent_under or self._floor >= self._sent_under
+        return _ballot(base) > self._sent_under or self._watermark >= self._sent_under
 
-    def is_deleted_for_good(self, base: Record | None) -> bool:
+    def is_purged(self, base: Record | None) -> bool:
         """Whether a merge comes too late: all that was as old is purged. A floor never stands against a record."""
-        return base is None and isinstance(self.change, Merge) and self.change.record.version <= self._floor
+        return base is None and isinstance(self.change, Merge) and self.change.record.version <= self._watermark
 
-    def as_of_now(self, base: Record | None) -> Record | None:
+    def with_expiry_applied(self, base: Record | None) -> Record | None:
         """The tombstone of a base that has expired: by our clock, or by that of who asks, if that is ahead.
 
         A merge does not mind: it compares writes, and tells nobody of a value.
@@ -284,15 +290,17 @@ class Proposer:
         return base.as_tombstone() if base.is_expired(now_ms) else base
 
     @property
-    def _is_renewal(self) -> bool:
+    def _must_accept(self) -> bool:
         """Whether a replica is to be brought along that has promised more: a ballot from before would be below that."""
-        return isinstance(self.change, Settle) and self.change.renew
+        return isinstance(self.change, ReadBack) and self.change.force_accept
 
-    def marked(self, base: Record | None, ballot: int) -> Record | None:
+    def with_reader_fence(self, base: Record | None, ballot: int) -> Record | None:
         """The base bearing the fence of who reads it; itself (`is`) where it does, or nobody's is to be remembered."""
-        return self.change.marked(base, ballot, self._floor) if isinstance(self.change, Settle) else base
+        return (
+            self.change.with_reader_fence(base, ballot, self._watermark) if isinstance(self.change, ReadBack) else base
+        )
 
-    def is_shown_by_reads(self, base: Record | None, is_prepared: bool) -> bool:
+    def can_confirm_by_read(self, base: Record | None, is_prepared: bool) -> bool:
         """Whether a majority that shows this base has it settled: its fences only where an accept of ours bore them."""
         return is_prepared or base is None or base.fences is None
 
@@ -300,63 +308,69 @@ class Proposer:
         """Whether an earlier attempt of this very change was adopted."""
         return self.sent is not None and base is not None and base.version == self.sent
 
-    def _own_again(self, base: Record | None, ballot: int) -> Record | None:
+    def _repropose_own(self, base: Record | None, ballot: int) -> Record | None:
         return base.with_ballot(ballot, base.weak) if base is not None and self.is_own(base) else None
 
     def _apply(self, base: Record | None, ballot: int) -> Record | None:
         """What the change makes of the base; under the origin that it had before, if it was sent before."""
         if base is None:
-            base = _stand_in_for_absence(self.change, ballot, self._floor)
-        record = None if self.is_deleted_for_good(base) else self.change.apply(base, ballot)
-        record = record and retries.successor(self.change, base, record)
+            base = _stand_in_for_absence(self.change, ballot, self._watermark)
+        record = None if self.is_purged(base) else self.change.apply(base, ballot)
+        record = record and retries.with_request_log(self.change, base, record)
         if record is None or self.sent is None or isinstance(self.change, Merge):  # a merge chooses its own origin
             return record
         return msgspec.structs.replace(record, version=self.sent)
 
-    def _apply_once(self, base: Record | None, ballot: int) -> tuple[Record | None, Record | None] | retries.Status:
+    def _apply_once(
+        self, base: Record | None, ballot: int
+    ) -> tuple[Record | None, Record | None] | retries.RequestStatus:
         """Return the base to settle and the record to propose, or the status that forbids to apply the request."""
-        if self._request is None:
-            return base, self._own_again(base, ballot) or self._apply(base, ballot)
-        assert isinstance(self.change, Put | Edit)
-        status = retries.look_up(base, self._request, max(self._floor, self._partition_floor()))
-        if status is retries.Status.UNKNOWN or status is retries.Status.REUSED:
+        if self._request_id is None:
+            return base, self._repropose_own(base, ballot) or self._apply(base, ballot)
+        assert isinstance(self.change, PutChange | AtomicOperation)
+        status = retries.look_up(base, self._request_id, max(self._watermark, self._partition_watermark()))
+        if status is retries.RequestStatus.UNKNOWN or status is retries.RequestStatus.REUSED:
             return status
-        if status is not retries.Status.NEW:
+        if status is not retries.RequestStatus.NEW:
             self.may_be_applied = True
             return base, None
         record = self._apply(base, ballot)
         if record is not None or is_intent(base):
             return base, record
-        return retries.refused(self.change, base or Record(ballot, max(self._floor, OLDEST), False, None)), None
+        return retries.with_logged_refusal(
+            self.change, base or Record(ballot, max(self._watermark, LOWEST_BALLOT), False, None)
+        ), None
 
-    def _check_still_settled(self, base: Record | None) -> Generator[SendRequest, Replies, tuple[int, ...]]:
+    def _confirm_by_read(self, base: Record | None) -> Generator[SendRequest, Replies, tuple[int, ...]]:
         """Before a refusal out of a prepared ballot: is `base` on a majority now?
 
         A read costs no disk write, so it comes before proposing the same record again. Gives the replicas that
         agree, or nothing.
         """
-        answers = yield SendRequest(Read(self.key, value=False), self.majority)
-        held = [(node_id, answer.record) for node_id, answer in answers if type(answer) is Held]
+        answers = yield SendRequest(ReadRecord(self.key, value=False), self.majority)
+        held = [(node_id, answer.record) for node_id, answer in answers if type(answer) is RecordReply]
         agreed = tuple(node_id for node_id, record in held if self.is_same(record, base))
         return agreed if self._votes(agreed) >= self.majority else ()
 
-    def _keep_unspent(self, ballot: int, base: Record | None) -> None:
+    def _keep_unused_ballot(self, ballot: int, base: Record | None) -> None:
         """A ballot that a majority has promised, and no accept has borne, serves the next change."""
         if base is not None:
             self._prepared.put(self.key, ballot, base)
 
     def _promises(self, answers: Replies) -> list[tuple[int, Record | None]]:
-        self._look_above(answers)
+        self._note_higher_ballots(answers)
         promised = [(node_id, answer) for node_id, answer in answers if type(answer) is Promised]
-        self._floor = max((answer.floor for _, answer in promised), default=NONE)
+        self._watermark = max((answer.watermark for _, answer in promised), default=NONE)
         return [(node_id, answer.record) for node_id, answer in promised]
 
-    def _look_above(self, answers: Replies) -> None:
+    def _note_higher_ballots(self, answers: Replies) -> None:
         for _, answer in answers:
             if type(answer) is Refused and answer.highest > self._above:
                 self._above = answer.highest
 
-    def with_all_fences(self, base: Record | None, promises: list[tuple[int, Record | None]]) -> Record | None:
+    def with_all_fences_and_requests(
+        self, base: Record | None, promises: list[tuple[int, Record | None]]
+    ) -> Record | None:
         """Return the newest record with the fences and logged requests of all; itself (`is`) if they add nothing."""
         if base is None:
             return None
@@ -377,23 +391,23 @@ class Proposer:
         return tuple(node_id for node_id, _ in promises) if agree else ()
 
 
-def straight_accept(key: bytes, change: Change | Compute, prepared: Prepared, next_ballot: int) -> Accept | None:
+def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBallot, next_ballot: int) -> Accept | None:
     """What run() would ask for first where nothing stands in the way of a prepared ballot; None where something may.
 
     Whoever sends it has spent the ballot, and goes on with carry_on() unless a majority grants it.
     """
     base = prepared.base
-    if not isinstance(change, _STRAIGHT):
+    if not isinstance(change, _FAST_PATH_CHANGES):
         return None
     if base is None:
-        base = _stand_in_for_absence(change, prepared.ballot, prepared.floor)
+        base = _stand_in_for_absence(change, prepared.ballot, prepared.watermark)
     elif base.expires_at_ms and not is_unconditional_put(change):
         return None  # whether it has expired is for run() to say
-    request = retries.request_of(change)
-    if request is not None and retries.look_up(base, request, prepared.floor) is not retries.Status.NEW:
+    request = retries.request_id_of(change)
+    if request is not None and retries.look_up(base, request, prepared.watermark) is not retries.RequestStatus.NEW:
         return None
     record = change.apply(base, prepared.ballot)
-    return None if record is None else Accept(key, retries.successor(change, base, record), next_ballot)
+    return None if record is None else Accept(key, retries.with_request_log(change, base, record), next_ballot)
 
 
 def is_plain_promise(reply: PeerReply) -> bool:
@@ -404,19 +418,25 @@ def is_plain_promise(reply: PeerReply) -> bool:
     return type(reply) is Promised and (reply.record is None or reply.record.fences is None)
 
 
-def accept_after_promises(key: bytes, put: Put, ballot: int, next_ballot: int) -> Accept:
+def accept_after_promises(key: bytes, put: PutChange, ballot: int, next_ballot: int) -> Accept:
     """What run() would ask a plain put to be accepted with, once a majority has given plain promises of this ballot.
 
     Whoever sends it has spent the ballot, and goes on with carry_on() unless a majority grants it.
     """
     record = put.apply(None, ballot)
     assert record is not None, "a plain put has no condition and no fence"
-    return Accept(key, record if put.request is None else retries.unprepared(put.request, record), next_ballot)
+    return Accept(
+        key, record if put.request_id is None else retries.unprepared_record(put.request_id, record), next_ballot
+    )
 
 
 def _stand_in_for_absence(change: Change | Compute, ballot: int, floor: int) -> Record | None:
     """Return the tombstone that a write of an absent key is applied to. Settle.marked explains its origin."""
-    return Record(ballot, max(floor, OLDEST), False, None) if isinstance(change, Put | Edit | WriteIntent) else None
+    return (
+        Record(ballot, max(floor, LOWEST_BALLOT), False, None)
+        if isinstance(change, PutChange | AtomicOperation | WriteIntent)
+        else None
+    )
 
 
 def _ballot(record: Record | None) -> int:

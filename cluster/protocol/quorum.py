@@ -17,12 +17,12 @@ from enum import Enum
 
 from kvstore.cluster.model.consistency import majority
 
-Votes = Callable[[Collection[int]], int]
+VoteCounter = Callable[[Collection[int]], int]
 """For how many of a key's N replicas the nodes in these slots count."""
 
 
 @dataclass(frozen=True, slots=True)
-class Joint:
+class JointVotes:
     """The Votes of several replica sets at once: nodes count for as much as in the set in which they count least."""
 
     n: int
@@ -60,10 +60,10 @@ class Quorum:
         """Counts one more answer; a refusal and a silence count the same."""
         self.outstanding -= 1
         self.granted += grants
-        return self.verdict
+        return self.result
 
     @property
-    def verdict(self) -> VoteResult:
+    def result(self) -> VoteResult:
         """How the vote stands now."""
         if self.granted >= self.needed:
             return VoteResult.ACHIEVED
@@ -77,7 +77,7 @@ class JointQuorum(Quorum):
 
     __slots__ = ("_granting", "_possible", "_votes")
 
-    def __init__(self, needed: int, asked: Collection[int], votes: Votes) -> None:
+    def __init__(self, needed: int, asked: Collection[int], votes: VoteCounter) -> None:
         super().__init__(needed, len(asked))
         self._votes = votes
         self._possible = set(asked)
@@ -89,13 +89,13 @@ class JointQuorum(Quorum):
         return super().add(grants)
 
     @property
-    def verdict(self) -> VoteResult:
+    def result(self) -> VoteResult:
         """How the vote stands now."""
         if self._votes(self._granting) >= self.needed:
             return VoteResult.ACHIEVED
         return VoteResult.IMPOSSIBLE if self._votes(self._possible) < self.needed else VoteResult.PENDING
 
 
-def quorum_of(needed: int, asked: Collection[int], votes: Votes) -> Quorum:
+def quorum_of(needed: int, asked: Collection[int], votes: VoteCounter) -> Quorum:
     """The count of one vote among the nodes in these slots."""
     return Quorum(needed, len(asked)) if votes is len else JointQuorum(needed, asked, votes)

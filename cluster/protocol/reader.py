@@ -7,7 +7,7 @@ Here, because a promise may forbid that write, there is a third step: the primar
     ask     a majority tells its ballots, the nearest also its value: the same ballot everywhere is the answer
     again   otherwise all tell their records: a majority on one ballot is the answer
     write   otherwise the newest record goes to all, as an ordinary accept: once a majority has it, it is the answer
-    settle  otherwise NeedsSettling: a CASPaxos round that changes nothing
+    settle  otherwise NeedsReadBack: a CASPaxos round that changes nothing
 
 Ballots are compared, never values: equal values can come from two writes.
 """
@@ -19,9 +19,9 @@ from collections.abc import Generator, Mapping
 import msgspec
 
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.messages import Accept, Accepted, Held, Read
-from kvstore.cluster.protocol.quorum import Votes
-from kvstore.cluster.protocol.steps import Pause, Replies, SendRequest
+from kvstore.cluster.protocol.messages import Accept, Accepted, ReadRecord, RecordReply
+from kvstore.cluster.protocol.quorum import VoteCounter
+from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
@@ -34,17 +34,19 @@ class Agreed(msgspec.Struct, frozen=True, gc=False):
     """The replicas that answered: at least as many as were asked for, the majority that holds it among them."""
 
 
-class NeedsSettling(msgspec.Struct, frozen=True, gc=False):
+class NeedsReadBack(msgspec.Struct, frozen=True, gc=False):
     """A promise stands in the way of the write-back."""
 
 
-Steps = Generator[SendRequest | Pause, Replies, Agreed | NeedsSettling]
+Steps = Generator[SendRequest | Backoff, Replies, Agreed | NeedsReadBack]
 
 
 class StrongRead:
     """One read of one key."""
 
-    def __init__(self, key: bytes, *, majority: int, needed: int, first: tuple[int, ...], votes: Votes = len) -> None:
+    def __init__(
+        self, key: bytes, *, majority: int, needed: int, first: tuple[int, ...], votes: VoteCounter = len
+    ) -> None:
         """first: whom to ask first, nearest in front; at least `needed` of the key's replicas."""
         self.key = key
         self.majority = majority
@@ -58,7 +60,7 @@ class StrongRead:
         """The whole conversation."""
         nearest = self.first[0]
         answers = yield SendRequest(
-            Read(self.key, value=False), self.needed, self.first, value_from=nearest, hedge=True
+            ReadRecord(self.key, value=False), self.needed, self.first, value_from=nearest, hedge=True
         )
         held = self._hold(answers)
         agreed = self._agreement(held)
@@ -66,15 +68,15 @@ class StrongRead:
             return agreed
         attempt = 0
         while True:
-            answers = yield SendRequest(Read(self.key, value=True), self.needed, linger=True)
+            answers = yield SendRequest(ReadRecord(self.key, value=True), self.needed, linger=True)
             held = self._hold(answers)
             if self._votes(held) >= self.needed:
                 agreed = self._agreement(held)
                 return agreed if agreed is not None else (yield from self.write_back(held))
             attempt += 1
-            yield Pause(attempt)
+            yield Backoff(attempt)
 
-    def write_back(self, held: dict[int, Record | None]) -> Generator[SendRequest, Replies, Agreed | NeedsSettling]:
+    def write_back(self, held: dict[int, Record | None]) -> Generator[SendRequest, Replies, Agreed | NeedsReadBack]:
         """Puts the newest record on a majority before it is returned."""
         record = newest(list(held.values()))
         assert record is not None, "replicas that all hold nothing agree"
@@ -83,11 +85,11 @@ class StrongRead:
         answers = yield SendRequest(Accept(self.key, record, NONE, yielding=record.weak), self.majority)
         taken: dict[int, Record | None] = {node_id: record for node_id, answer in answers if type(answer) is Accepted}
         self.held = held | taken
-        return Agreed(record, tuple(self.held)) if self._votes(taken) >= self.majority else NeedsSettling()
+        return Agreed(record, tuple(self.held)) if self._votes(taken) >= self.majority else NeedsReadBack()
 
     def _hold(self, answers: Replies) -> dict[int, Record | None]:
         """The records by slot; a digest's value is missing, which _agreement() makes up for."""
-        self.held = {node_id: answer.record for node_id, answer in answers if type(answer) is Held}
+        self.held = {node_id: answer.record for node_id, answer in answers if type(answer) is RecordReply}
         return self.held
 
     def _agreement(self, held: dict[int, Record | None]) -> Agreed | None:
@@ -105,7 +107,7 @@ class StrongRead:
         return Agreed(record, tuple(held))
 
 
-class Newest(msgspec.Struct, frozen=True, gc=False):
+class NewestRecord(msgspec.Struct, frozen=True, gc=False):
     """The newest record among those that answered."""
 
     record: Record | None
@@ -115,7 +117,7 @@ class Newest(msgspec.Struct, frozen=True, gc=False):
 class WeakRead:
     """One weak or eventual read: the newest of what `needed` replicas hold, and no promise beyond that."""
 
-    def __init__(self, key: bytes, *, needed: int, first: tuple[int, ...], votes: Votes = len) -> None:
+    def __init__(self, key: bytes, *, needed: int, first: tuple[int, ...], votes: VoteCounter = len) -> None:
         """first: whom to ask before anybody else."""
         self.key = key
         self.needed = needed
@@ -123,21 +125,21 @@ class WeakRead:
         self._votes = votes
         self.held: dict[int, Record | None] = {}
 
-    def run(self) -> Generator[SendRequest | Pause, Replies, Newest]:
+    def run(self) -> Generator[SendRequest | Backoff, Replies, NewestRecord]:
         """The whole conversation."""
-        answers = yield SendRequest(Read(self.key, value=True), self.needed, self.first, hedge=True)
+        answers = yield SendRequest(ReadRecord(self.key, value=True), self.needed, self.first, hedge=True)
         attempt = 0
         while True:
-            self.held = held = {node_id: answer.record for node_id, answer in answers if type(answer) is Held}
+            self.held = held = {node_id: answer.record for node_id, answer in answers if type(answer) is RecordReply}
             if self._votes(held) >= self.needed:
-                return Newest(newest(list(held.values())), tuple(held))
+                return NewestRecord(newest(list(held.values())), tuple(held))
             if attempt:
-                yield Pause(attempt)
+                yield Backoff(attempt)
             attempt += 1
-            answers = yield SendRequest(Read(self.key, value=True), self.needed)
+            answers = yield SendRequest(ReadRecord(self.key, value=True), self.needed)
 
 
-def shared_ballot(ballots: Mapping[int, int], majority: int, votes: Votes) -> int | None:
+def shared_ballot(ballots: Mapping[int, int], majority: int, votes: VoteCounter) -> int | None:
     """Of these ballots, by slot, the one that a majority holds; None where there is none."""
     for ballot in ballots.values():
         if votes([node_id for node_id in ballots if ballots[node_id] == ballot]) >= majority:

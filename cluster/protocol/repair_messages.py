@@ -20,7 +20,7 @@ class RootsCompared(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     """Which of the partitions asked about differ here, and floors that stand higher here than the asker said."""
 
     differing: list[int]
-    floors: list[tuple[int, Ballot]]
+    watermarks: list[tuple[int, Ballot]]
 
 
 class LeavesCompared(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32):
@@ -41,12 +41,12 @@ class EntriesCompared(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 class CompareRoots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
     """Are these your sums, too? With the asker's own floors."""
 
-    grant: ClassVar[type] = RootsCompared
+    reply_type: ClassVar[type] = RootsCompared
     node_id: int
     """Of the node that asks."""
     roots: list[tuple[int, int]]
     """(partition, sum of the whole of it)"""
-    floors: list[tuple[int, Ballot]]
+    watermarks: list[tuple[int, Ballot]]
     differed: list[int] | None = None
     """The partitions in which keys differed when the asker last compared them with you; None if it never did."""
 
@@ -54,7 +54,7 @@ class CompareRoots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 class CompareLeaves(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
     """Which leaves of this partition have other sums with you?"""
 
-    grant: ClassVar[type] = LeavesCompared
+    reply_type: ClassVar[type] = LeavesCompared
     partition: int
     sums: bytes
 
@@ -62,7 +62,7 @@ class CompareLeaves(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
 class CompareEntries(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
     """What differs in these leaves? Here are the digests of all that I hold in them."""
 
-    grant: ClassVar[type] = EntriesCompared
+    reply_type: ClassVar[type] = EntriesCompared
     first: int
     """The first leaf."""
     count: int
@@ -92,7 +92,7 @@ class PartitionRepaired(msgspec.Struct, frozen=True, array_like=True, gc=False, 
 class RepairPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     """Compare this partition with its other replicas now, and bring them together."""
 
-    grant: ClassVar[type] = PartitionRepaired
+    reply_type: ClassVar[type] = PartitionRepaired
     partition: int
     budget_ms: int
 
@@ -100,7 +100,7 @@ class RepairPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 # -- deleting for good -----------------------------------------------------------------------------------------
 
 
-class Gated(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=34):
+class BarrierReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=34):
     """Whether nothing as old as the floor is kept aside, hinted or under way on this member, nor has been since it
     was gated."""
 
@@ -111,20 +111,20 @@ class Gated(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=34):
     """Rows of this replica that would go, when the gate was put up."""
 
 
-class Gate(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
+class RaiseBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
     """From now on begin nothing at or below this ballot in this partition."""
 
-    grant: ClassVar[type] = Gated
+    reply_type: ClassVar[type] = BarrierReply
     partition: int
-    floor: Ballot
+    watermark: Ballot
 
 
-class Confirm(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
+class ConfirmBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
     """Has the gate held?"""
 
-    grant: ClassVar[type] = Gated
+    reply_type: ClassVar[type] = BarrierReply
     partition: int
-    floor: Ballot
+    watermark: Ballot
 
 
 class Purged(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=35):
@@ -137,9 +137,9 @@ class Purged(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=35):
 class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
     """All replicas are equal up to this floor, and nobody keeps anything as old: raise yours to it."""
 
-    grant: ClassVar[type] = Purged
+    reply_type: ClassVar[type] = Purged
     partition: int
-    floor: Ballot
+    watermark: Ballot
 
 
 # -- recovering a replica that lost its memory -----------------------------------------------------------------
@@ -148,19 +148,19 @@ class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
 class PromiseRaised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=36):
     """Every key of the partition has that promise here, or a higher one."""
 
-    floor: Ballot
+    watermark: Ballot
     """Up to here what is absent here is deleted for good."""
 
 
 class RaisePromise(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
     """Promise this ballot for every key of this partition: the prepare of a round over all of them."""
 
-    grant: ClassVar[type] = PromiseRaised
+    reply_type: ClassVar[type] = PromiseRaised
     partition: int
     ballot: Ballot
 
 
-class Inventoried(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
+class InventoryReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
     """A page of what this replica holds of a partition, committed."""
 
     rows: list[RowSummary]
@@ -170,15 +170,30 @@ class Inventoried(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37
 class Inventory(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
     """What do you hold of this partition? In order of (place, key), from behind `after` on."""
 
-    grant: ClassVar[type] = Inventoried
+    reply_type: ClassVar[type] = InventoryReply
     partition: int
     after: tuple[int, bytes] | None
     limit: int
 
 
 RepairRequest = (
-    CompareRoots | CompareLeaves | CompareEntries | Gate | Confirm | Purge | RaisePromise | Inventory | RepairPartition
+    CompareRoots
+    | CompareLeaves
+    | CompareEntries
+    | RaiseBarrier
+    | ConfirmBarrier
+    | Purge
+    | RaisePromise
+    | Inventory
+    | RepairPartition
 )
 RepairReply = (
-    RootsCompared | LeavesCompared | EntriesCompared | Gated | Purged | PromiseRaised | Inventoried | PartitionRepaired
+    RootsCompared
+    | LeavesCompared
+    | EntriesCompared
+    | BarrierReply
+    | Purged
+    | PromiseRaised
+    | InventoryReply
+    | PartitionRepaired
 )

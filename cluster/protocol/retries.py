@@ -20,30 +20,30 @@ from enum import Enum
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from kvstore.cluster.model.changes import Put
-from kvstore.cluster.model.operations import Edit, Edited, InvalidValue
-from kvstore.cluster.model.requests import ConditionKind, Conflict, Unknown, Written
-from kvstore.cluster.protocol.quorum import Votes
+from kvstore.cluster.model.changes import PutChange
+from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationResult
+from kvstore.cluster.model.requests import ConditionKind, Conflict, Unknown, WriteOk
+from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
 
-KEPT_MS = 600_000
+RETENTION_MS = 600_000
 """How long an entry stays in a short log."""
 LONG_LOG = 16
-LONG_LOG_KEPT_MS = 20_000
+LONG_LOG_RETENTION_MS = 20_000
 """A longer log travels with every write of a busy key, so it keeps entries only for as long as a failover can take."""
 ENTRIES_MAX = 2_048
 """Twice the number of writes that can wait at one key."""
-UNPREPARED_KEPT_MS = 60_000
+UNPREPARED_RETENTION_MS = 60_000
 """A put that skips the prepare gives up the entries that are older than this, so that replicas need not merge them."""
 
-Result = Written | Edited | Conflict | InvalidValue
+LoggedResult = WriteOk | OperationResult | Conflict | InvalidValue
 _encode = msgpack.Encoder().encode
-_decode = msgpack.Decoder(Edited | Conflict | InvalidValue).decode
+_decode = msgpack.Decoder(OperationResult | Conflict | InvalidValue).decode
 
 
-class Status(Enum):
+class RequestStatus(Enum):
     """What a log says about a request for which it has no result."""
 
     NEW = "new"
@@ -52,14 +52,14 @@ class Status(Enum):
     """The log has this id for a different operation."""
 
 
-def request_of(change: object) -> RequestId | None:
+def request_id_of(change: object) -> RequestId | None:
     """Return the id of a retry-safe write, and None for any other change."""
-    return change.request if type(change) is Put or type(change) is Edit else None
+    return change.request_id if type(change) is PutChange or type(change) is AtomicOperation else None
 
 
-def look_up(base: Record | None, request: RequestId, floor: int = NONE) -> int | bytes | Status:
+def look_up(base: Record | None, request: RequestId, floor: int = NONE) -> int | bytes | RequestStatus:
     """Return the logged result of the request, or its status. Tombstones up to `floor` may be gone with their logs."""
-    status = Status.UNKNOWN if floor and request.created_ms <= unix_ms_of(floor) else Status.NEW
+    status = RequestStatus.UNKNOWN if floor and request.created_ms <= unix_ms_of(floor) else RequestStatus.NEW
     if base is None or (log := base.requests) is None:
         return status
     for entry in log.entries:
@@ -67,11 +67,11 @@ def look_up(base: Record | None, request: RequestId, floor: int = NONE) -> int |
         if logged.client == request.client:
             if logged.number == request.number:
                 if logged != request:
-                    return Status.REUSED
-                return Status.UNKNOWN if entry.result is None else entry.result
+                    return RequestStatus.REUSED
+                return RequestStatus.UNKNOWN if entry.result is None else entry.result
             if logged.finished_below > request.number:
-                status = Status.UNKNOWN
-    return Status.UNKNOWN if is_forgotten(log, request) else status
+                status = RequestStatus.UNKNOWN
+    return RequestStatus.UNKNOWN if is_forgotten(log, request) else status
 
 
 def is_forgotten(log: RequestLog, request: RequestId) -> bool:
@@ -79,52 +79,52 @@ def is_forgotten(log: RequestLog, request: RequestId) -> bool:
     return request.created_ms <= log.forgotten_ms
 
 
-def logged_outcome(record: Record | None, request: RequestId, replicas: tuple[str, ...]) -> Result | None:
+def logged_outcome(record: Record | None, request: RequestId, replicas: tuple[str, ...]) -> LoggedResult | None:
     """Return the request's outcome from a record that these replicas have settled; None if it has no result."""
     result = look_up(record, request)
-    if isinstance(result, Status):
+    if isinstance(result, RequestStatus):
         return None
     if isinstance(result, int):
-        return Written(result, len(replicas), replicas)
-    outcome: Edited | Conflict | InvalidValue = _decode(result)
+        return WriteOk(result, len(replicas), replicas)
+    outcome: OperationResult | Conflict | InvalidValue = _decode(result)
     if isinstance(outcome, Conflict):
         return replace(outcome, acks=len(replicas), replicas=replicas)
     return replace(outcome, replicas=replicas)
 
 
-def successor(change: object, base: Record | None, record: Record) -> Record:
+def with_request_log(change: object, base: Record | None, record: Record) -> Record:
     """Return `record`, which the change made of `base`, with the log of `base` and the change's own entry."""
     log = base.requests if base is not None else None
-    if type(change) is Put and change.request is not None:
-        log = _appended(log, change.request, record.version)
-    elif type(change) is Edit and change.request is not None:
-        log = _appended(log, change.request, _encode(change.outcome(base, record.version, ())))
+    if type(change) is PutChange and change.request_id is not None:
+        log = _appended(log, change.request_id, record.version)
+    elif type(change) is AtomicOperation and change.request_id is not None:
+        log = _appended(log, change.request_id, _encode(change.outcome(base, record.version, ())))
     elif log is not None:
-        log = _pruned(list(log.entries), log.forgotten_ms, unix_ms_of(record.ballot) - KEPT_MS)
+        log = _pruned(list(log.entries), log.forgotten_ms, unix_ms_of(record.ballot) - RETENTION_MS)
     return record if log is record.requests else replace(record, requests=log)
 
 
-def refused(change: Put | Edit, base: Record) -> Record:
+def with_logged_refusal(change: PutChange | AtomicOperation, base: Record) -> Record:
     """Return `base` with the refusal of the change in its log; `base` itself if the change can never apply again."""
-    assert change.request is not None
+    assert change.request_id is not None
     if change.condition.kind == ConditionKind.IF_VERSION and base.version > change.condition.version:
         return base  # Versions only grow.
-    refusal = change.conflict(base, ()) if isinstance(change, Put) else change.outcome(base, NONE, ())
-    return replace(base, requests=_appended(base.requests, change.request, _encode(refusal)))
+    refusal = change.conflict(base, ()) if isinstance(change, PutChange) else change.outcome(base, NONE, ())
+    return replace(base, requests=_appended(base.requests, change.request_id, _encode(refusal)))
 
 
-def unprepared(request: RequestId, record: Record) -> Record:
+def unprepared_record(request: RequestId, record: Record) -> Record:
     """Return the record of a put that skips the prepare, with a partial log that has only this put."""
     entries = (LoggedRequest(request, record.version),)
-    return replace(record, requests=RequestLog(entries, request.created_ms - UNPREPARED_KEPT_MS, is_partial=True))
+    return replace(record, requests=RequestLog(entries, request.created_ms - UNPREPARED_RETENTION_MS, is_partial=True))
 
 
-def in_doubt(outcome: object, needed: int) -> object:
+def outcome_of_retry(outcome: object, needed: int) -> object:
     """Return the outcome of a second attempt, which proves nothing about the first unless it is a result."""
-    return outcome if isinstance(outcome, Result | Unknown) else Unknown(needed, 0, (), None)
+    return outcome if isinstance(outcome, LoggedResult | Unknown) else Unknown(needed, 0, (), None)
 
 
-def votes_of_log_keepers(votes: Votes, keeps_logs: Callable[[int], bool]) -> Votes:
+def count_only_with_request_logs(votes: VoteCounter, keeps_logs: Callable[[int], bool]) -> VoteCounter:
     """Count only replicas that keep request logs. A quorum with an older release could miss an applied request."""
     return lambda node_ids: votes([node_id for node_id in node_ids if keeps_logs(node_id)])
 
@@ -137,7 +137,7 @@ def _appended(log: RequestLog | None, request: RequestId, result: int | bytes) -
     finished_below = request.finished_below
     entries = [entry for entry in log.entries if entry.id.number >= finished_below or entry.id.client != client]
     entries.append(new)
-    kept_ms = LONG_LOG_KEPT_MS if len(entries) > LONG_LOG else KEPT_MS
+    kept_ms = LONG_LOG_RETENTION_MS if len(entries) > LONG_LOG else RETENTION_MS
     return _pruned(entries, log.forgotten_ms, request.created_ms - kept_ms)
 
 

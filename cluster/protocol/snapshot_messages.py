@@ -9,14 +9,14 @@ from msgspec import Struct
 from kvstore.storage.record import Record
 
 
-class Noted(Struct, frozen=True, array_like=True, gc=False, tag=70):
+class SnapshotAck(Struct, frozen=True, array_like=True, gc=False, tag=70):
     """It is done."""
 
     values: int = 0
     """After Resume: about how many the whole cluster has, by one partition."""
 
 
-class CutPage(Struct, frozen=True, array_like=True, gc=False, tag=71):
+class ReadSnapshotReply(Struct, frozen=True, array_like=True, gc=False, tag=71):
     """What a replica held at the cut."""
 
     records: dict[bytes, Record]
@@ -24,38 +24,38 @@ class CutPage(Struct, frozen=True, array_like=True, gc=False, tag=71):
     """The key up to which that is all; None where nothing follows."""
 
 
-class Pause(Struct, frozen=True, array_like=True, gc=False, tag=70):
+class PauseCommits(Struct, frozen=True, array_like=True, gc=False, tag=70):
     """Remember what you hold now, and commit nothing until you are told to resume."""
 
-    grant: ClassVar[type] = Noted
+    reply_type: ClassVar[type] = SnapshotAck
     snapshot: str
     epoch: int
 
 
-class Resume(Struct, frozen=True, array_like=True, gc=False, tag=71):
+class ResumeCommits(Struct, frozen=True, array_like=True, gc=False, tag=71):
     """All who take part have paused. Granted only by who still does."""
 
-    grant: ClassVar[type] = Noted
+    reply_type: ClassVar[type] = SnapshotAck
     snapshot: str
 
 
-class ReadCut(Struct, frozen=True, array_like=True, gc=False, tag=72):
+class ReadSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=72):
     """Tell what you held then, behind this key."""
 
-    grant: ClassVar[type] = CutPage
+    reply_type: ClassVar[type] = ReadSnapshotReply
     snapshot: str
     epoch: int
     after: bytes
 
 
-class DropCut(Struct, frozen=True, array_like=True, gc=False, tag=73):
+class DropSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=73):
     """Forget it, and resume if you have not."""
 
-    grant: ClassVar[type] = Noted
+    reply_type: ClassVar[type] = SnapshotAck
     snapshot: str
     is_saved: bool = False
     """Whether a whole backup was made of it."""
 
 
-SnapshotRequest = Pause | Resume | ReadCut | DropCut
-SnapshotReply = Noted | CutPage
+SnapshotRequest = PauseCommits | ResumeCommits | ReadSnapshot | DropSnapshot
+SnapshotReply = SnapshotAck | ReadSnapshotReply

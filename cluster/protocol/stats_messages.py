@@ -7,16 +7,16 @@ from typing import ClassVar
 
 import msgspec
 
-from kvstore.cluster.model.stats import Figures
+from kvstore.cluster.model.stats import StatsSample
 
 
-class Stats(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=85):
+class StatsReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=85):
     """The figures of the member that was asked."""
 
-    figures: Figures
+    sample: StatsSample
 
 
-class AskStats(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=85):
+class StatsRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=85):
     """Tell how you have been doing."""
 
-    grant: ClassVar[type] = Stats
+    reply_type: ClassVar[type] = StatsReply

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from kvstore.cluster.protocol.messages import Change, PeerResult, Request
+from kvstore.cluster.protocol.messages import Change, PeerRequest, PeerResult
 
 Replies = list[tuple[int, PeerResult]]
 """(slot of the replica, what came from it), in the order of arrival."""
@@ -20,7 +20,7 @@ Replies = list[tuple[int, PeerResult]]
 class SendRequest(msgspec.Struct, frozen=True, gc=False):
     """Ask replicas, and go on when `needed` have granted, or no longer can."""
 
-    request: Request
+    request: PeerRequest
     needed: int
     node_ids: tuple[int, ...] | None = None
     """Whom to ask; None is every replica of the key."""
@@ -32,11 +32,11 @@ class SendRequest(msgspec.Struct, frozen=True, gc=False):
     """Go on after a moment even without enough, so that others can be asked."""
     linger: bool = False
     """With enough, wait a moment more for the rest."""
-    hear_out: bool = False
+    wait_for_all: bool = False
     """Without hope for enough, wait for the rest all the same: what nobody took may be begun anew."""
 
 
-class Pause(msgspec.Struct, frozen=True, gc=False):
+class Backoff(msgspec.Struct, frozen=True, gc=False):
     """Wait a moment, longer with each attempt, before the next one."""
 
     attempt: int
@@ -49,4 +49,4 @@ class Propose(msgspec.Struct, frozen=True, gc=False):
     needed: int
 
 
-Step = SendRequest | Pause | Propose
+Step = SendRequest | Backoff | Propose

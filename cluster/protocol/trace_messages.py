@@ -7,11 +7,11 @@ from typing import ClassVar
 
 import msgspec
 
-BUDGET_S = 3.0
+FETCH_SPANS_TIMEOUT_S = 3.0
 """How long a coordinator waits for the others to tell their parts."""
 
 
-class Cause(StrEnum):
+class DelayCause(StrEnum):
     """What time is spent on."""
 
     DOOR = "door"
@@ -28,31 +28,31 @@ class Cause(StrEnum):
     COORDINATOR = "coordinator"
 
 
-class Span(msgspec.Struct, frozen=True):
+class TraceSpan(msgspec.Struct, frozen=True):
     """A stretch of a request's way."""
 
     what: str
     node: str
-    cause: Cause
+    cause: DelayCause
     """Of the time that none of the spans within it accounts for."""
     start_ms: float
     end_ms: float
     awaited: bool = True
     """Whether the span around it waited for it."""
-    spans: tuple[Span, ...] = ()
+    spans: tuple[TraceSpan, ...] = ()
 
 
-class Recounted(msgspec.Struct, frozen=True, array_like=True, tag=80):
+class FetchSpansReply(msgspec.Struct, frozen=True, array_like=True, tag=80):
     """What it did, in milliseconds from when it read the request; None where it does not remember."""
 
-    span: Span | None
+    span: TraceSpan | None
 
 
-class Recount(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=80):
+class FetchSpans(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=80):
     """What did you do between my request of this number and your reply?"""
 
-    grant: ClassVar[type] = Recounted
-    asker: str
+    reply_type: ClassVar[type] = FetchSpansReply
+    requester: str
     number: int
     key: bytes | None
     as_primary: bool

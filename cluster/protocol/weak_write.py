@@ -24,24 +24,32 @@ from typing import cast
 import msgspec
 
 from kvstore.cluster.model.changes import Merge
-from kvstore.cluster.model.requests import Unknown, Written
-from kvstore.cluster.protocol.extra_replication import Spread
-from kvstore.cluster.protocol.messages import Accept, Accepted, NoReply, Outcome, PeerResult, Refused, Settled
-from kvstore.cluster.protocol.quorum import Votes
-from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest, Step
+from kvstore.cluster.model.requests import Unknown, WriteOk
+from kvstore.cluster.protocol.extra_replication import ExtraReplication
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    Accepted,
+    ChangeOutcome,
+    NoReply,
+    PeerResult,
+    ReadBackResult,
+    Refused,
+)
+from kvstore.cluster.protocol.quorum import VoteCounter
+from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest, Step
 from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.record import Record
 
 
-class Taken(msgspec.Struct, frozen=True, gc=False):
+class WriteAcknowledged(msgspec.Struct, frozen=True, gc=False):
     """Enough replicas have the write on disk, or something newer that supersedes it."""
 
 
-class Stuck(msgspec.Struct, frozen=True, gc=False):
+class WriteBlocked(msgspec.Struct, frozen=True, gc=False):
     """It can't be brought in now."""
 
 
-class Outrun(msgspec.Struct, frozen=True, gc=False):
+class RestartAbove(msgspec.Struct, frozen=True, gc=False):
     """It surely is nowhere, and an origin from too far ahead stands in its way: begin anew, above this ballot."""
 
     highest: int
@@ -60,7 +68,7 @@ class WeakWrite:
         replicas: int,
         name_of: Callable[[int], str],
         horizon: Callable[[int], int] = lambda ballot: BALLOT_MAX,
-        votes: Votes = len,
+        votes: VoteCounter = len,
         node_ids: Collection[int] = (),
     ) -> None:
         """horizon(ballot): above it lies no origin that a clock which is right gave out by now.
@@ -78,15 +86,15 @@ class WeakWrite:
         self._name_of = name_of
         self.version = record.version
         """The version to report. A merge gives the write a new one if it orders the write after an edit."""
-        self.taken: set[str] = set()
+        self.acknowledged_by: set[str] = set()
         """The names of the replicas that acknowledged it."""
         self.may_be_applied = False
         """Whether anybody may hold it, or come to: nobody may say `not applied` then."""
-        self.must_be_kept = False
+        self.is_displaced = False
         """Whether it was refused and not merged: then it must be kept aside on disk."""
-        self.lost: list[int] = []
+        self.unreachable: list[int] = []
         """The slots from which no answer will come to the latest round."""
-        self.met_wrong_clock = False
+        self.saw_future_version = False
         """Whether a replica holds what only a clock that is wrong can have written."""
 
     @property
@@ -94,45 +102,46 @@ class WeakWrite:
         """What replicas are asked first. May have been sent before run() by whoever says so in may_be_applied."""
         return Accept(self.key, self.record, NONE, yielding=True)
 
-    def run(self) -> Generator[Step, Replies, Taken | Stuck | Outrun]:
+    def run(self) -> Generator[Step, Replies, WriteAcknowledged | WriteBlocked | RestartAbove]:
         """The whole conversation."""
         yielding = True
         attempt = 0
         while True:
             answers = yield from self._accept(yielding)
-            if self._is_enough:
-                return Taken()
-            if self._may_begin_anew(answers):
-                return Outrun(max(answer.highest for _, answer in answers if type(answer) is Refused))
-            if any(self.stands_back(answer) for _, answer in answers):
+            if self._has_quorum:
+                return WriteAcknowledged()
+            if self._may_restart(answers):
+                return RestartAbove(max(answer.highest for _, answer in answers if type(answer) is Refused))
+            if any(self.needs_merge(answer) for _, answer in answers):
                 outcome = yield from self._merge()
-                if isinstance(outcome, Settled) and self._is_too_far(outcome.record):
-                    return Stuck()
-                if isinstance(outcome, Settled) and outcome.record is not None and not self._is_enough:
-                    yield from self._spread(outcome.record)
-                if self._is_enough:
-                    return Taken()
+                if isinstance(outcome, ReadBackResult) and self._is_from_future(outcome.record):
+                    return WriteBlocked()
+                if isinstance(outcome, ReadBackResult) and outcome.record is not None and not self._has_quorum:
+                    yield from self._replicate_further(outcome.record)
+                if self._has_quorum:
+                    return WriteAcknowledged()
                 if not yielding:
-                    return Stuck()
+                    return WriteBlocked()
                 yielding = False
             elif not self.may_be_applied:
-                return Stuck()  # nothing was sent to anybody
+                return WriteBlocked()  # nothing was sent to anybody
             else:
                 attempt += 1
-                yield Pause(attempt)
+                yield Backoff(attempt)
 
     @property
-    def _is_enough(self) -> bool:
+    def _has_quorum(self) -> bool:
         if self._votes is len:
-            return len(self.taken) >= self.needed
+            return len(self.acknowledged_by) >= self.needed
         return (
-            self._votes([node_id for node_id in self._node_ids if self._name_of(node_id) in self.taken]) >= self.needed
+            self._votes([node_id for node_id in self._node_ids if self._name_of(node_id) in self.acknowledged_by])
+            >= self.needed
         )
 
-    def _may_begin_anew(self, answers: Replies) -> bool:
+    def _may_restart(self, answers: Replies) -> bool:
         """Whether a record from afar stands in the way, and no replica has the write, nor could take it any more."""
         refusals = [answer for _, answer in answers if type(answer) is Refused]
-        if self.may_be_applied or not any(map(self.is_from_afar, refusals)):
+        if self.may_be_applied or not any(map(self.has_future_version, refusals)):
             return False
         return all(refusal.highest > self.record.ballot for refusal in refusals)
 
@@ -140,67 +149,71 @@ class WeakWrite:
         before = self.may_be_applied
         self.may_be_applied = True
         accept = self.first_accept if yielding else Accept(self.key, self.record, NONE)
-        answers = yield SendRequest(accept, self.needed, grants=self.is_taken, hedge=True, hear_out=True)
+        answers = yield SendRequest(accept, self.needed, grants=self.is_acknowledged, hedge=True, wait_for_all=True)
         kinds = [answer for _, answer in answers]
-        self.lost = [node_id for node_id, answer in answers if type(answer) is NoReply]
-        self.met_wrong_clock = self.met_wrong_clock or any(map(self.is_from_afar, kinds))
+        self.unreachable = [node_id for node_id, answer in answers if type(answer) is NoReply]
+        self.saw_future_version = self.saw_future_version or any(map(self.has_future_version, kinds))
         surely_nowhere = len(answers) == self.replicas and all(
-            is_surely_without(answer, self.record) for answer in kinds
+            is_certainly_not_accepted(answer, self.record) for answer in kinds
         )
         self.may_be_applied = before or not surely_nowhere
-        self.taken.update(self._name_of(node_id) for node_id, answer in answers if self.is_taken(answer))
-        self.must_be_kept = self.must_be_kept or any(self.stands_back(answer) for answer in kinds)
+        self.acknowledged_by.update(
+            self._name_of(node_id) for node_id, answer in answers if self.is_acknowledged(answer)
+        )
+        self.is_displaced = self.is_displaced or any(self.needs_merge(answer) for answer in kinds)
         return answers
 
-    def _merge(self) -> Generator[Step, Replies, Outcome]:
+    def _merge(self) -> Generator[Step, Replies, ChangeOutcome]:
         before = self.may_be_applied
         self.may_be_applied = True
         # A Propose is sent its outcome where an Ask is sent answers.
-        outcome = cast(Outcome, (yield Propose(Merge(self.record, is_pending=True), max(self.needed, self.majority))))
-        if isinstance(outcome, Written | Settled):
-            self.must_be_kept = False
-        if isinstance(outcome, Settled) and self._is_too_far(outcome.record):
-            self.met_wrong_clock = True
+        outcome = cast(
+            ChangeOutcome, (yield Propose(Merge(self.record, is_pending=True), max(self.needed, self.majority)))
+        )
+        if isinstance(outcome, WriteOk | ReadBackResult):
+            self.is_displaced = False
+        if isinstance(outcome, ReadBackResult) and self._is_from_future(outcome.record):
+            self.saw_future_version = True
             # What settled there was written with a wrong clock. This write may have been there before it, and gone.
             return outcome
-        if isinstance(outcome, Written | Settled):
-            self.taken.update(outcome.replicas)
+        if isinstance(outcome, WriteOk | ReadBackResult):
+            self.acknowledged_by.update(outcome.replicas)
             self.version = self._version_after(outcome)
         elif not isinstance(outcome, Unknown):
             self.may_be_applied = before
         return outcome
 
-    def _version_after(self, merge: Written | Settled) -> int:
-        if isinstance(merge, Written):
+    def _version_after(self, merge: WriteOk | ReadBackResult) -> int:
+        if isinstance(merge, WriteOk):
             return merge.version
         found = merge.record  # another node may have merged this write first
         is_this_write = found is not None and found.value_version == self.record.version
         return found.version if found is not None and is_this_write else self.record.version
 
-    def _spread(self, settled: Record) -> Generator[Step, Replies, None]:
+    def _replicate_further(self, settled: Record) -> Generator[Step, Replies, None]:
         """The key is settled on something newer on a majority, but more replicas were asked for."""
-        node_ids = yield from Spread(
+        node_ids = yield from ExtraReplication(
             self.key, settled, needed=self.needed, majority=self.majority, votes=self._votes
         ).run()
-        self.taken.update(map(self._name_of, node_ids))
+        self.acknowledged_by.update(map(self._name_of, node_ids))
 
-    def is_taken(self, answer: PeerResult) -> bool:
+    def is_acknowledged(self, answer: PeerResult) -> bool:
         """Whether this answer acknowledges the write."""
-        return is_taken(answer, self.record) and not self.is_from_afar(answer)
+        return is_acknowledged(answer, self.record) and not self.has_future_version(answer)
 
-    def stands_back(self, answer: PeerResult) -> bool:
+    def needs_merge(self, answer: PeerResult) -> bool:
         """Whether a merge round has to bring the write in at this replica."""
-        return type(answer) is Refused and not self.is_taken(answer)
+        return type(answer) is Refused and not self.is_acknowledged(answer)
 
-    def is_from_afar(self, answer: PeerResult) -> bool:
+    def has_future_version(self, answer: PeerResult) -> bool:
         """Whether the replica holds what only a clock that is wrong can have written."""
         return type(answer) is Refused and answer.version > self._horizon(self.record.ballot)
 
-    def _is_too_far(self, settled: Record | None) -> bool:
+    def _is_from_future(self, settled: Record | None) -> bool:
         return settled is not None and settled.version > self._horizon(self.record.ballot)
 
 
-def is_taken(answer: PeerResult, record: Record) -> bool:
+def is_acknowledged(answer: PeerResult, record: Record) -> bool:
     """Whether the replica has the weak record on disk, or a newer weak record that supersedes it.
 
     Superseded counts only by a newer *weak* record: that one is itself never dropped without being kept aside,
@@ -211,7 +224,7 @@ def is_taken(answer: PeerResult, record: Record) -> bool:
     return type(answer) is Refused and answer.weak and answer.version >= record.version
 
 
-def is_surely_without(answer: PeerResult, record: Record) -> bool:
+def is_certainly_not_accepted(answer: PeerResult, record: Record) -> bool:
     """Whether the replica surely did not accept it by this message: it refused, could not, or was never asked.
 
     That it holds this very write (superseded by itself) says the contrary.

@@ -15,13 +15,13 @@ from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.steps import Join, MembershipStep, Replace, add_step
 from kvstore.cluster.membership.topology import ChangePhase, Member, Topology
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.rebalancing_messages import Weigh, Weighed
+from kvstore.cluster.protocol.rebalancing_messages import MeasurePartition, MeasurePartitionReply
 from kvstore.cluster.rebalancing import readiness
 from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown, Loss, Plan, Progress
 from kvstore.cluster.rebalancing.plans import id_of, loss_of, plan_of
 from kvstore.cluster.rebalancing.rebalancer import Mover
 from kvstore.cluster.rebalancing.topology_register import Cell, EpochEnded, TopologyRegister
-from kvstore.cluster.runtime.tasks import until
+from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.storage.ballot import NODE_IDS_MAX
 
 CALL_S = 3.0
@@ -85,7 +85,7 @@ class Admin:
         topology, staged = await self._cell()
         if not staged.staged:
             raise ChangeRefused("Nothing is staged; stage a step first, such as `kvstore cluster join NAME`")
-        await until(lambda: not self._dead(topology), SILENCE_S)
+        await poll_until(lambda: not self._dead(topology), SILENCE_S)
         plan, begun = await self._plan(topology, staged.staged)
         if begun is None or plan.refusals:
             raise ChangeRefused(f"Nothing was changed: {'; and '.join(plan.refusals)}")
@@ -123,7 +123,7 @@ class Admin:
             alive = filter(parts.context.transport.is_alive, parts.topology().by_node_id)
             return [node_id for node_id in alive if not parts.context.peer_health.supports_rebalancing(node_id)]
 
-        await until(lambda: not older(), SILENCE_S)
+        await poll_until(lambda: not older(), SILENCE_S)
         topology = parts.topology()
         if parts.node_id not in topology.by_node_id or not topology.epoch:
             raise ChangeUnavailable("This node is no member of a cluster. Nothing was changed; ask a member")
@@ -149,21 +149,22 @@ class Admin:
         """Raises Impossible."""
         names = {one.name if isinstance(one, Join) else one.new for one in steps if isinstance(one, Join | Replace)}
         awaited = names - topology.by_name.keys()
-        await until(lambda: awaited <= {one.name for one in self.candidates()}, CALL_S)
+        await poll_until(lambda: awaited <= {one.name for one in self.candidates()}, CALL_S)
         return epochs.begin_change(topology, steps, self.candidates(), self._dead(topology))
 
     def _dead(self, topology: Topology) -> list[int]:
         return [node_id for node_id in topology.by_node_id if not self._parts.context.transport.is_alive(node_id)]
 
-    async def _weigh(self, topology: Topology, partitions: Iterable[int]) -> dict[int, Weighed]:
+    async def _weigh(self, topology: Topology, partitions: Iterable[int]) -> dict[int, MeasurePartitionReply]:
         """Those that are not weighed count as the mean of the others: keys lie evenly."""
         context = self._parts.context
-        weights = dict[int, Weighed]()
+        weights = dict[int, MeasurePartitionReply]()
 
         async def weigh(partition: int) -> None:
             for node_id in context.peer_health.readable(topology.owners[partition]):
                 if isinstance(
-                    answer := await send_request(context.transport, node_id, Weigh(partition), WEIGH_S), Weighed
+                    answer := await send_request(context.transport, node_id, MeasurePartition(partition), WEIGH_S),
+                    MeasurePartitionReply,
                 ):
                     weights[partition] = answer
                     return
@@ -176,7 +177,7 @@ class Admin:
                         break
         known = weights.values()
         count = len(weights) or 1
-        mean = Weighed(sum(one.keys for one in known) // count, sum(one.bytes for one in known) // count)
+        mean = MeasurePartitionReply(sum(one.keys for one in known) // count, sum(one.bytes for one in known) // count)
         return dict.fromkeys(partitions, mean) | weights
 
     # -- while it moves ----------------------------------------------------------------------------------------
@@ -197,7 +198,10 @@ class Admin:
         count = move.partitions or len(topology.moving_partitions)
         is_moved = move.phase in (ChangePhase.SWITCHED, ChangePhase.DONE)
         shares = [1.0] * count if is_moved else readiness.shares_done(topology, reports)
-        waits = (*readiness.obstacles(topology, reports), *(one.waits for one in reports.values() if one.waits))
+        waits = (
+            *readiness.obstacles(topology, reports),
+            *(one.wait_reason for one in reports.values() if one.wait_reason),
+        )
         return Progress(
             move.phase.value,
             topology.epoch,
@@ -242,7 +246,7 @@ class Admin:
 
         loss_id: only if it is still that loss.
         """
-        await until(lambda: not self._dead(self._parts.topology()), SILENCE_S)
+        await poll_until(lambda: not self._dead(self._parts.topology()), SILENCE_S)
         topology = await self._topology()
         own = self._parts.node_id
         try:
@@ -252,7 +256,7 @@ class Admin:
         if slow := topology.by_node_id.keys() - reports.keys() - set(self._dead(topology)):
             names = ", ".join(topology.names(slow))
             raise ChangeUnavailable(f"Alive, but too slow to answer: {names}. Nothing was changed; try again")
-        whole = [node_id for node_id, report in reports.items() if not report.fitness & HealthFlag.RECOVERING]
+        whole = [node_id for node_id, report in reports.items() if not report.health_flags & HealthFlag.RECOVERING]
         voting = [node_id for node_id in whole if reports[node_id].is_voting]
         can_decide = len(set(voting).intersection(topology.voters)) >= majority(len(topology.voters))
         move = topology.change

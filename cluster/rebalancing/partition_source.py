@@ -13,15 +13,15 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.monitors.disk import SpaceReclaimer
 from kvstore.cluster.protocol.messages import PeerReply, Respond, Unhealthy
 from kvstore.cluster.protocol.rebalancing_messages import (
-    Done,
-    Fetch,
-    Fetched,
-    RaiseMarks,
+    FetchStates,
+    FetchStatesReply,
+    ListPartition,
+    ListPartitionReply,
+    MeasurePartition,
+    MeasurePartitionReply,
+    RaiseWatermarks,
+    RebalancingAck,
     StreamRequest,
-    Survey,
-    Surveyed,
-    Weigh,
-    Weighed,
 )
 from kvstore.cluster.rebalancing.throttle import Pace
 from kvstore.cluster.recovery.partition_recovery import PAGE_ROWS_MAX
@@ -76,26 +76,26 @@ class Holdings:
         marks = parts.watermarks
         whole = parts.replica.partitions
         match request:
-            case Survey(after=after, limit=limit):
+            case ListPartition(after=after, limit=limit):
                 await whole.drain()
                 page = await parts.engine.rows(*places, after, min(max(limit, 1), PAGE_ROWS_MAX))
                 floor = marks.gc_watermarks.get(partition, NONE)
                 promise = marks.promises.get(partition, NONE)
-                return Surveyed(page.rows, page.complete, floor, promise)
-            case Fetch():
+                return ListPartitionReply(page.rows, page.complete, floor, promise)
+            case FetchStates():
                 encoded = msgspec.msgpack.encode(await self._load(request))
-                return Fetched(encoded, crc32(encoded))
-            case RaiseMarks(floor=floor, promise=promise):
+                return FetchStatesReply(encoded, crc32(encoded))
+            case RaiseWatermarks(watermark=floor, promise=promise):
                 if floor > marks.gc_watermarks.get(partition, NONE):
                     whole.raise_watermark(partition, floor)
                 if promise > marks.promises.get(partition, NONE):
                     whole.raise_promise(partition, promise)
                 await parts.commits.wait(parts.commits.ticket)
-                return Done()
-            case Weigh():
-                return Weighed(*await parts.engine.estimate_size(*places))
+                return RebalancingAck()
+            case MeasurePartition():
+                return MeasurePartitionReply(*await parts.engine.estimate_size(*places))
 
-    async def _load(self, fetch: Fetch) -> list[ReplicaState | None]:
+    async def _load(self, fetch: FetchStates) -> list[ReplicaState | None]:
         """Past the cache, which is the applications'. None for what is damaged."""
         states: list[ReplicaState | None] = []
         size = 0

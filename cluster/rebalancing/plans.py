@@ -11,7 +11,7 @@ from kvstore.cluster.membership.epochs import surviving_replicas
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.keys import TOKENS_KEY
-from kvstore.cluster.protocol.rebalancing_messages import Weighed
+from kvstore.cluster.protocol.rebalancing_messages import MeasurePartitionReply
 from kvstore.cluster.rebalancing.outcomes import Loss, Plan, Share, Transfer
 from kvstore.storage.keyspace import partition_of
 
@@ -21,7 +21,9 @@ def id_of(*decisive: object) -> str:
     return sha256(repr(decisive).encode()).hexdigest()[:12]
 
 
-def plan_of(before: Topology, begun: Topology, dead: Collection[int], weights: Mapping[int, Weighed]) -> Plan:
+def plan_of(
+    before: Topology, begun: Topology, dead: Collection[int], weights: Mapping[int, MeasurePartitionReply]
+) -> Plan:
     """begun: the change's first epoch. dead: the members that don't answer. weights: of the partitions that move."""
     move = begun.change
     assert move is not None
@@ -65,7 +67,9 @@ def _shares(begun: Topology, move: MembershipChange, dead: Collection[int]) -> I
         )
 
 
-def _transfers(begun: Topology, move: MembershipChange, weights: Mapping[int, Weighed]) -> Iterator[Transfer]:
+def _transfers(
+    begun: Topology, move: MembershipChange, weights: Mapping[int, MeasurePartitionReply]
+) -> Iterator[Transfer]:
     ways: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
     for partition in begun.moving_partitions:
         old = set(begun.owners[partition])

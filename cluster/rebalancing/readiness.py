@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.rebalancing_messages import Reported
+from kvstore.cluster.protocol.rebalancing_messages import ProgressReply
 
-Reports = Mapping[int, Reported]
+Reports = Mapping[int, ProgressReply]
 """By slot, of those that have answered in the topology's epoch."""
 
 
@@ -17,7 +17,7 @@ def shares_done(topology: Topology, reports: Reports) -> list[float]:
     """How much is streamed of each partition that moves."""
     shares = dict.fromkeys(topology.moving_partitions, 0.0)
     for report in reports.values():
-        for partition, share in report.shares.items():
+        for partition, share in report.progress.items():
             shares[partition] = max(share, shares[partition])
     return list(shares.values())
 
@@ -60,25 +60,27 @@ def obstacles(topology: Topology, reports: Reports) -> Iterator[str]:
             yield f"{name}: it does not answer at {topology.by_node_id[node_id].peer}; if it stays away, {way_out}"
         elif node_id in arriving and (reason := _why_not_ready(topology, report, reports)) is not None:
             yield f"{name}: {reason}"
-        elif node_id in leaving and report.owes and move.phase is ChangePhase.STREAMING:
-            yield f"{name}: it hands on {report.owes} weak writes that it keeps for others"
+        elif node_id in leaving and report.pending_writes and move.phase is ChangePhase.STREAMING:
+            yield f"{name}: it hands on {report.pending_writes} weak writes that it keeps for others"
 
 
-def _why_not_ready(topology: Topology, report: Reported, reports: Reports) -> str | None:
+def _why_not_ready(topology: Topology, report: ProgressReply, reports: Reports) -> str | None:
     """Why a member can't take partitions now."""
-    if report.fitness:
-        return "; ".join(FLAG_DESCRIPTIONS[bar] for bar in HealthFlag(report.fitness))
+    if report.health_flags:
+        return "; ".join(FLAG_DESCRIPTIONS[bar] for bar in HealthFlag(report.health_flags))
     if topology.change is None or topology.change.phase is not ChangePhase.ADMITTING:
         return None
-    if not report.is_tidy:
+    if not report.is_cleaned_up:
         return "it makes sure that nothing is left in its folder of partitions that it does not hold"
-    if unreached := reports.keys() & report.unreached:
+    if unreached := reports.keys() & report.unreachable:
         return f"it does not reach {', '.join(topology.names(unreached))}"
     return None
 
 
 def is_calm(topology: Topology, reports: Reports) -> bool:
     """Whether no request would notice the next epoch. Nothing but that rests on it."""
-    is_linked = not any(reports.keys() & report.unreached for report in reports.values())
-    is_owed = topology.is_ending and any(reports[node_id].owes for node_id in reports.keys() & topology.leaving)
-    return is_linked and not is_owed and all(report.is_quiet for report in reports.values())
+    is_linked = not any(reports.keys() & report.unreachable for report in reports.values())
+    is_owed = topology.is_ending and any(
+        reports[node_id].pending_writes for node_id in reports.keys() & topology.leaving
+    )
+    return is_linked and not is_owed and all(report.is_drained for report in reports.values())

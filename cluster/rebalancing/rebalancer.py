@@ -17,7 +17,7 @@ from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.epochs import advance_change
 from kvstore.cluster.membership.topology import ChangePhase, Topology
 from kvstore.cluster.protocol.messages import Respond, Unhealthy
-from kvstore.cluster.protocol.rebalancing_messages import Report, Reported
+from kvstore.cluster.protocol.rebalancing_messages import ProgressReply, ProgressRequest
 from kvstore.cluster.rebalancing import readiness
 from kvstore.cluster.rebalancing.outcomes import ChangeError
 from kvstore.cluster.rebalancing.partition_source import Holdings
@@ -95,7 +95,7 @@ class Mover:
         sheds = topology.is_changed and (has_handed_on or parts.node_id in topology.by_node_id) and not is_given_up
         self._shedding = parts.tasks.spawn(self.holdings.shed(), "drop what has moved") if sheds else None
 
-    def report(self, request: Report, respond: Respond, token: int) -> None:
+    def report(self, request: ProgressRequest, respond: Respond, token: int) -> None:
         """Tells how far it is, once its epoch is on disk, and what it has pushed out by now."""
         parts = self._parts
         topology = self._parts.topology()
@@ -106,24 +106,24 @@ class Mover:
 
         parts.commits.on_durable(parts.commits.ticket, tell)
 
-    def _reported(self, topology: Topology, request: Report) -> Reported:
+    def _reported(self, topology: Topology, request: ProgressRequest) -> ProgressReply:
         parts = self._parts
         stream = self._stream
         is_quiet = all(conversation.epoch >= topology.epoch for conversation in parts.context.deadlines)
-        return Reported(
-            fitness=parts.health.flags,
+        return ProgressReply(
+            health_flags=parts.health.flags,
             is_voting=not self._register.is_forgotten,
-            is_tidy=self._shedding is None or self._shedding.done(),
-            is_quiet=is_quiet and not self._are_watches_behind(),
-            unreached=[node_id for node_id in topology.by_node_id if not parts.context.transport.is_alive(node_id)],
-            owes=self._owes(topology, request) if parts.node_id in topology.leaving else 0,
-            shares=stream.shares if stream else {},
+            is_cleaned_up=self._shedding is None or self._shedding.done(),
+            is_drained=is_quiet and not self._are_watches_behind(),
+            unreachable=[node_id for node_id in topology.by_node_id if not parts.context.transport.is_alive(node_id)],
+            pending_writes=self._owes(topology, request) if parts.node_id in topology.leaving else 0,
+            progress=stream.shares if stream else {},
             keys=stream.streamed.keys if stream else 0,
             bytes=stream.streamed.bytes if stream else 0,
-            waits=stream.waits if stream else "",
+            wait_reason=stream.waits if stream else "",
         )
 
-    def _owes(self, topology: Topology, request: Report) -> int:
+    def _owes(self, topology: Topology, request: ProgressRequest) -> int:
         """Under load something is always kept aside; the last step waits only for what may be nowhere else."""
         if topology.is_ending:
             return len(self._hints) + len(self._merge_back) + len(self._parts.context.deadlines)
@@ -164,7 +164,7 @@ class Mover:
         if topology.change is not None and topology.change.phase is ChangePhase.STREAMING:
             if not readiness.is_streamed(topology, reports):
                 return
-            reports = await self.reports(topology, Report(is_streamed=True))
+            reports = await self.reports(topology, ProgressRequest(is_streamed=True))
         is_patient = self._now_s() - self._entered_s < PATIENCE_S
         if any(readiness.obstacles(topology, reports)) or (is_patient and not readiness.is_calm(topology, reports)):
             return
@@ -172,11 +172,11 @@ class Mover:
         size = sum(one.bytes for one in reports.values())
         await self._register.change(topology, lambda _: Cell(following=advance_change(topology, keys, size)))
 
-    async def reports(self, topology: Topology, request: Report | None = None) -> Reports:
+    async def reports(self, topology: Topology, request: ProgressRequest | None = None) -> Reports:
         """Of all members that answer in that epoch. Raises EpochEnded."""
         context = self._parts.context
         node_ids = list(filter(context.peer_health.supports_rebalancing, topology.by_node_id))
-        answers = await broadcast(context.transport, dict.fromkeys(node_ids, request or Report()), ANSWER_S)
+        answers = await broadcast(context.transport, dict.fromkeys(node_ids, request or ProgressRequest()), ANSWER_S)
         if self._parts.topology() is not topology:
             raise EpochEnded
-        return {node_id: answer for node_id, answer in answers.items() if isinstance(answer, Reported)}
+        return {node_id: answer for node_id, answer in answers.items() if isinstance(answer, ProgressReply)}

@@ -26,29 +26,36 @@ import msgspec
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
-from kvstore.cluster.model.changes import RENEW, Merge
+from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.model.requests import Written
+from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptedMany,
     AcceptMany,
     Change,
-    Held,
-    Outcome,
-    Read,
-    Request,
-    Settled,
+    ChangeOutcome,
+    PeerRequest,
+    ReadBackResult,
+    ReadRecord,
+    RecordReply,
     UnderEpoch,
     Unhealthy,
 )
-from kvstore.cluster.protocol.rebalancing_messages import Done, Fetch, Fetched, RaiseMarks, Survey, Surveyed
+from kvstore.cluster.protocol.rebalancing_messages import (
+    FetchStates,
+    FetchStatesReply,
+    ListPartition,
+    ListPartitionReply,
+    RaiseWatermarks,
+    RebalancingAck,
+)
 from kvstore.cluster.rebalancing.partition_source import size_of
 from kvstore.cluster.rebalancing.throttle import Pace
 from kvstore.cluster.recovery.plan import end_of
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
-from kvstore.cluster.runtime.tasks import settle
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.record import ReplicaState
@@ -135,26 +142,26 @@ class Stream:
         for (source, lacking), agreed in to_copy.items():
             to_settle += await self._copy(partition, source, lacking, agreed)
         losing = [node_id for node_id in sources if node_id not in new]
-        await work_on_all(to_settle, partial(self._settle, losing), ROUNDS_AT_ONCE)
+        await for_each_concurrently(to_settle, partial(self._settle, losing), ROUNDS_AT_ONCE)
         if end is not None:
             self.streamed.reached[partition] = end
             return
-        floor = max(one.floor for one in surveys.values())
+        floor = max(one.watermark for one in surveys.values())
         promise = max(one.promise for one in surveys.values())
         if floor != NONE or promise != NONE:  # last, for records as old are refused from then on
-            await self._ask_all(targets, RaiseMarks(partition, floor, promise), Done)
+            await self._ask_all(targets, RaiseWatermarks(partition, floor, promise), RebalancingAck)
         self.streamed.reached.pop(partition, None)
         self.streamed.done.add(partition)
 
-    async def _survey(self, partition: int) -> dict[int, Surveyed]:
+    async def _survey(self, partition: int) -> dict[int, ListPartitionReply]:
         """The next page of all replicas that are there. Raises _Waits where these are too few."""
         node_ids = self._topology.replica_ids[partition]
         there = self._roster.readable(node_ids)
         if not self.suffice(partition, there):
             absent = ", ".join(self._topology.names(set(node_ids) - set(there)))
             raise _Waits(f"{absent}: away or unfit, and needed for partitions that move")
-        survey = Survey(partition, self.streamed.reached.get(partition), self._pace.begin() * LISTED_PER_STEP)
-        surveys = await self._ask_all(there, survey, Surveyed)
+        survey = ListPartition(partition, self.streamed.reached.get(partition), self._pace.begin() * LISTED_PER_STEP)
+        surveys = await self._ask_all(there, survey, ListPartitionReply)
         await self._pace.rest(max(len(one.rows) for one in surveys.values()) // LISTED_PER_STEP)
         return surveys
 
@@ -172,7 +179,7 @@ class Stream:
         bytes_max = min(COPY_BYTES, self._pace.bytes_per_s // 4)
         while rows:
             keys = [row.key for row in rows[: self._pace.begin()]]
-            states = await self._fetch(source, Fetch(partition, keys, bytes_max))
+            states = await self._fetch(source, FetchStates(partition, keys, bytes_max))
             accepts = []
             size = 0
             for row, state in zip(rows, states, strict=False):
@@ -183,34 +190,36 @@ class Stream:
                     left.append(row.key)
             rows = rows[len(states) :]
             taken = await self._ask_all(lacking, UnderEpoch(self._topology.epoch, AcceptMany(accepts)), AcceptedMany)
-            left += [accepts[at].key for at in sorted({at for one in taken.values() for at in one.left})]
+            left += [accepts[at].key for at in sorted({at for one in taken.values() for at in one.skipped})]
             self.streamed.keys += len(accepts) * len(lacking)
             self.streamed.bytes += size
             await self._pace.rest(len(states) * len(lacking), size)
         return left
 
-    async def _fetch(self, source: int, fetch: Fetch) -> list[ReplicaState | None]:
-        fetched = (await self._ask_all([source], fetch, Fetched))[source]
+    async def _fetch(self, source: int, fetch: FetchStates) -> list[ReplicaState | None]:
+        fetched = (await self._ask_all([source], fetch, FetchStatesReply))[source]
         if crc32(fetched.states) != fetched.checksum:
             raise _Waits(f"{self._topology.name_of(source)}: what it sent was changed on the way")
         return _decode_states(fetched.states)
 
     async def _settle(self, losing: list[int], key: bytes) -> None:
-        for held in (await self._ask_all(losing, Read(key, value=True), Held)).values():
+        for held in (await self._ask_all(losing, ReadRecord(key, value=True), RecordReply)).values():
             if held.record is not None and held.record.weak:
                 await self._propose(key, Merge(held.record))
-        await self._propose(key, RENEW)
+        await self._propose(key, FORCED_READ_BACK)
 
     async def _propose(self, key: bytes, change: Change) -> None:
         context = self._parts.context
-        ended: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        ended: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
         deadline_s = context.clock.monotonic_s() + ANSWER_S
-        context.submit(key, change, self._topology.majority, deadline_s, partial(settle, ended))
-        if not isinstance(await ended, Written | Settled):
+        context.submit(key, change, self._topology.majority, deadline_s, partial(set_result_once, ended))
+        if not isinstance(await ended, WriteOk | ReadBackResult):
             names = ", ".join(self._topology.names(self._topology.replicas_of(key)))
             raise _Waits(f"{names}: too few of them take writes to settle a key on which they differ")
 
-    async def _ask_all(self, node_ids: Iterable[int], request: Request, kind: type[Granting]) -> dict[int, Granting]:
+    async def _ask_all(
+        self, node_ids: Iterable[int], request: PeerRequest, kind: type[Granting]
+    ) -> dict[int, Granting]:
         """What each of them answers. Raises _Waits unless all grant it."""
         answers = await broadcast(self._parts.context.transport, dict.fromkeys(node_ids, request), ANSWER_S)
         granted: dict[int, Granting] = {}

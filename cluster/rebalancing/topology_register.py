@@ -20,24 +20,24 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.connections import NOT_SENT, OnReply
 from kvstore.cluster.membership.steps import MembershipStep
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import SETTLE, Compute, Settle
+from kvstore.cluster.model.changes import READ_BACK, Compute, ReadBack
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.messages import (
     Accept,
-    Held,
-    OnTopology,
     PeerReply,
+    PeerRequest,
     Prepare,
-    Read,
-    Request,
+    ReadRecord,
+    RecordReply,
     Respond,
+    TopologyRequest,
     Unhealthy,
 )
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, Uncertain
+from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.rebalancing.outcomes import ChangeUnavailable, ChangeUnknown
-from kvstore.cluster.runtime.tasks import settle
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 
@@ -90,15 +90,15 @@ class TopologyRegister:
         """Whether it has accepted a next topology, and does not know what became of that."""
         return _cell_of(self.state.record).following is not None
 
-    def handle(self, message: OnTopology, respond: Respond, token: int) -> None:
+    def handle(self, message: TopologyRequest, respond: Respond, token: int) -> None:
         """Decides; respond(token, reply) follows when that is on disk."""
         request = message.request
         commits = self._parts.commits
         reply: PeerReply
         if (reason := self._why_not(request.key)) is not None:
             reply = Unhealthy(reason)
-        elif isinstance(request, Read):
-            reply = Held(self.state.record, False)
+        elif isinstance(request, ReadRecord):
+            reply = RecordReply(self.state.record, False)
         else:
             state = self.state
             acceptor = self._acceptor
@@ -144,7 +144,7 @@ class TopologyRegister:
         while self._context.clock.monotonic_s() < deadline_s:
             proposer = self._proposer(topology, Compute(applied, 0, ""), majority(len(node_ids)))
             end = await self._run(topology, proposer, node_ids, deadline_s)
-            if isinstance(end, Chosen | Refuted):
+            if isinstance(end, Chosen | ChangeRejected):
                 return self._chosen(end.record)
             was_sent = was_sent or proposer.sent is not None
         names = ", ".join(topology.names(node_ids))
@@ -167,20 +167,24 @@ class TopologyRegister:
             raise EpochEnded
         return cell
 
-    def _proposer(self, topology: Topology, change: Compute | Settle, needed: int, above: int = NONE) -> Proposer:
+    def _proposer(self, topology: Topology, change: Compute | ReadBack, needed: int, above: int = NONE) -> Proposer:
         ballots = self._context.ballots
         nothing = PreparedBallots(lambda _: None)
         return Proposer(
-            _key_of(topology), change, majority=needed, tick=lambda low: ballots.tick(max(low, above)), prepared=nothing
+            _key_of(topology),
+            change,
+            majority=needed,
+            new_ballot=lambda low: ballots.next_ballot(max(low, above)),
+            prepared=nothing,
         )
 
     async def _run(
         self, topology: Topology, proposer: Proposer, node_ids: tuple[int, ...], deadline_s: float
-    ) -> Chosen | Refuted | Uncertain | None:
+    ) -> Chosen | ChangeRejected | Uncertain | None:
         """None where the time is up. Raises EpochEnded."""
-        ended: asyncio.Future[Chosen | Refuted | Uncertain | None] = asyncio.get_running_loop().create_future()
+        ended: asyncio.Future[Chosen | ChangeRejected | Uncertain | None] = asyncio.get_running_loop().create_future()
         if self._parts.topology() is topology:
-            on_end = partial(settle, ended)
+            on_end = partial(set_result_once, ended)
             ProtocolDriver(
                 self._context, proposer.key, proposer.run(), node_ids, deadline_s, on_end, partial(on_end, None)
             ).start()
@@ -212,9 +216,9 @@ class TopologyRegister:
         if others:
             if sum(map(roster.supports_rebalancing, roster.writable(others, needs_space=False))) < needed:
                 return
-            proposer = self._proposer(topology, SETTLE, needed, above_all())
+            proposer = self._proposer(topology, READ_BACK, needed, above_all())
             end = await self._run(topology, proposer, others, self._context.clock.monotonic_s() + DECIDE_S)
-            if not isinstance(end, Refuted):
+            if not isinstance(end, ChangeRejected):
                 return
             self._keep(self._acceptor.restore(self.state, end.record, self._context.ballots.highest).state)
             self._chosen(end.record)
@@ -228,10 +232,10 @@ class _ToCells:
     def __init__(self, context: ProtocolContext) -> None:
         self._context = context
 
-    def send(self, node_id: int, request: Request, on_answer: OnReply) -> None:
-        assert isinstance(request, Read | Prepare | Accept), "a proposer asks for nothing else"
+    def send(self, node_id: int, request: PeerRequest, on_answer: OnReply) -> None:
+        assert isinstance(request, ReadRecord | Prepare | Accept), "a proposer asks for nothing else"
         if self.is_alive(node_id):
-            self._context.transport.send(node_id, OnTopology(request), on_answer)
+            self._context.transport.send(node_id, TopologyRequest(request), on_answer)
         else:
             asyncio.get_running_loop().call_soon(on_answer, node_id, NOT_SENT)
 

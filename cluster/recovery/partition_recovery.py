@@ -21,13 +21,13 @@ import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.protocol.messages import Held, Read, Respond, Unhealthy
-from kvstore.cluster.protocol.repair_messages import Inventoried, Inventory, PromiseRaised, RaisePromise
+from kvstore.cluster.protocol.messages import ReadRecord, RecordReply, Respond, Unhealthy
+from kvstore.cluster.protocol.repair_messages import Inventory, InventoryReply, PromiseRaised, RaisePromise
 from kvstore.cluster.recovery.plan import compare, copies_of, end_of
 from kvstore.cluster.recovery.rounds import Rounds
 from kvstore.cluster.recovery.startup_check import RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import LOG_TRUNCATED_METADATA, RowSummary, StorageError
 from kvstore.storage.record import Record
@@ -145,7 +145,7 @@ class Recovery:
                     self._bar_all()
                 waiting = sorted(self._fitness.recovering)
                 self.progress = Progress(partitions=len(waiting))
-                await work_on_all(waiting, self._work_on, PARTITIONS_AT_ONCE)
+                await for_each_concurrently(waiting, self._work_on, PARTITIONS_AT_ONCE)
                 if not self._must_begin_anew:
                     self._commits.set_metadata(RECOVERY, b"")
                     self._commits.set_metadata(LOG_TRUNCATED_METADATA, b"")
@@ -219,7 +219,7 @@ class Recovery:
         if not self._rounds.suffice(partition)(heard):
             raise _NotNow(self._silent(others, heard, "for word of"))
         if self._round == NONE or any(self._heard_since[node_id] >= self._round for node_id in heard):
-            self._round = self._ballots.tick(self._rounds.above_all())
+            self._round = self._ballots.next_ballot(self._rounds.above_all())
         ballot = self._round
         await self._parts.ballots_durable()
         return ballot
@@ -232,7 +232,9 @@ class Recovery:
         granted = {node_id: a for node_id, a in zip(heard, answers, strict=True) if isinstance(a, PromiseRaised)}
         if not self._rounds.suffice(partition)(granted):
             raise _NotNow(self._silent(others, granted, "for the promises of"))
-        floor = max((*(answer.floor for answer in granted.values()), self._marks.gc_watermarks.get(partition, NONE)))
+        floor = max(
+            (*(answer.watermark for answer in granted.values()), self._marks.gc_watermarks.get(partition, NONE))
+        )
         return list(granted), floor
 
     async def _stretch(
@@ -241,7 +243,7 @@ class Recovery:
         """Recovers the keys behind `after` that one page of each witness covers; where that ends, None at the end."""
         request = Inventory(partition, after, PAGE_ROWS)
         answers = await asyncio.gather(*(self._rounds.ask(node_id, request) for node_id in witnesses))
-        pages = [answer for answer in answers if isinstance(answer, Inventoried)]
+        pages = [answer for answer in answers if isinstance(answer, InventoryReply)]
         if len(pages) < len(witnesses):
             raise _NotNow(f"for what {' and '.join(self._topology().names(witnesses))} hold of partition {partition}")
         end = end_of(pages)
@@ -280,8 +282,8 @@ class Recovery:
         """The record of that ballot from one of the witnesses; None when none has it any more."""
         turn = hash(ballot) % len(witnesses)
         for node_id in witnesses[turn:] + witnesses[:turn]:
-            answer = await self._rounds.ask(node_id, Read(key, value=True))
-            if isinstance(answer, Held) and answer.record is not None and answer.record.ballot == ballot:
+            answer = await self._rounds.ask(node_id, ReadRecord(key, value=True))
+            if isinstance(answer, RecordReply) and answer.record is not None and answer.record.ballot == ballot:
                 return answer.record
         return None
 
@@ -340,4 +342,4 @@ class Witness:
             log.error("rows can't be listed for a replica that recovers", error=str(error))
             respond(token, Unhealthy(str(error)))
         else:
-            respond(token, Inventoried(page.rows, page.complete))
+            respond(token, InventoryReply(page.rows, page.complete))

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvstore.cluster.protocol.rebalancing_messages import Surveyed
-from kvstore.cluster.protocol.repair_messages import Inventoried
+from kvstore.cluster.protocol.rebalancing_messages import ListPartitionReply
+from kvstore.cluster.protocol.repair_messages import InventoryReply
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
@@ -46,7 +46,7 @@ class Findings:
     """Only here, and true: no majority holds it, but it was accepted."""
 
 
-def end_of(pages: Iterable[Inventoried | Surveyed]) -> RowPosition | None:
+def end_of(pages: Iterable[InventoryReply | ListPartitionReply]) -> RowPosition | None:
     """Up to where all pages tell everything; None when nobody has more."""
     return min((position_of(page.rows[-1]) for page in pages if not page.complete and page.rows), default=None)
 

@@ -15,13 +15,13 @@ from typing import NamedTuple
 from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import send_request
-from kvstore.cluster.model.changes import SETTLE
+from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.messages import PeerResult, Request
+from kvstore.cluster.protocol.messages import PeerRequest, PeerResult
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, Uncertain
+from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
-from kvstore.cluster.runtime.tasks import settle
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.ballot import COUNTERS_MAX, ballot_of, unix_ms_of
 from kvstore.storage.record import Record
 
@@ -97,7 +97,7 @@ class Rounds:
         below = self._context.random.randrange
         ballots.absorb(ballot_of(unix_ms_of(ballots.highest) + below(1, ASIDE_MS_MAX), below(COUNTERS_MAX), 0))
 
-    async def ask(self, node_id: int, request: Request) -> PeerResult:
+    async def ask(self, node_id: int, request: PeerRequest) -> PeerResult:
         """One message to one replica; Lost when nothing came in time."""
         return await send_request(self._context.transport, node_id, request, ANSWER_S)
 
@@ -107,19 +107,23 @@ class Rounds:
 
         def tick(lower: int) -> int:
             nonlocal highest
-            highest = self._context.ballots.tick(max(lower, above))
+            highest = self._context.ballots.next_ballot(max(lower, above))
             return highest
 
         topology = self._topology()
         votes = self.suffice(self._parts.trees.partition_of(key))
-        proposer = Proposer(key, SETTLE, majority=1, tick=tick, prepared=PreparedBallots(lambda _: None), votes=votes)
-        ended: asyncio.Future[Chosen | Refuted | Uncertain | None] = asyncio.get_running_loop().create_future()
+        proposer = Proposer(
+            key, READ_BACK, majority=1, new_ballot=tick, prepared=PreparedBallots(lambda _: None), votes=votes
+        )
+        ended: asyncio.Future[Chosen | ChangeRejected | Uncertain | None] = asyncio.get_running_loop().create_future()
         deadline_s = self._context.clock.monotonic_s() + SETTLE_S
-        end = partial(settle, ended)
+        end = partial(set_result_once, ended)
         ProtocolDriver(
             self._context, key, proposer.run(), node_ids, deadline_s, end, partial(end, None), topology, votes
         ).start()
         result = await ended
         return (
-            Settlement(result.record, highest) if isinstance(result, Refuted) and self._topology() is topology else None
+            Settlement(result.record, highest)
+            if isinstance(result, ChangeRejected) and self._topology() is topology
+            else None
         )

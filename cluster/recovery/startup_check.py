@@ -16,7 +16,7 @@ from enum import Enum, IntEnum
 
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.heartbeat_messages import Remembered
+from kvstore.cluster.protocol.heartbeat_messages import RememberedState
 
 NO_BARS = HealthFlag(0)
 UNVERIFIED_FROM = "unverified_from"
@@ -84,7 +84,7 @@ class Verification:
     def answered(
         self,
         node_id: int,
-        remembered: Remembered | None,
+        remembered: RememberedState | None,
         bars: HealthFlag = NO_BARS,
         *,
         is_noted: bool = True,
@@ -183,7 +183,7 @@ class Verification:
             f"Not heard yet: {', '.join(silent)}"
         )
 
-    def _contradiction(self, node_id: int, remembered: Remembered | None) -> str | None:
+    def _contradiction(self, node_id: int, remembered: RememberedState | None) -> str | None:
         if remembered is None:
             return None
         name = self._name_of(node_id)

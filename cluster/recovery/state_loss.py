@@ -32,7 +32,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.peer_history import PEERS, PeerHistory
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat, Remembered
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply, RememberedState
 from kvstore.cluster.recovery.partition_recovery import Recovery, Witness
 from kvstore.cluster.recovery.quarantine import Quarantine, Scrubbing
 from kvstore.cluster.recovery.rounds import Rounds
@@ -124,16 +124,16 @@ class Recollection:
 
     # -- what is said and heard --------------------------------------------------------------------------------
 
-    def beaten_by(self, beat: Heartbeat) -> Remembered | None:
+    def beaten_by(self, beat: Heartbeat) -> RememberedState | None:
         """A peer has beaten; what it is to be told that was remembered of it before this run of its process."""
-        told = self.peers.history_for(beat.node_id, beat.boot)
-        bars = HealthFlag(beat.fitness)
+        told = self.peers.history_for(beat.node_id, beat.boot_id)
+        bars = HealthFlag(beat.health_flags)
         if bars & HealthFlag.RECOVERING:
-            self.peers.note_recovering(beat.node_id, beat.boot)
+            self.peers.note_recovering(beat.node_id, beat.boot_id)
         elif bars & HealthFlag.UNVERIFIED:
-            self.peers.note_query(beat.node_id, beat.incarnation, beat.boot)
+            self.peers.note_query(beat.node_id, beat.incarnation, beat.boot_id)
         else:
-            self.peers.note_full_member(beat.node_id, beat.incarnation, beat.boot, beat.commit_sequence)
+            self.peers.note_full_member(beat.node_id, beat.incarnation, beat.boot_id, beat.commit_sequence)
         if self.peers.must_persist(beat.node_id):
             self._note_peers()
         return told
@@ -142,13 +142,13 @@ class Recollection:
         """How well it remembers who beats."""
         if self.verification.is_copied:
             return Recall.FAINT
-        return Recall.AT_LEAST if self.peers.may_be_outdated(beat.node_id, beat.boot) else Recall.EXACT
+        return Recall.AT_LEAST if self.peers.may_be_outdated(beat.node_id, beat.boot_id) else Recall.EXACT
 
     def has_noted(self, node_id: int) -> bool:
         """Whether it would be noticed, if this node were killed now, that the peer comes back on another folder."""
         return node_id in self._noted
 
-    def answered(self, node_id: int, alive: Alive, sent_s: float, boot: int) -> None:
+    def answered(self, node_id: int, alive: HeartbeatReply, sent_s: float, boot: int) -> None:
         """A peer has answered the beat that was sent at that moment of the monotonic clock, and as that run.
 
         What it remembers besides a run that has ended in a recovery says nothing of this one: such a beat may have been
@@ -159,9 +159,11 @@ class Recollection:
             return
         if node_id in self._noted:
             self.recovery.heard(node_id, alive.ballot, sent_s)
-        bars = HealthFlag(alive.fitness)
+        bars = HealthFlag(alive.health_flags)
         self._stand(
-            self.verification.answered(node_id, alive.remembered, bars, is_noted=alive.is_noted, recall=alive.recall)
+            self.verification.answered(
+                node_id, alive.remembered, bars, is_noted=alive.is_history_durable, recall=alive.history_quality
+            )
         )
 
     def mark(self) -> tuple[int, int]:

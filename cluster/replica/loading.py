@@ -14,7 +14,7 @@ import structlog
 
 from kvstore.cluster.protocol.messages import ReplicaRequest, Respond, Unhealthy
 from kvstore.cluster.replica.states import KeyStates
-from kvstore.cluster.runtime.tasks import Tasks, safely, settle
+from kvstore.cluster.runtime.tasks import Tasks, call_safely, set_result_once
 from kvstore.storage.engine import CorruptState, StorageEngine, StorageError
 from kvstore.storage.record import ReplicaState
 
@@ -86,7 +86,7 @@ class RecordLoader:
             self._waiting[key].append(on_loaded)
         elif self._states.cache.key_filter.is_new(key):
             self._states.cache_loaded(key, _EMPTY_STATE)
-            safely(on_loaded, None)
+            call_safely(on_loaded, None)
         elif len(self._waiting) >= LOADING_KEYS_MAX:
             on_loaded("too many keys wait to be read from disk")
         else:
@@ -98,7 +98,7 @@ class RecordLoader:
     async def drain(self) -> None:
         """Returns when all requests that wait here now are decided."""
         decided: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.load_keys(list(self._waiting), partial(settle, decided, None))
+        self.load_keys(list(self._waiting), partial(set_result_once, decided, None))
         await decided
 
     def invalidate(self, key: bytes) -> None:
@@ -116,7 +116,7 @@ class RecordLoader:
             log.error("records can't be read", keys=len(keys), error=str(error))
         finally:
             for key in keys:
-                safely(self._finish_load, key, loaded.get(key))
+                call_safely(self._finish_load, key, loaded.get(key))
             self._states.shrink()
 
     def _finish_load(self, key: bytes, found: ReplicaState | CorruptState | None) -> None:
@@ -135,4 +135,4 @@ class RecordLoader:
                           reason=found.reason)  # fmt: skip
             reason = corrupt.get(key, "the disk could not be read")
         for on_loaded in waiting:
-            safely(on_loaded, reason)
+            call_safely(on_loaded, reason)

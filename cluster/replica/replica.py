@@ -14,26 +14,26 @@ from functools import partial
 import structlog
 
 from kvstore.cluster.membership.health import NodeHealth
-from kvstore.cluster.protocol.acceptor import Acceptor, Decision
-from kvstore.cluster.protocol.disk_full import needs_room
+from kvstore.cluster.protocol.acceptor import Acceptor, AcceptorDecision
+from kvstore.cluster.protocol.disk_full import needs_disk_space
 from kvstore.cluster.protocol.messages import (
-    UNSEEN,
+    UNKNOWN_BALLOT,
     Accept,
     Accepted,
     AcceptedMany,
     AcceptMany,
     DigestRead,
-    Digests,
-    Held,
+    DigestReply,
     PeerReply,
     Prepare,
     PrepareMany,
     PromisedMany,
-    Read,
+    ReadRecord,
+    RecordReply,
     ReplicaRequest,
     Respond,
     Scan,
-    Scanned,
+    ScanReply,
     Unhealthy,
 )
 from kvstore.cluster.protocol.prepared import summary_of
@@ -101,7 +101,7 @@ class Replica:
         entry = self._cache.get(request.key)
         if entry is None:
             self._loader.submit(request, respond, token)
-        elif type(request) is Read:
+        elif type(request) is ReadRecord:
             self._reply(entry.ticket, respond, token, _read_reply(entry.state.record, request.value))
         else:
             reply = self._decide(request, entry)  # type: ignore[arg-type]
@@ -130,7 +130,7 @@ class Replica:
         are_loaded: whether they had to be read from disk; then none is waited for a second time.
         """
         highest = 0
-        omitted = result.left
+        omitted = result.skipped
         missing: list[tuple[int, Accept]] = []
         changed: list[StateChange] = []
         flags = self._health.flags
@@ -228,11 +228,11 @@ class Replica:
         needs_no_space = type(request) is Prepare
         if type(request) is Accept:
             held = self.peek(request.key)
-            needs_no_space = not needs_room(request.key, request.record, None if held is None else held.record)
+            needs_no_space = not needs_disk_space(request.key, request.record, None if held is None else held.record)
         partition = self._trees.partition_of(request.key)
-        return self._health.partition_rejection(partition, type(request) is Read, not needs_no_space)
+        return self._health.partition_rejection(partition, type(request) is ReadRecord, not needs_no_space)
 
-    def _accept_function(self) -> Callable[[ReplicaState, Accept], Decision]:
+    def _accept_function(self) -> Callable[[ReplicaState, Accept], AcceptorDecision]:
         return self._accept_with_barriers if self.barriers.is_active else self._acceptor.accept
 
     def peek_readable(self, key: bytes) -> ReplicaState | None:
@@ -244,7 +244,7 @@ class Replica:
     def handle_digest_read(self, digest_read: DigestRead, respond: Respond, token: int) -> None:
         """Tells the ballots of what it can vouch for at once."""
         states = map(self.peek_readable, digest_read.keys)
-        respond(token, Digests([UNSEEN if state is None else state.ballot for state in states]))
+        respond(token, DigestReply([UNKNOWN_BALLOT if state is None else state.ballot for state in states]))
 
     def peek(self, key: bytes) -> ReplicaState | None:
         """The state in memory, committed or not; None when it is not in memory."""
@@ -281,11 +281,11 @@ class Replica:
             self.states.write(request.key, entry, state.record, decision)
         return decision.reply
 
-    def _accept_with_barriers(self, state: ReplicaState, request: Accept) -> Decision:
+    def _accept_with_barriers(self, state: ReplicaState, request: Accept) -> AcceptorDecision:
         """An accept while a floor is being raised somewhere: what is as old is refused, or is the end of that."""
         partition = self._trees.partition_of(request.key)
         ballot = request.record.ballot
-        refusal = self._acceptor.sealed(state, request, self.barriers.committed_ballot(partition))
+        refusal = self._acceptor.refuse_below_barrier(state, request, self.barriers.committed_ballot(partition))
         if refusal is not None:
             return refusal
         decision = self._acceptor.accept(state, request)
@@ -321,14 +321,14 @@ class Replica:
                 and (last_ticket is None or key <= last_ticket)
             ):
                 return Unhealthy(reason)
-        return Scanned(page.entries, page.complete)
+        return ScanReply(page.entries, page.complete)
 
 
 def _discard_reply(token: int, reply: PeerReply) -> None:
     """Whoever asked has been answered."""
 
 
-def _read_reply(record: Record | None, value: bool) -> Held:
+def _read_reply(record: Record | None, value: bool) -> RecordReply:
     if value or record is None or record.value is None:
-        return Held(record, False)
-    return Held(record.without_value(), True)
+        return RecordReply(record, False)
+    return RecordReply(record.without_value(), True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from kvstore.cluster.protocol.acceptor import Decision
+from kvstore.cluster.protocol.acceptor import AcceptorDecision
 from kvstore.cluster.replica.hash_trees import HashTrees, digest_of_record
 from kvstore.cluster.replica.record_cache import CacheEntry, RecordCache
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
@@ -16,7 +16,7 @@ from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
 
-StateChange = tuple[bytes, CacheEntry, Record | None, Decision]
+StateChange = tuple[bytes, CacheEntry, Record | None, AcceptorDecision]
 """A key, its entry, the record that was there, and what was decided."""
 
 BULK_KEYS_MIN = 6
@@ -50,7 +50,7 @@ class KeyStates:
         self.preimage_hooks: list[Callable[[bytes, Record | None], None]] = []
         """Of the snapshots that are open: each is told of a key that changes, and of the record that was there."""
 
-    def write(self, key: bytes, entry: CacheEntry | None, before: Record | None, decision: Decision) -> int:
+    def write(self, key: bytes, entry: CacheEntry | None, before: Record | None, decision: AcceptorDecision) -> int:
         """Puts what was decided into memory and into the next commit; the ticket of that. The hash tree follows the
         record: its ballot, and its fences, which may change under the same ballot.
 

@@ -16,12 +16,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvstore.cluster.runtime.clock import Clock
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import COUNTER_BITS, COUNTERS_MAX, EPOCH_MS, NODE_ID_BITS, NODE_IDS_MAX, NONE, unix_ms_of
 
 BALLOT_MS_SHIFT = COUNTER_BITS + NODE_ID_BITS
 
-SEALED_MS = 1 << 62
+CLOSED_MS = 1 << 62
 """Stands for a ceiling that will never be asked for again."""
 AHEAD_MS_MAX = 366 * 86_400_000
 """Ballots further ahead than a year are no clock's: they are refused, so that they can't use up the numbers."""
@@ -59,25 +59,25 @@ class BallotClock:
         """Physical Unix time in milliseconds, as this clock sees it."""
         return self._offset_ms + int(self._clock.monotonic_s() * 1000)
 
-    def since(self, ms: int) -> int:
+    def ballot_at_age(self, ms: int) -> int:
         """Ballots that were given out less than so long ago are above this one."""
         return ((self.now_ms() - ms + 1 - EPOCH_MS) << BALLOT_MS_SHIFT) - 1
 
     def _bound(self) -> int:
         return (self.now_ms() + AHEAD_MS_MAX - EPOCH_MS) << BALLOT_MS_SHIFT
 
-    def tick(self, above: int = NONE, room: int = 0) -> int:
+    def next_ballot(self, above: int = NONE, reserved: int = 0) -> int:
         """A new ballot, above `above` and above every ballot given out or absorbed before.
 
         room: how many below it are left to whoever asks, above all those, too: ballot_below() gives them.
         """
         physical = (self.now_ms() - EPOCH_MS) << COUNTER_BITS
-        self._last = max(physical, self._last + 1, (above >> NODE_ID_BITS) + 1) + room
+        self._last = max(physical, self._last + 1, (above >> NODE_ID_BITS) + 1) + reserved
         return (self._last << NODE_ID_BITS) | self._node_id
 
-    def ticks(self, count: int) -> range:
+    def next_ballots(self, count: int) -> range:
         """So many new ballots, above every one that was given out or absorbed before; the lowest first."""
-        last = self.tick(room=count - 1)
+        last = self.next_ballot(reserved=count - 1)
         return range(ballot_below(last, count - 1), last + 1, 1 << NODE_ID_BITS)
 
     @property
@@ -124,25 +124,25 @@ class BallotClock:
         self._reserve(ceiling_ms, lambda: self._raised(ceiling_ms))
 
     def _raised(self, ceiling_ms: int) -> None:
-        if self._asked_ms == SEALED_MS:
+        if self._asked_ms == CLOSED_MS:
             return
         self._ceiling_ms = max(self._ceiling_ms, ceiling_ms)
         waiting = self._waiting
         self._waiting = []
         for callback in waiting:
-            safely(self.when_durable, callback)
+            call_safely(self.when_durable, callback)
 
-    def seal(self) -> int:
+    def close(self) -> int:
         """At a graceful stop: the lowest ceiling that covers what was given out, for the disk.
 
         No ballot above it is durable from now on, so whatever still runs stays silent.
         """
         ceiling_ms = (self._last >> COUNTER_BITS) + EPOCH_MS + 1
         self._ceiling_ms = min(self._ceiling_ms, ceiling_ms)
-        self._asked_ms = SEALED_MS
+        self._asked_ms = CLOSED_MS
         return ceiling_ms
 
-    def follow_wall(self, allowed_offset_s: float, *, is_shared: bool = False) -> float:
+    def sync_with_wall_clock(self, allowed_offset_s: float, *, is_shared: bool = False) -> float:
         """Sets the physical part by the wall clock, unless that stepped too far. Gives the step in seconds.
 
         is_shared: whether a majority of the members' wall clocks agree with ours; then any step is followed.

@@ -21,7 +21,7 @@ class Reservation:
         """Return the bytes to the pool. Further calls do nothing."""
         size = self.size
         self.size = 0
-        self._pool.give_back(size)
+        self._pool.release(size)
 
 
 class BytePool:
@@ -50,10 +50,10 @@ class BytePool:
             else:
                 with suppress(ValueError):
                     self._waiting.remove((size, granted))
-                self.give_back(0)  # smaller requests behind this one may fit
+                self.release(0)  # smaller requests behind this one may fit
             raise
 
-    def give_back(self, size: int) -> None:
+    def release(self, size: int) -> None:
         """Free the bytes of a reservation, and wake the waiters that now fit."""
         self.used -= size
         while self._waiting:

@@ -10,14 +10,14 @@ import structlog
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 
 TEST_CLOCK = "KVSTORE_TEST_CLOCK"
-"""The environment variable that names the file of a BentClock."""
-LOOK_AGAIN_S = 0.02
-"""How often a BentClock reads its file."""
+"""The environment variable that names the file of a SkewedClock."""
+RELOAD_INTERVAL_S = 0.02
+"""How often a SkewedClock reads its file."""
 _OFFSET = re.compile(r"[+-]?[0-9]{1,15}", re.ASCII)
 log = structlog.get_logger()
 
 
-class BentClock:
+class SkewedClock:
     """A clock whose wall time is off by what a file says: for tests on real processes, and for nothing else.
 
     The file holds milliseconds, with a sign if need be, and is read again while the node runs. A missing, empty or
@@ -38,7 +38,7 @@ class BentClock:
     def wall_ms(self) -> int:
         """Unix time in milliseconds, plus what the file says."""
         now_s = self._straight.monotonic_s()
-        if now_s - self._looked_s >= LOOK_AGAIN_S:
+        if now_s - self._looked_s >= RELOAD_INTERVAL_S:
             self._looked_s = now_s
             self._look()
         return self._straight.wall_ms() + self._offset_ms

@@ -17,7 +17,7 @@ Result = TypeVar("Result")
 log = structlog.get_logger()
 
 
-def safely(callback: Callable[..., object], *arguments: object) -> None:
+def call_safely(callback: Callable[..., object], *arguments: object) -> None:
     """Calls back somebody whose fault must not become the caller's: what it raises is logged and goes no further."""
     try:
         callback(*arguments)
@@ -25,13 +25,13 @@ def safely(callback: Callable[..., object], *arguments: object) -> None:
         log.exception("a callback failed", callback=getattr(callback, "__qualname__", repr(callback)))
 
 
-def settle(future: asyncio.Future[Result], result: Result) -> None:
+def set_result_once(future: asyncio.Future[Result], result: Result) -> None:
     """Gives the future its result, unless it has one, or whoever awaited it was cancelled."""
     if not future.done():
         future.set_result(result)
 
 
-async def watched(future: asyncio.Future[Result], first_s: float, look: Callable[[], float]) -> Result:
+async def await_with_timer(future: asyncio.Future[Result], first_s: float, look: Callable[[], float]) -> Result:
     """Await the future, and call `look` after `first_s` seconds while it is pending.
 
     `look` may resolve the future, and returns the seconds until its next call. This costs less than asyncio.wait().
@@ -56,12 +56,12 @@ class _Ticker:
             self.timer = self._future.get_loop().call_later(self._look(), self._tick)
 
 
-async def until(is_true: Callable[[], bool], timeout_s: float, look_s: float = 0.02) -> None:
+async def poll_until(is_true: Callable[[], bool], timeout_s: float, interval_s: float = 0.02) -> None:
     """Returns when it is true, or the time is up: for rare waits, where an event would cost each request something."""
     now_s = asyncio.get_running_loop().time
     deadline_s = now_s() + timeout_s
     while not is_true() and now_s() < deadline_s:  # noqa: ASYNC110
-        await asyncio.sleep(look_s)
+        await asyncio.sleep(interval_s)
 
 
 class Tasks:

@@ -9,7 +9,9 @@ from typing import TypeVar
 Item = TypeVar("Item")
 
 
-async def work_on_all(items: Iterable[Item], work: Callable[[Item], Awaitable[None]], concurrency: int) -> None:
+async def for_each_concurrently(
+    items: Iterable[Item], work: Callable[[Item], Awaitable[None]], concurrency: int
+) -> None:
     """Calls `work` for every item, `concurrency` at a time. The first error stops all and is raised as it is."""
     left = iter(items)
 

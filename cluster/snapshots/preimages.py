@@ -9,8 +9,16 @@ from tempfile import SpooledTemporaryFile
 from msgspec import msgpack
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.protocol.messages import PeerReply, Respond, Scan, Scanned, Unhealthy
-from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Noted, Pause, ReadCut, Resume, SnapshotRequest
+from kvstore.cluster.protocol.messages import PeerReply, Respond, Scan, ScanReply, Unhealthy
+from kvstore.cluster.protocol.snapshot_messages import (
+    DropSnapshot,
+    PauseCommits,
+    ReadSnapshot,
+    ReadSnapshotReply,
+    ResumeCommits,
+    SnapshotAck,
+    SnapshotRequest,
+)
 from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageError
@@ -55,7 +63,7 @@ class Cut:
             self._places[key] = (self._end, size)
             self._end = self._end + size
 
-    def page_of(self, present: Scanned) -> CutPage:
+    def page_of(self, present: ScanReply) -> ReadSnapshotReply:
         """The same keys as they were. Raises OSError."""
         records = {}
         room = SCAN_VALUE_BYTES_MAX
@@ -63,8 +71,8 @@ class Cut:
             if (record := self._old(entry.key) if entry.key in self._places else entry.record) is not None:
                 records[entry.key] = record
                 if (room := room - len(record.value or b"")) < 0:
-                    return CutPage(records, entry.key)
-        return CutPage(records, None if present.complete else present.entries[-1].key)
+                    return ReadSnapshotReply(records, entry.key)
+        return ReadSnapshotReply(records, None if present.complete else present.entries[-1].key)
 
     def _old(self, key: bytes) -> Record | None:
         if (place := self._places[key]) is None:
@@ -103,18 +111,18 @@ class Cuts:
         spawn = self._parts.tasks.spawn
         cut = self._cuts.get(name)
         fitness = self._parts.health
-        if isinstance(request, DropCut):
+        if isinstance(request, DropSnapshot):
             self._drop(name)
             self.saved_ms = self._parts.context.ballots.now_ms() if request.is_saved else self.saved_ms
-            respond(token, Noted())
+            respond(token, SnapshotAck())
         elif reason := fitness.read_rejection():
             self._drop(name)
             respond(token, Unhealthy(reason))
-        elif not isinstance(request, Resume) and request.epoch != self._parts.topology().epoch:
+        elif not isinstance(request, ResumeCommits) and request.epoch != self._parts.topology().epoch:
             respond(token, Unhealthy("the members are changing"))
-        elif isinstance(request, Pause):
+        elif isinstance(request, PauseCommits):
             self._pause(name, respond, token)
-        elif cut is None or cut.resumed.is_set() == isinstance(request, Resume):
+        elif cut is None or cut.resumed.is_set() == isinstance(request, ResumeCommits):
             respond(token, GONE)
         else:
             cut.resumed.set()
@@ -136,7 +144,7 @@ class Cuts:
                 respond(token, GONE)
                 return
             self._keepers.append(cut.keep)
-            respond(token, Noted())
+            respond(token, SnapshotAck())
             try:
                 await asyncio.wait_for(cut.resumed.wait(), PAUSE_S_MAX)
             except TimeoutError:
@@ -151,27 +159,27 @@ class Cuts:
         finally:
             self._drop(name)
 
-    async def _answer(self, cut: Cut, request: Resume | ReadCut, respond: Respond, token: int) -> None:
+    async def _answer(self, cut: Cut, request: ResumeCommits | ReadSnapshot, respond: Respond, token: int) -> None:
         cut.used_s = self._now_s()
         try:
-            reply = await (self._resumed() if isinstance(request, Resume) else self._page(cut, request.after))
+            reply = await (self._resumed() if isinstance(request, ResumeCommits) else self._page(cut, request.after))
         except (StorageError, OSError) as error:
             self._drop(request.snapshot)
             reply = Unhealthy(str(error))
         respond(token, reply)
 
-    async def _resumed(self) -> Noted:
+    async def _resumed(self) -> SnapshotAck:
         parts = self._parts
         sample = next(filter(parts.holds_partition, range(parts.trees.partitions)), 0)
         values, _ = await parts.engine.estimate_size(*parts.trees.partition_bounds(sample))
-        return Noted(values * parts.trees.partitions)
+        return SnapshotAck(values * parts.trees.partitions)
 
     async def _page(self, cut: Cut, after: bytes) -> PeerReply:
         await self._parts.commits.wait(self._parts.commits.ticket)  # what was only in memory at the cut
         present = await self._parts.replica.scan(Scan(b"", after, PAGE_KEYS, values=True))
         if cut.standing != self._standing():
             return GONE
-        return cut.page_of(present) if isinstance(present, Scanned) else present
+        return cut.page_of(present) if isinstance(present, ScanReply) else present
 
     def _standing(self) -> object:
         """Changes where rows may come or go by another way than accepts."""

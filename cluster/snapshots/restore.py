@@ -22,14 +22,14 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.keys import REGISTER
+from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.locks.vote import vote_key
-from kvstore.cluster.model.requests import Listed, ListOutcome, ListRequest
-from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Entry, Mark
+from kvstore.cluster.model.requests import ListOk, ListOutcome, ListRequest
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, PeerResult
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.cluster.snapshots.errors import Refusal, TooFew
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 from kvstore.storage.ballot import NONE, Ballot
@@ -65,7 +65,7 @@ class Part(Struct, frozen=True, forbid_unknown_fields=True):
     fence: Annotated[int, Meta(ge=0, le=1 << 62)] = 0
     value_bytes: NonNegativeInt64 = 0
     """These three are the highest in the whole backup."""
-    entries: Annotated[tuple[Entry, ...], Meta(max_length=ENTRIES_MAX)] = ()
+    entries: Annotated[tuple[SnapshotEntry, ...], Meta(max_length=ENTRIES_MAX)] = ()
     is_last: bool = False
     """All others are acknowledged."""
 
@@ -98,7 +98,9 @@ class Restoring:
         if reason := self._parts.health.write_rejection(needs_space=True):
             raise TooFew(reason)
         clock.absorb(part.version)
-        ballots = clock.ticks(ENTRIES_MAX)  # before the mark is read: a late part loses against what follows the end
+        ballots = clock.next_ballots(
+            ENTRIES_MAX
+        )  # before the mark is read: a late part loses against what follows the end
         mark = await self._read_mark()
         if mark.backup == part.backup and mark.is_done and part.is_last:
             await self._announce()
@@ -108,7 +110,7 @@ class Restoring:
                 raise Refusal(_ENDED if mark.backup == part.backup else _NOT_BEGUN)
             mark = await self._begin(part, mark)
         await self._set_registers(part.entries, mark.fence)
-        await self._write([one for one in part.entries if not one.key.startswith(REGISTER)], ballots, mark.fence)
+        await self._write([one for one in part.entries if not one.key.startswith(REGISTER_PREFIX)], ballots, mark.fence)
         if part.is_last:
             await self._exchange(mark, replace(mark, is_done=True))
         if not part.entries:
@@ -122,7 +124,7 @@ class Restoring:
         mark = await self._read_mark()
         was_unfinished = self._status.is_unfinished or not mark.is_done
         if was_unfinished:  # The new mark names no backup, so a restore that is still running cannot report success.
-            await self._exchange(mark, Mark("", mark.fence, self._status.began_ms, True))
+            await self._exchange(mark, RestoreMarker("", mark.fence, self._status.began_ms, True))
         await self._announce()
         return was_unfinished
 
@@ -139,8 +141,8 @@ class Restoring:
                     has_read = True
             await asyncio.sleep(MARK_POLL_S if has_read else MARK_RETRY_S)
 
-    async def _read_mark(self) -> Mark:
-        mark = Mark.decode(await self._mark.read(STEP_S))
+    async def _read_mark(self) -> RestoreMarker:
+        mark = RestoreMarker.decode(await self._mark.read(STEP_S))
         self._status.note(mark)
         return mark
 
@@ -148,13 +150,13 @@ class Restoring:
         """Tell the live members now, so that they have changed their behaviour when the client gets its response."""
         await self._send_heartbeats(self._context.clock.monotonic_s() + STEP_S)
 
-    async def _begin(self, part: Part, before: Mark) -> Mark:
+    async def _begin(self, part: Part, before: RestoreMarker) -> RestoreMarker:
         now_ms = self._context.ballots.now_ms()
         majority = self._registers.majority
         # Locks that are free count, too: nodes remember the fences that were granted here, and would go on taking them.
         for prefix, what in ((b"", "keys"), (VOTES, "votes"), (LOCKS, "locks that have been used")):
             found = await self._page(ListRequest(prefix, None, 1, False, Level.STRONG, majority, STEP_S))
-            if not isinstance(found, Listed):
+            if not isinstance(found, ListOk):
                 raise TooFew("too few members answer to tell whether the cluster is empty")
             if found.entries and not before.is_done:
                 raise Refusal(_OTHER_UNFINISHED)
@@ -167,19 +169,19 @@ class Restoring:
             raise Refusal("Another backup is being restored; if that was given up, try again in a minute")
         fence = max(now_ms, part.fence + 1, before.fence)
         began_ms = max(now_ms, self._status.began_ms + 1)
-        return await self._exchange(before, Mark(part.backup, fence, began_ms, False))
+        return await self._exchange(before, RestoreMarker(part.backup, fence, began_ms, False))
 
-    async def _exchange(self, before: Mark, after: Mark) -> Mark:
+    async def _exchange(self, before: RestoreMarker, after: RestoreMarker) -> RestoreMarker:
         def exchanged(value: bytes | None, _: int) -> bytes | None:
-            return msgpack.encode(after) if Mark.decode(value) == before else None
+            return msgpack.encode(after) if RestoreMarker.decode(value) == before else None
 
-        mark = Mark.decode((await self._mark.change(exchanged, STEP_S)).value)
+        mark = RestoreMarker.decode((await self._mark.change(exchanged, STEP_S)).value)
         self._status.note(mark)
         if mark.backup != after.backup:
             raise Refusal("Another backup is being restored")
         return mark
 
-    async def _set_registers(self, entries: Sequence[Entry], fence: int) -> None:
+    async def _set_registers(self, entries: Sequence[SnapshotEntry], fence: int) -> None:
         """What has been granted or decided here since the restore began stands."""
 
         def freed(value: bytes | None, _: int) -> bytes | None:
@@ -194,16 +196,18 @@ class Restoring:
         votes = {one.key: one.value for one in entries if one.key.startswith(VOTES)}
         locks = {one.key for one in entries if one.key.startswith(LOCKS)}
         locks.update(state.lock_key(name) for one in entries for name in one.fences or ())
-        await work_on_all([*votes, *sorted(locks)], change, REGISTERS_AT_ONCE)
+        await for_each_concurrently([*votes, *sorted(locks)], change, REGISTERS_AT_ONCE)
 
-    async def _write(self, entries: Sequence[Entry], ballots: range, fence: int) -> None:
+    async def _write(self, entries: Sequence[SnapshotEntry], ballots: range, fence: int) -> None:
         """By accepts without a prepare, as of any put that does not depend on what is there."""
         await self._parts.ballots_durable()
         context = self._context
         topology = self._parts.topology()
         shares: dict[int, list[Accept]] = defaultdict(list)
         for entry, ballot in zip(entries, ballots, strict=False):
-            accept = Accept(entry.key, entry.under(ballot).with_fences(dict.fromkeys(entry.fences or (), fence)), NONE)
+            accept = Accept(
+                entry.key, entry.to_record(ballot).with_fences(dict.fromkeys(entry.fences or (), fence)), NONE
+            )
             for node_id in topology.replicas_of(entry.key):
                 shares[node_id].append(accept)
 
@@ -211,7 +215,7 @@ class Restoring:
             holders: dict[bytes, list[int]] = defaultdict(list)
             for node_id, answer in answers.items():
                 if isinstance(answer, AcceptedMany):
-                    for place in set(range(len(shares[node_id]))).difference(answer.left):
+                    for place in set(range(len(shares[node_id]))).difference(answer.skipped):
                         holders[shares[node_id][place].key].append(node_id)
             return all(topology.votes_of(one.key)(holders[one.key]) >= topology.majority for one in entries)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.model.snapshot_entries import Mark
+from kvstore.cluster.model.snapshot_entries import RestoreMarker
 
 RESTORE_STATE = "restore_state"
 """The fact that stores RestoreStatus.state as a decimal number."""
@@ -38,7 +38,7 @@ class RestoreStatus:
         """When the most recent restore began, in Unix milliseconds."""
         return (self.state + 1) // 2
 
-    def note(self, mark: Mark) -> None:
+    def note(self, mark: RestoreMarker) -> None:
         """Record a mark that was read from the register or written to it."""
         self.merge(2 * mark.began_ms - (not mark.is_done))
 

@@ -17,8 +17,15 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.acceptor import newest
 from kvstore.cluster.protocol.messages import PeerResult, Unhealthy
 from kvstore.cluster.protocol.reader import shared_ballot
-from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Pause, ReadCut, Resume, SnapshotRequest
-from kvstore.cluster.protocol.versions import INSPECTING_PROTOCOL
+from kvstore.cluster.protocol.snapshot_messages import (
+    DropSnapshot,
+    PauseCommits,
+    ReadSnapshot,
+    ReadSnapshotReply,
+    ResumeCommits,
+    SnapshotRequest,
+)
+from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
 from kvstore.cluster.snapshots.errors import Refusal, TooFew
 from kvstore.cluster.snapshots.preimages import GONE, PAUSE_S_MAX
 from kvstore.storage.ballot import NONE
@@ -60,35 +67,37 @@ class Snapshots:
         asked = self._able()
         resumed: dict[int, Any] = {}
         try:
-            paused = await self._ask(topology, asked, Pause(name, topology.epoch))
+            paused = await self._ask(topology, asked, PauseCommits(name, topology.epoch))
             moment_ms = self._context.ballots.now_ms()
-            self._tell(asked - paused.keys(), DropCut(name))
-            resumed = await self._ask(topology, paused, Resume(name))
+            self._tell(asked - paused.keys(), DropSnapshot(name))
+            resumed = await self._ask(topology, paused, ResumeCommits(name))
         finally:
-            self._tell(asked - resumed.keys(), DropCut(name))
+            self._tell(asked - resumed.keys(), DropSnapshot(name))
         return Snapshot(name, moment_ms, topology.cluster_id, max(one.values for one in resumed.values()))
 
-    async def page(self, name: str, after: bytes) -> tuple[CutPage, tuple[str, ...]]:
+    async def page(self, name: str, after: bytes) -> tuple[ReadSnapshotReply, tuple[str, ...]]:
         """The records behind that key, in order, and the members that had no say in them. Raises Refusal."""
         topology = self._topology()
-        pages: dict[int, CutPage] = await self._ask(topology, self._able(), ReadCut(name, topology.epoch, after))
+        pages: dict[int, ReadSnapshotReply] = await self._ask(
+            topology, self._able(), ReadSnapshot(name, topology.epoch, after)
+        )
         last = min((page.last for page in pages.values() if page.last is not None), default=None)
         keys = sorted({key for page in pages.values() for key in page.records if last is None or key <= last})
         records = {key: record for key in keys if (record := _record_of(key, pages, topology)) is not None}
-        return CutPage(records, last), topology.names(sorted(topology.by_node_id.keys() - pages))
+        return ReadSnapshotReply(records, last), topology.names(sorted(topology.by_node_id.keys() - pages))
 
     def drop(self, name: str, *, is_saved: bool) -> None:
         """Who does not hear of it drops his cut once nobody has read it for a while."""
-        self._tell(self._able(), DropCut(name, is_saved))
+        self._tell(self._able(), DropSnapshot(name, is_saved))
 
     def _able(self) -> set[int]:
         protocols = self._context.peer_health.protocols
         is_alive = self._context.transport.is_alive
         return {
-            one for one in self._topology().by_node_id if protocols.get(one, 0) >= INSPECTING_PROTOCOL and is_alive(one)
+            one for one in self._topology().by_node_id if protocols.get(one, 0) >= SNAPSHOT_PROTOCOL and is_alive(one)
         }
 
-    def _tell(self, node_ids: Iterable[int], request: DropCut) -> None:
+    def _tell(self, node_ids: Iterable[int], request: DropSnapshot) -> None:
         for node_id in node_ids:
             self._context.transport.send(node_id, request, lambda *_: None)
 
@@ -96,13 +105,13 @@ class Snapshots:
         """The grants, which are a majority of each partition's replicas."""
 
         def grants(answers: dict[int, PeerResult]) -> dict[int, PeerResult]:
-            return {node_id: answer for node_id, answer in answers.items() if isinstance(answer, request.grant)}
+            return {node_id: answer for node_id, answer in answers.items() if isinstance(answer, request.reply_type)}
 
         def suffice(answers: dict[int, PeerResult]) -> bool:
             return _are_majorities(topology, grants(answers))
 
         timeout_s, stragglers_s = (
-            (PAUSE_S_MAX * 0.75, PAUSED_STRAGGLERS_S) if isinstance(request, Pause) else (ANSWER_S, STRAGGLERS_S)
+            (PAUSE_S_MAX * 0.75, PAUSED_STRAGGLERS_S) if isinstance(request, PauseCommits) else (ANSWER_S, STRAGGLERS_S)
         )
         requests = dict.fromkeys(node_ids, request)
         answers = await broadcast(
@@ -120,11 +129,11 @@ class Snapshots:
     def _why(self, node_id: int, answers: dict[int, PeerResult]) -> str:
         if isinstance(answer := answers.get(node_id), Unhealthy):
             return answer.reason
-        is_older = self._context.peer_health.protocols.get(node_id, INSPECTING_PROTOCOL) < INSPECTING_PROTOCOL
+        is_older = self._context.peer_health.protocols.get(node_id, SNAPSHOT_PROTOCOL) < SNAPSHOT_PROTOCOL
         return "it runs an older version" if is_older else "it does not answer"
 
 
-def _record_of(key: bytes, pages: dict[int, CutPage], topology: Topology) -> Record | None:
+def _record_of(key: bytes, pages: dict[int, ReadSnapshotReply], topology: Topology) -> Record | None:
     """As a strong read decides: that of a majority, else the newest. A weak write counts wherever it is."""
     held = {node_id: pages[node_id].records.get(key) for node_id in topology.replicas_of(key) if node_id in pages}
     copies = list(held.values())

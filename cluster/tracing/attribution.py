@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.cluster.link.span_recorder import FORWARD, LONG_WAIT_S, THIS_NODE, RecordedWait, TracedKeys
-from kvstore.cluster.protocol.trace_messages import Cause, Span
+from kvstore.cluster.protocol.trace_messages import DelayCause, TraceSpan
 
 SAME_TICK_S = 0.005
 """What ends within so long may have ended in one turn of the loop, in any order."""
@@ -30,7 +30,7 @@ SLOW_LINK_FRACTION = 0.25
 class TimeShare(msgspec.Struct, frozen=True):
     """The part of a request's time that has one cause at one node."""
 
-    cause: Cause
+    cause: DelayCause
     node: str
     asked_by: str | None
     """Of the network: the node at its other end."""
@@ -82,13 +82,13 @@ def _likeliest_wait(ended: Sequence[RecordedWait], from_s: float) -> RecordedWai
     return next((wait for wait in simultaneous if from_s <= wait.start_s < wait.end_s - LONG_WAIT_S), last)
 
 
-def time_shares(root: Span) -> list[TimeShare]:
+def time_shares(root: TraceSpan) -> list[TimeShare]:
     """All of its time, each moment counted once; the largest first."""
     boundaries = {at for _, span in walk(root) for at in (span.start_ms, span.end_ms)}
-    spent: dict[tuple[Cause, str, str | None], float] = defaultdict(float)
+    spent: dict[tuple[DelayCause, str, str | None], float] = defaultdict(float)
     for start_ms, end_ms in pairwise(sorted(at for at in boundaries if root.start_ms <= at <= root.end_ms)):
         parent, span = _innermost(root, root, start_ms)
-        spent[span.cause, span.node, parent.node if span.cause is Cause.NETWORK else None] += end_ms - start_ms
+        spent[span.cause, span.node, parent.node if span.cause is DelayCause.NETWORK else None] += end_ms - start_ms
     return sorted((TimeShare(*owner, round(ms, 3)) for owner, ms in spent.items()), key=lambda share: -share.ms)
 
 
@@ -106,21 +106,21 @@ def slowest_node(shares: Sequence[TimeShare], coordinator: str) -> str:
     return largest.node
 
 
-def _innermost(parent: Span, span: Span, at_ms: float) -> tuple[Span, Span]:
+def _innermost(parent: TraceSpan, span: TraceSpan, at_ms: float) -> tuple[TraceSpan, TraceSpan]:
     children = [child for child in span.spans if child.awaited and child.start_ms <= at_ms < child.end_ms]
     # A process that stands still does not notice that its disk or its peer is done.
-    first = min(children, key=lambda child: (child.cause is not Cause.STALL, child.end_ms), default=None)
+    first = min(children, key=lambda child: (child.cause is not DelayCause.STALL, child.end_ms), default=None)
     return (parent, span) if first is None else _innermost(span, first, at_ms)
 
 
-def walk(span: Span, depth: int = 0) -> Iterator[tuple[int, Span]]:
+def walk(span: TraceSpan, depth: int = 0) -> Iterator[tuple[int, TraceSpan]]:
     """It and all within it, each with how deep it lies."""
     yield depth, span
     for child in span.spans:
         yield from walk(child, depth + 1)
 
 
-def shift_span(span: Span, by_ms: float) -> Span:
+def shift_span(span: TraceSpan, by_ms: float) -> TraceSpan:
     """The same so much later, to the microsecond."""
     start_ms = round(span.start_ms + by_ms, 3)
     end_ms = round(span.end_ms + by_ms, 3)
@@ -129,7 +129,7 @@ def shift_span(span: Span, by_ms: float) -> Span:
     )
 
 
-def clip_span(span: Span, from_ms: float) -> Span:
+def clip_span(span: TraceSpan, from_ms: float) -> TraceSpan:
     """The same without what lies before that moment."""
     spans = tuple(clip_span(child, from_ms) for child in span.spans if child.end_ms > from_ms)
     return replace(span, start_ms=max(span.start_ms, from_ms), spans=spans)

@@ -26,9 +26,15 @@ from kvstore.cluster.link.span_recorder import (
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import Respond
-from kvstore.cluster.protocol.trace_messages import BUDGET_S, Cause, Recount, Recounted, Span
-from kvstore.cluster.protocol.versions import INSPECTING_PROTOCOL
-from kvstore.cluster.runtime.tasks import until
+from kvstore.cluster.protocol.trace_messages import (
+    FETCH_SPANS_TIMEOUT_S,
+    DelayCause,
+    FetchSpans,
+    FetchSpansReply,
+    TraceSpan,
+)
+from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
+from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.cluster.tracing.attribution import clip_span, critical_path, shift_span
 
 UNAWAITED_TIMEOUT_S = 1.0
@@ -56,7 +62,7 @@ class Tracer:
         now_s = self._now_s()
         self._recorder.end(RecordedWait(STALL, b"", now_s - duration_s), now_s)
 
-    async def spans(self, keys: TracedKeys, from_s: float, to_s: float) -> tuple[Span, ...]:
+    async def spans(self, keys: TracedKeys, from_s: float, to_s: float) -> tuple[TraceSpan, ...]:
         """What a request that came to this node waited for in that time."""
         waits = [
             wait
@@ -72,13 +78,13 @@ class Tracer:
                 for wait in waits
                 if wait.label != COMMIT or wait.start_s > forwards_end_s or wait.involves(local_keys)
             ]
-        return await self._spans(waits, keys, from_s, to_s, BUDGET_S)
+        return await self._spans(waits, keys, from_s, to_s, FETCH_SPANS_TIMEOUT_S)
 
-    async def handle(self, request: Recount, respond: Respond, token: int) -> None:
+    async def handle(self, request: FetchSpans, respond: Respond, token: int) -> None:
         """Tells a peer this node's part."""
-        read_s = self._recorder.request_read_s(request.asker, request.number)
+        read_s = self._recorder.request_read_s(request.requester, request.number)
         if read_s is None:
-            respond(token, Recounted(None))
+            respond(token, FetchSpansReply(None))
             return
         to_s = request.replied_s or self._now_s()
         from_s = self._unread_since_s(min(read_s, to_s - request.took_s), read_s)
@@ -90,10 +96,10 @@ class Tracer:
         spans = await self._spans(
             waits, None if request.key is None else frozenset([request.key]), from_s, to_s, request.budget_s
         )
-        role = Cause.PRIMARY if request.as_primary else Cause.REPLICA
+        role = DelayCause.PRIMARY if request.as_primary else DelayCause.REPLICA
         end_s = request.replied_s or self._now_s()
-        peer_span = Span(f"as {role}", self._name(THIS_NODE), role, 1000 * from_s, 1000 * end_s, spans=spans)
-        respond(token, Recounted(shift_span(peer_span, -1000 * read_s)))
+        peer_span = TraceSpan(f"as {role}", self._name(THIS_NODE), role, 1000 * from_s, 1000 * end_s, spans=spans)
+        respond(token, FetchSpansReply(shift_span(peer_span, -1000 * read_s)))
 
     def _unread_since_s(self, earliest_s: float, read_s: float) -> float:
         """A message that comes while this process stands still waits for it, and not for the network."""
@@ -104,7 +110,7 @@ class Tracer:
 
     async def _spans(
         self, waits: list[RecordedWait], keys: TracedKeys, from_s: float, to_s: float, budget_s: float
-    ) -> tuple[Span, ...]:
+    ) -> tuple[TraceSpan, ...]:
         stalls = {wait for wait in waits if wait.label == STALL}
         awaited = stalls | critical_path([wait for wait in waits if wait not in stalls], keys, from_s, to_s)
         unawaited = [
@@ -113,16 +119,16 @@ class Tracer:
         longest_first = sorted(awaited, key=lambda wait: -wait.overlap_s(from_s, to_s))
         shown = sorted([*longest_first, *unawaited][:WAITS_MAX], key=lambda wait: wait.start_s)
 
-        async def span_of(wait: RecordedWait) -> Span:
+        async def span_of(wait: RecordedWait) -> TraceSpan:
             time_s = budget_s if wait in awaited else min(budget_s, UNAWAITED_TIMEOUT_S)
             deadline_s = self._now_s() + time_s
-            await until(lambda: wait.end_s < inf, min(UNFINISHED_WAIT_S, time_s / 2))
+            await poll_until(lambda: wait.end_s < inf, min(UNFINISHED_WAIT_S, time_s / 2))
             span = await self._span(wait, keys, deadline_s - self._now_s())
             return replace(clip_span(span, 1000 * from_s), awaited=wait in awaited)
 
         return tuple(await asyncio.gather(*map(span_of, shown)))
 
-    async def _span(self, wait: RecordedWait, keys: TracedKeys, budget_s: float) -> Span:
+    async def _span(self, wait: RecordedWait, keys: TracedKeys, budget_s: float) -> TraceSpan:
         peer_span = (
             None if wait.node_id == THIS_NODE else await self._fetch_peer_span(wait, wait.only_key(keys), budget_s)
         )
@@ -131,33 +137,35 @@ class Tracer:
         node = self._name(wait.node_id)
         if wait.node_id == THIS_NODE:
             label = wait.label if wait.end_s < inf else f"{wait.label}: unfinished"
-            return Span(label, node, Cause.STALL if wait.label == STALL else Cause.DISK, start_ms, end_ms)
+            return TraceSpan(
+                label, node, DelayCause.STALL if wait.label == STALL else DelayCause.DISK, start_ms, end_ms
+            )
         label = f"{wait.label} from {self._name(THIS_NODE)}"
         if peer_span is not None:
             peer_span = shift_span(peer_span, (start_ms + end_ms - peer_span.start_ms - peer_span.end_ms) / 2)
-            return Span(label, node, Cause.NETWORK, start_ms, end_ms, spans=(clip_span(peer_span, start_ms),))
+            return TraceSpan(label, node, DelayCause.NETWORK, start_ms, end_ms, spans=(clip_span(peer_span, start_ms),))
         if wait.replied_s is None:
-            return Span(f"{label}: no answer", node, Cause.SILENCE, start_ms, end_ms)
-        role = Cause.PRIMARY if wait.label == FORWARD else Cause.REPLICA
-        return Span(f"{label}: no details", node, role, start_ms, end_ms)
+            return TraceSpan(f"{label}: no answer", node, DelayCause.SILENCE, start_ms, end_ms)
+        role = DelayCause.PRIMARY if wait.label == FORWARD else DelayCause.REPLICA
+        return TraceSpan(f"{label}: no details", node, role, start_ms, end_ms)
 
-    async def _fetch_peer_span(self, wait: RecordedWait, key: bytes | None, budget_s: float) -> Span | None:
+    async def _fetch_peer_span(self, wait: RecordedWait, key: bytes | None, budget_s: float) -> TraceSpan | None:
         """None where it can't tell: it is away, of an older version, or has forgotten."""
         transport = self._context.transport
         replied_s = wait.replied_s
         requested_s = self._now_s()
         is_lost = wait.end_s < inf and replied_s is None
-        is_older = self._context.peer_health.protocols.get(wait.node_id, 0) < INSPECTING_PROTOCOL
+        is_older = self._context.peer_health.protocols.get(wait.node_id, 0) < SNAPSHOT_PROTOCOL
         if is_lost or is_older or not transport.is_alive(wait.node_id):
             return None
         took_s = min(wait.end_s, requested_s) - wait.start_s
-        request = Recount(
+        request = FetchSpans(
             self._name(THIS_NODE), wait.number, key, wait.label == FORWARD, replied_s, took_s, budget_s / 2
         )
         reply = await send_request(transport, wait.node_id, request, budget_s)
         if wait.replied_s != replied_s:  # the reply was on its way, so the peer was done sooner than it has now said
             return await self._fetch_peer_span(wait, key, budget_s - (self._now_s() - requested_s))
-        return reply.span if isinstance(reply, Recounted) else None
+        return reply.span if isinstance(reply, FetchSpansReply) else None
 
     def _name(self, node_id: int) -> str:
         member = self._topology().by_node_id.get(self._own_id if node_id == THIS_NODE else node_id)

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import Settled
-from kvstore.cluster.runtime.tasks import settle
+from kvstore.cluster.protocol.messages import ReadBackResult
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.record import Record
 
 
@@ -25,7 +25,7 @@ class IntentChecker:
         self._parts = parts
         self._digest_reads = DigestReads(parts.context)
 
-    async def are_in_place(self, locked: Mapping[bytes, Settled], deadline_s: float) -> bool:
+    async def are_in_place(self, locked: Mapping[bytes, ReadBackResult], deadline_s: float) -> bool:
         """Return True if every key still holds the record in `locked`. False means only that the check cannot tell."""
         topology = self._parts.topology()
         questions: list[tuple[int, bytes, Record | None]] = []
@@ -41,7 +41,7 @@ class IntentChecker:
             self._digest_reads.add(node_id, key, record, check, topology.epoch)
         return await check.result
 
-    def _replicas_to_ask(self, key: bytes, outcome: Settled, topology: Topology) -> list[int] | None:
+    def _replicas_to_ask(self, key: bytes, outcome: ReadBackResult, topology: Topology) -> list[int] | None:
         """Return the peers that complete a majority, among those that acknowledged the intent; None if they cannot."""
         own_id = self._parts.node_id
         replicas = topology.replicas_of(key)
@@ -69,8 +69,8 @@ class _Check:
     def agreed(self, record: Record | None, other: int) -> None:
         self._missing -= 1
         if not self._missing:
-            settle(self.result, True)
+            set_result_once(self.result, True)
 
     def start(self) -> None:
         """End the check, because a replica holds another ballot or did not reply in time."""
-        settle(self.result, False)
+        set_result_once(self.result, False)

@@ -7,9 +7,9 @@ from hashlib import blake2b
 
 from msgspec import Struct
 
-from kvstore.cluster.model.intents import DECISIONS, Applied, TxnOutcome
-from kvstore.cluster.model.operations import Edit, Failed, Set
-from kvstore.cluster.model.requests import BadFence, NoDiskSpace, Overloaded, Unavailable, Unknown
+from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, TxnApplied, TxnOutcome
+from kvstore.cluster.model.operations import AtomicOperation, OperationFailed, SetAction
+from kvstore.cluster.model.requests import InvalidFence, NodeOverloaded, NoDiskSpace, ReplicasUnavailable, Unknown
 from kvstore.storage.keyspace import key_in_partition, partition_of
 
 
@@ -26,7 +26,7 @@ class Once(Struct, frozen=True):
 
     def register(self, first_key: bytes, partitions: int) -> bytes:
         """Return the key of its idempotency record. first_key is the lowest key of the request."""
-        register = DECISIONS + blake2b(self.name, digest_size=16).hexdigest().encode()
+        register = TXN_RECORD_PREFIX + blake2b(self.name, digest_size=16).hexdigest().encode()
         return in_partition_of(first_key, register, partitions) if self.is_unique else register
 
 
@@ -38,27 +38,27 @@ def in_partition_of(key: bytes, register: bytes, partitions: int) -> bytes:
 class TransactionRequest(Struct, frozen=True):
     """Edits, all or none; those of one key in their order. One that is alone, and not `once`, takes one round."""
 
-    edits: Sequence[tuple[bytes, Edit]]
+    edits: Sequence[tuple[bytes, AtomicOperation]]
     needed: int
     """Replicas that must have each key on disk: a majority at least."""
     timeout_s: float
     once: Once | None = None
     registers: list[bytes] = []
     """Where its attempts are decided; filled while it is carried out, for who asks where its time went."""
-    refusal: Failed | None = None
+    refusal: OperationFailed | None = None
     """Set if the transaction exceeds a size limit, so that no key may be locked. With `once` the refusal is recorded as
     the verdict, unless an earlier request with the same idempotency key has one. Then that verdict is returned."""
 
     @property
     def only_deletes(self) -> bool:
         """Whether it is one that a plain deletion could do as well."""
-        return [edit.action for _, edit in self.edits] == [Set(None)]
+        return [edit.action for _, edit in self.edits] == [SetAction(None)]
 
 
 class Ended(Struct, frozen=True):
     """All edits are applied, or one does not apply and none is."""
 
-    answer: Applied | Failed
+    answer: TxnApplied | OperationFailed
     replicas: tuple[str, ...]
     """That stand behind it; of one of the keys."""
     is_replay: bool = False
@@ -81,4 +81,6 @@ class NotYetSupported(Struct, frozen=True):
     members: tuple[str, ...]
 
 
-TransactionOutcome = Ended | NameReused | NotYetSupported | BadFence | Unavailable | Overloaded | NoDiskSpace | Unknown
+TransactionOutcome = (
+    Ended | NameReused | NotYetSupported | InvalidFence | ReplicasUnavailable | NodeOverloaded | NoDiskSpace | Unknown
+)

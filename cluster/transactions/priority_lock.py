@@ -11,9 +11,9 @@ from collections.abc import Iterator, Set
 from contextlib import contextmanager
 from enum import Enum, auto
 
-from kvstore.cluster.model.keys import REGISTER
+from kvstore.cluster.model.keys import REGISTER_PREFIX
 
-PRECEDENCE = REGISTER + b"precedence"
+PRECEDENCE = REGISTER_PREFIX + b"precedence"
 IN_ORDER_KEYS_MAX = 12
 """With more, its rounds take longer than to wait for precedence, which keys that have nothing in common share."""
 IN_ORDER_TRIES = 3

@@ -12,25 +12,34 @@ from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueue, IntentWaitQueues
 from kvstore.cluster.link.transport import send_request
-from kvstore.cluster.model.changes import SETTLE
+from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.intents import (
     BUSY,
-    DECISIONS,
+    TXN_RECORD_PREFIX,
     AllowExpiry,
-    Applied,
-    Attempt,
     CommitOrAbort,
     ResolveIntent,
     TransactionStep,
+    TxnApplied,
+    TxnAttempt,
     WriteIntent,
-    decision_of,
     intent_of,
+    txn_record_of,
 )
-from kvstore.cluster.model.operations import Edit, Edited, Failed, InvalidValue
-from kvstore.cluster.model.requests import Conflict, NoDiskSpace, Overloaded, Unavailable, Unknown
-from kvstore.cluster.protocol.messages import AskRunning, Change, Outcome, Respond, Running, Scan, Scanned, Settled
-from kvstore.cluster.protocol.versions import EDITING_PROTOCOL, PRECEDENCE_PROTOCOL, VERDICT_LOOKUP_PROTOCOL
-from kvstore.cluster.runtime.tasks import settle, until
+from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationFailed, OperationResult
+from kvstore.cluster.model.requests import Conflict, NodeOverloaded, NoDiskSpace, ReplicasUnavailable, Unknown
+from kvstore.cluster.protocol.messages import (
+    Change,
+    ChangeOutcome,
+    IsTxnRunning,
+    ReadBackResult,
+    Respond,
+    Scan,
+    ScanReply,
+    TxnRunningReply,
+)
+from kvstore.cluster.protocol.versions import OUTCOME_LOOKUP_PROTOCOL, PRIORITY_LOCK_PROTOCOL, TRANSACTION_PROTOCOL
+from kvstore.cluster.runtime.tasks import poll_until, set_result_once
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.confirmation import IntentChecker
 from kvstore.cluster.transactions.outcomes import (
@@ -93,7 +102,7 @@ class Transactions:
 
     async def _why_not(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
         if self.older_members():  # or it has not said yet what it speaks
-            await until(lambda: self._context.peer_health.protocols.keys() >= set(self.older_members()), MEET_S)
+            await poll_until(lambda: self._context.peer_health.protocols.keys() >= set(self.older_members()), MEET_S)
             if older := self.older_members():
                 return NotYetSupported(self._parts.topology().names(older))
         if (here := self._coordinator.check_writable(request.needed, needs_room=True)) is not None:
@@ -104,14 +113,14 @@ class Transactions:
             refusal = await self._coordinator.check_fence(edit.fence, key, deadline_s - self._now_s())
             if isinstance(refusal, Conflict):
                 if (
-                    request.once is None and edit.request is None
+                    request.once is None and edit.request_id is None
                 ):  # else the key refuses it, too, unless an earlier attempt got through
-                    return Ended(Failed(place, refusal), refusal.replicas)
+                    return Ended(OperationFailed(place, refusal), refusal.replicas)
             elif refusal is not None:
                 return refusal
         return None
 
-    def older_members(self, protocol: int = EDITING_PROTOCOL) -> list[int]:
+    def older_members(self, protocol: int = TRANSACTION_PROTOCOL) -> list[int]:
         """Those that don't speak it, as far as this node has heard: by default, who would show an intent as a value."""
         said = self._context.peer_health.protocols
         is_alive = self._context.transport.is_alive
@@ -120,13 +129,13 @@ class Transactions:
             return []
         return [node_id for node_id in members if (said[node_id] < protocol if node_id in said else is_alive(node_id))]
 
-    async def _edit(self, key: bytes, edit: Edit, needed: int, deadline_s: float) -> TransactionOutcome:
+    async def _edit(self, key: bytes, edit: AtomicOperation, needed: int, deadline_s: float) -> TransactionOutcome:
         outcome = await self._submit(key, edit, needed, deadline_s)
-        if isinstance(outcome, Edited):
-            return Ended(Applied([outcome]), outcome.replicas)
+        if isinstance(outcome, OperationResult):
+            return Ended(TxnApplied([outcome]), outcome.replicas)
         if isinstance(outcome, Conflict | InvalidValue):
-            return Ended(Failed(0, outcome), outcome.replicas)
-        assert isinstance(outcome, Unavailable | Overloaded | Unknown), outcome
+            return Ended(OperationFailed(0, outcome), outcome.replicas)
+        assert isinstance(outcome, ReplicasUnavailable | NodeOverloaded | Unknown), outcome
         return outcome
 
     async def _together(self, members: Sequence[Member]) -> Sequence[TransactionOutcome | None]:
@@ -137,8 +146,8 @@ class Transactions:
         for member in members:
             member.request.registers.append(terms.register)
         match await self._attempt(partial(Group, members), terms, Way.AT_ONCE, is_first=True):
-            case Ended(Applied(results), replicas):
-                return [Ended(Applied([result]), replicas) for result in results]
+            case Ended(TxnApplied(results), replicas):
+                return [Ended(TxnApplied([result]), replicas) for result in results]
             case Unknown() as unknown:
                 return [unknown] * len(members)
         return [None] * len(members)
@@ -161,11 +170,11 @@ class Transactions:
 
     def _can_have_precedence(self, request: TransactionRequest) -> bool:
         """At an older primary nobody would give way to it, and they would wait in a circle."""
-        return not self.older_members(PRECEDENCE_PROTOCOL) and self._why_unavailable(request, PRECEDENCE) is None
+        return not self.older_members(PRIORITY_LOCK_PROTOCOL) and self._why_unavailable(request, PRECEDENCE) is None
 
     async def _attempt(
         self,
-        make: Callable[[Attempt, transaction.Propose, transaction.Check], transaction.Transaction],
+        make: Callable[[TxnAttempt, transaction.Propose, transaction.Check], transaction.Transaction],
         terms: Member,
         way: Way,
         *,
@@ -176,20 +185,20 @@ class Transactions:
         if (unavailable := self._why_unavailable(request, register)) is not None:
             return unavailable
         number = context.random.getrandbits(63) & ~1 | (way is Way.WITH_PRECEDENCE)
-        attempt = Attempt(register, number, self._parts.node_id, context.ballots.latest_ms())
+        attempt = TxnAttempt(register, number, self._parts.node_id, context.ballots.latest_ms())
         propose = partial(self._propose, deadline_s=deadline_s, locked_by_s=_locked_by_s(terms), needed=request.needed)
         one = make(attempt, propose, partial(self._checker.are_in_place, deadline_s=deadline_s))
         majority = self._parts.topology().majority
         if is_first and (request.once is not None or any(edit.writes for _, edit in request.edits)):
             # This prepares a ballot for the register while the keys are locked, so the decision needs one round.
-            context.submit(register, SETTLE, majority, deadline_s, _ignore)
+            context.submit(register, READ_BACK, majority, deadline_s, _ignore)
         self._running.add(attempt.number)
         try:
-            if attempt.has_precedence:
+            if attempt.has_priority:
                 with self._ways.contested({key for key, _ in request.edits}):
                     return await self._with_precedence(one, _locked_by_s(terms))
             # A weak read at an older node does not look up verdicts, and would miss an acknowledged transaction.
-            may_unlock_later = request.needed <= majority and not self.older_members(VERDICT_LOOKUP_PROTOCOL)
+            may_unlock_later = request.needed <= majority and not self.older_members(OUTCOME_LOOKUP_PROTOCOL)
             return await one.run(in_order=way is Way.IN_ORDER, may_unlock_later=may_unlock_later)
         finally:
             if one.must_finish:
@@ -211,9 +220,9 @@ class Transactions:
     async def _with_precedence(self, one: transaction.Transaction, by_s: float) -> TransactionOutcome:
         """Waits for it until then. It is locked like a key, so it is taken from a coordinator that dies like one."""
         outcome = await self._submit(PRECEDENCE, WriteIntent(one.attempt, (), waits=True), 0, by_s)
-        if isinstance(outcome, Overloaded):
+        if isinstance(outcome, NodeOverloaded):
             return outcome
-        intent = intent_of(outcome.record) if isinstance(outcome, Settled) else None
+        intent = intent_of(outcome.record) if isinstance(outcome, ReadBackResult) else None
         ended = await one.run(in_order=False) if intent is not None and intent.attempt == one.attempt else BUSY
         self._submit(PRECEDENCE, ResolveIntent(one.attempt), 0, self._now_s() + RESOLVE_S)
         return ended
@@ -224,9 +233,13 @@ class Transactions:
         partitions = self._parts.topology().partitions
         if request.once is not None:
             return request.once.register(first_key, partitions)
-        return in_partition_of(first_key, DECISIONS + self._context.random.randbytes(16).hex().encode(), partitions)
+        return in_partition_of(
+            first_key, TXN_RECORD_PREFIX + self._context.random.randbytes(16).hex().encode(), partitions
+        )
 
-    def _why_unavailable(self, request: TransactionRequest, register: bytes) -> Unavailable | NoDiskSpace | None:
+    def _why_unavailable(
+        self, request: TransactionRequest, register: bytes
+    ) -> ReplicasUnavailable | NoDiskSpace | None:
         """Asked before anything is locked: an intent that can't be decided would close its key to everybody."""
         topology = self._parts.topology()
         writable = self._context.peer_health.writable
@@ -235,39 +248,41 @@ class Transactions:
             if (got := topology.votes_of(key)(alive)) < min(needed, topology.n):
                 if request.only_deletes and alive != writable(node_ids, needs_space=False):
                     return NoDiskSpace("the disks of its replicas are full, and take only plain deletions")
-                return Unavailable(needed, got, topology.names(alive))
+                return ReplicasUnavailable(needed, got, topology.names(alive))
         return None
 
     async def _propose(
         self, steps: Sequence[tuple[bytes, Change]], deadline_s: float, locked_by_s: float = 0, needed: int = 0
-    ) -> list[Outcome]:
+    ) -> list[ChangeOutcome]:
         """See Propose. A verdict is insisted on: until it is settled, nobody knows."""
 
-        def begin(key: bytes, step: Change) -> asyncio.Future[Outcome]:
-            by_s = locked_by_s if type(step) is WriteIntent and step.edits else deadline_s
+        def begin(key: bytes, step: Change) -> asyncio.Future[ChangeOutcome]:
+            by_s = locked_by_s if type(step) is WriteIntent and step.operations else deadline_s
             return self._submit(key, step, needed if type(step) is ResolveIntent and step.committed else 0, by_s)
 
         while True:
             outcomes = [await one for one in [begin(*step) for step in steps]]
             for (key, step), outcome in zip(steps, outcomes, strict=True):
-                if isinstance(outcome, Settled) and outcome.record is not None:
+                if isinstance(outcome, ReadBackResult) and outcome.record is not None:
                     self._context.ballots.absorb(outcome.record.ballot)
                 elif type(step) is ResolveIntent and not isinstance(
-                    outcome, Settled
+                    outcome, ReadBackResult
                 ):  # once more, with time of its own
                     self._submit(key, step, 0, self._now_s() + RESOLVE_S)
-            is_open = any(type(step) is CommitOrAbort for _, step in steps) and not isinstance(outcomes[0], Settled)
+            is_open = any(type(step) is CommitOrAbort for _, step in steps) and not isinstance(
+                outcomes[0], ReadBackResult
+            )
             if not is_open or self._now_s() + PAUSE_S >= deadline_s:
                 return outcomes
             await asyncio.sleep(PAUSE_S)
 
-    def _submit(self, key: bytes, change: Change, needed: int, deadline_s: float) -> asyncio.Future[Outcome]:
-        ended: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+    def _submit(self, key: bytes, change: Change, needed: int, deadline_s: float) -> asyncio.Future[ChangeOutcome]:
+        ended: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
         needed = max(needed, self._parts.topology().majority)
-        self._context.submit(key, change, needed, deadline_s, partial(settle, ended))
+        self._context.submit(key, change, needed, deadline_s, partial(set_result_once, ended))
         return ended
 
-    def _close(self, attempt: Attempt) -> None:
+    def _close(self, attempt: TxnAttempt) -> None:
         async def close_all() -> None:
             await asyncio.sleep(CLOSE_AFTER_S)
             steps = self._to_close
@@ -276,15 +291,15 @@ class Transactions:
 
         if not self._to_close:
             self._parts.tasks.spawn(close_all(), "close decisions")
-        self._to_close.append((attempt.register, AllowExpiry(attempt.number)))
+        self._to_close.append((attempt.record_key, AllowExpiry(attempt.number)))
 
     # -- what others have left ---------------------------------------------------------------------------------
 
-    def handle(self, request: AskRunning, respond: Respond, token: int) -> None:
+    def handle(self, request: IsTxnRunning, respond: Respond, token: int) -> None:
         """Answers the primary of a key that one of this node's attempts holds."""
-        respond(token, Running(request.number in self._running))
+        respond(token, TxnRunningReply(request.number in self._running))
 
-    def _look_after(self, line: IntentWaitQueue, attempt: Attempt) -> None:
+    def _look_after(self, line: IntentWaitQueue, attempt: TxnAttempt) -> None:
         async def look() -> None:
             is_overdue = bool(line.waiting) and self._now_s() - line.held_since_s > HELD_S_MAX
             if (not is_overdue and await self._is_running(attempt)) or line.holder != attempt:
@@ -298,13 +313,15 @@ class Transactions:
 
         self._parts.tasks.spawn(look(), "look after an intent")
 
-    async def _is_running(self, attempt: Attempt) -> bool:
+    async def _is_running(self, attempt: TxnAttempt) -> bool:
         transport = self._context.transport
         node_id = attempt.node_id
-        can_answer = self._context.peer_health.protocols.get(node_id, 0) >= EDITING_PROTOCOL and transport.is_alive(
+        can_answer = self._context.peer_health.protocols.get(node_id, 0) >= TRANSACTION_PROTOCOL and transport.is_alive(
             node_id
         )
-        return can_answer and await send_request(transport, node_id, AskRunning(attempt.number), ASK_S) == Running(True)
+        return can_answer and await send_request(
+            transport, node_id, IsTxnRunning(attempt.number), ASK_S
+        ) == TxnRunningReply(True)
 
     async def run(self) -> None:
         """Finishes, for ever, what was committed by coordinators that died then, at keys that nobody asks for."""
@@ -312,7 +329,7 @@ class Transactions:
             await asyncio.sleep(SWEEP_EVERY_S)
             after = None
             while isinstance(
-                page := await self._parts.replica.scan(Scan(DECISIONS, after, SWEEP_ROWS, False)), Scanned
+                page := await self._parts.replica.scan(Scan(TXN_RECORD_PREFIX, after, SWEEP_ROWS, False)), ScanReply
             ):
                 for entry in page.entries:
                     after = entry.key
@@ -323,15 +340,15 @@ class Transactions:
 
     async def _finish(self, register: bytes) -> None:
         propose = partial(self._propose, deadline_s=self._now_s() + HELD_S_MAX)
-        (found,) = await propose([(register, SETTLE)])
-        verdict = decision_of(found.record).verdict if isinstance(found, Settled) else None
+        (found,) = await propose([(register, READ_BACK)])
+        verdict = txn_record_of(found.record).outcome if isinstance(found, ReadBackResult) else None
         if verdict is not None and not self.older_members():
-            ends = await propose([(key, SETTLE) for key in verdict.versions])  # which waits for the end of an intent
-            if all(isinstance(one, Settled) and not is_intent(one.record) for one in ends):
+            ends = await propose([(key, READ_BACK) for key in verdict.versions])  # which waits for the end of an intent
+            if all(isinstance(one, ReadBackResult) and not is_intent(one.record) for one in ends):
                 await propose([(register, AllowExpiry(verdict.number))])
 
 
-def _ignore(outcome: Outcome) -> None:
+def _ignore(outcome: ChangeOutcome) -> None:
     """Drop the outcome of a step on which only speed depends."""
 
 

@@ -26,20 +26,27 @@ from msgspec.structs import replace
 
 from kvstore.cluster.model.intents import (
     BUSY,
-    Applied,
-    Attempt,
     CommitOrAbort,
     Intent,
     ResolveIntent,
     TransactionStep,
+    TxnApplied,
+    TxnAttempt,
     TxnOutcome,
     WriteIntent,
-    decision_of,
     intent_of,
+    txn_record_of,
 )
-from kvstore.cluster.model.operations import Edit, Edited, Evaluated, Failed, InvalidValue, run
-from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown
-from kvstore.cluster.protocol.messages import Outcome, Settled
+from kvstore.cluster.model.operations import (
+    AtomicOperation,
+    Evaluated,
+    InvalidValue,
+    OperationFailed,
+    OperationResult,
+    evaluate,
+)
+from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown
+from kvstore.cluster.protocol.messages import ChangeOutcome, ReadBackResult
 from kvstore.cluster.transactions.outcomes import Ended, NameReused, TransactionRequest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import is_intent
@@ -49,21 +56,21 @@ TOLD_BYTES_MAX = 16 << 20
 LATE_UNLOCK_BYTES_MAX = 64 << 10
 """Larger intents are unlocked before the response, so that the request's memory budget covers their values."""
 
-Propose = Callable[[Sequence[tuple[bytes, TransactionStep]]], Awaitable[Sequence[Outcome]]]
+Propose = Callable[[Sequence[tuple[bytes, TransactionStep]]], Awaitable[Sequence[ChangeOutcome]]]
 """Proposes all at once. What is not Settled, or a Conflict, may take effect all the same."""
-Check = Callable[[Mapping[bytes, Settled]], Awaitable[bool]]
+Check = Callable[[Mapping[bytes, ReadBackResult]], Awaitable[bool]]
 """Returns True if every key still holds the record that its lock left, and False if that is not certain."""
 
 
 class Transaction:
     """One attempt; used once."""
 
-    def __init__(self, request: TransactionRequest, attempt: Attempt, propose: Propose, check: Check) -> None:
+    def __init__(self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check) -> None:
         self._request = request
         self.attempt = attempt
         self._propose = propose
         self._check = check
-        self._locks: dict[bytes, Settled] = {}
+        self._locks: dict[bytes, ReadBackResult] = {}
         """The outcomes of the locks that succeeded."""
         self._late_verdict: TxnOutcome | None = None
         self.must_finish = False
@@ -79,20 +86,20 @@ class Transaction:
 
     async def run(
         self, *, in_order: bool, may_unlock_later: bool = False
-    ) -> Ended | NameReused | Unknown | Unavailable | Overloaded:
+    ) -> Ended | NameReused | Unknown | ReplicasUnavailable | NodeOverloaded:
         """Run the attempt. After Unavailable or Overloaded it is not applied, and another attempt may follow.
 
         With `may_unlock_later` it can return before its intents are resolved. The caller then has to run finish().
         """
         answer = self._request.refusal or await self._lock_all(in_order) or await self.confirm() or self._answer()
-        is_change = isinstance(answer, Applied) and any(edit.writes for _, edit in self._request.edits)
-        if isinstance(answer, Applied | Failed) and (is_change or self._request.once is not None):
+        is_change = isinstance(answer, TxnApplied) and any(edit.writes for _, edit in self._request.edits)
+        if isinstance(answer, TxnApplied | OperationFailed) and (is_change or self._request.once is not None):
             return await self._decide(answer, may_unlock_later)
-        if isinstance(answer, Applied) and may_unlock_later and self._is_small():
+        if isinstance(answer, TxnApplied) and may_unlock_later and self._is_small():
             self.must_finish = True
         else:
             await self.unlock(None)
-        return Ended(answer, self._replicas) if isinstance(answer, Applied | Failed) else answer
+        return Ended(answer, self._replicas) if isinstance(answer, TxnApplied | OperationFailed) else answer
 
     async def finish(self) -> None:
         """Resolve the intents after the response was sent."""
@@ -103,39 +110,41 @@ class Transaction:
         records = [outcome.record for outcome in self._locks.values()]
         return sum([len(record.value or b"") for record in records if record is not None]) <= LATE_UNLOCK_BYTES_MAX
 
-    async def _lock_all(self, in_order: bool) -> Failed | Unavailable | Overloaded | None:
+    async def _lock_all(self, in_order: bool) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
         keys = sorted(self._places)
         now_ms = self._request.edits[0][1].now_ms
-        is_ahead = self.attempt.has_precedence
+        is_ahead = self.attempt.has_priority
         for some in [[key] for key in keys] if in_order else [keys]:
             waits = len(some) == 1 or is_ahead
             holds = bool(self.intents) or is_ahead
             locks = [(key, WriteIntent(self.attempt, self._edits(key), waits, holds, now_ms)) for key in some]
             obstacles = [one for one in map(self._locked, some, await self._propose(locks)) if one is not None]
             if obstacles:
-                return min(obstacles, key=lambda one: one.place if isinstance(one, Failed) else float("inf"))
+                return min(obstacles, key=lambda one: one.index if isinstance(one, OperationFailed) else float("inf"))
         return None
 
-    def _locked(self, key: bytes, outcome: Outcome) -> Failed | Unavailable | Overloaded | None:
+    def _locked(
+        self, key: bytes, outcome: ChangeOutcome
+    ) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
         """What stands in the way, if anything. An edit that failed at any moment is reason enough to apply none."""
-        if not isinstance(outcome, Settled | Conflict):
-            if not isinstance(outcome, Overloaded):  # to unlock in vain would take a turn at a key that has too few
+        if not isinstance(outcome, ReadBackResult | Conflict):
+            if not isinstance(outcome, NodeOverloaded):  # to unlock in vain would take a turn at a key that has too few
                 self.intents[key] = None
-            return outcome if isinstance(outcome, Unavailable | Overloaded) else BUSY
+            return outcome if isinstance(outcome, ReplicasUnavailable | NodeOverloaded) else BUSY
         self._replicas = outcome.replicas
         if isinstance(outcome, Conflict):
-            return Failed(self._places[key][0], outcome)
+            return OperationFailed(self._places[key][0], outcome)
         if (intent := intent_of(outcome.record)) is None:
-            failed = run(self._edits(key), outcome.record, NONE)
-            assert isinstance(failed, Failed), "else it would be locked"
-            return replace(failed, place=self._places[key][failed.place])
+            failed = evaluate(self._edits(key), outcome.record, NONE)
+            assert isinstance(failed, OperationFailed), "else it would be locked"
+            return replace(failed, index=self._places[key][failed.index])
         if intent.attempt != self.attempt:
             return BUSY
         self.intents[key] = intent
         self._locks[key] = outcome
         return None
 
-    async def confirm(self) -> Overloaded | None:
+    async def confirm(self) -> NodeOverloaded | None:
         """Return BUSY unless all intents are still in place.
 
         If the quick check cannot tell, the keys are locked again, which changes nothing and returns each key's record.
@@ -143,38 +152,40 @@ class Transaction:
         if len(self.intents) == 1 or await self._check(self._locks):
             return None
         outcomes = await self._propose(
-            [(key, WriteIntent(self.attempt, (), holds_others=True)) for key in self.intents]
+            [(key, WriteIntent(self.attempt, (), holds_other_keys=True)) for key in self.intents]
         )
-        found = (intent_of(one.record) if isinstance(one, Settled) else None for one in outcomes)  # one copy at a time
+        found = (
+            intent_of(one.record) if isinstance(one, ReadBackResult) else None for one in outcomes
+        )  # one copy at a time
         return None if all(one == held for one, held in zip(found, self.intents.values(), strict=True)) else BUSY
 
-    def _answer(self) -> Applied | Failed:
-        results: dict[int, Edited] = {}
+    def _answer(self) -> TxnApplied | OperationFailed:
+        results: dict[int, OperationResult] = {}
         for key, intent in self.intents.items():
-            ran = intent and run(self._edits(key), intent.before, intent.version)
+            ran = intent and evaluate(self._edits(key), intent.before, intent.version)
             assert isinstance(ran, Evaluated), "else it would not be locked"
             results.update(zip(self._places[key], ran.results, strict=True))
         ordered = [results[place] for place in range(len(results))]
         left = TOLD_BYTES_MAX
         for place, result in enumerate(ordered):
             if result.returned_value is not None and (left := left - len(result.returned_value.value or b"")) < 0:
-                return Failed(place, InvalidValue("too-large", result.returned_value.version))
-        return Applied(ordered)
+                return OperationFailed(place, InvalidValue("too-large", result.returned_value.version))
+        return TxnApplied(ordered)
 
     async def _decide(
-        self, answer: Applied | Failed, may_unlock_later: bool
-    ) -> Ended | NameReused | Unknown | Overloaded:
+        self, answer: TxnApplied | OperationFailed, may_unlock_later: bool
+    ) -> Ended | NameReused | Unknown | NodeOverloaded:
         once = self._request.once
         needed = self._request.needed
-        versions = {key: one.version for key, one in self.intents.items() if one and isinstance(answer, Applied)}
-        ours = TxnOutcome(self.attempt.number, versions, b"", Applied([]))
+        versions = {key: one.version for key, one in self.intents.items() if one and isinstance(answer, TxnApplied)}
+        ours = TxnOutcome(self.attempt.number, versions, b"", TxnApplied([]))
         if once is not None:
             ours = TxnOutcome(self.attempt.number, versions, once.fingerprint, answer, once.versioned_fingerprint)
         version = next(iter(versions.values())) if len(versions) == 1 else None
-        (outcome,) = await self._propose([(self.attempt.register, CommitOrAbort(self.attempt, ours))])
-        if not isinstance(outcome, Settled) or is_intent(outcome.record):
+        (outcome,) = await self._propose([(self.attempt.record_key, CommitOrAbort(self.attempt, ours))])
+        if not isinstance(outcome, ReadBackResult) or is_intent(outcome.record):
             return Unknown(needed, 0, (), version)  # who meets an intent finds out
-        verdict = decision_of(outcome.record).verdict
+        verdict = txn_record_of(outcome.record).outcome
         is_ours = verdict is not None and verdict.number == ours.number
         if is_ours and versions and may_unlock_later and self._is_small():
             self._late_verdict = verdict
@@ -188,28 +199,28 @@ class Transaction:
             return NameReused(verdict, self._replicas)
         if versions and not is_unlocked and len(self._replicas) < needed:  # more copies than a majority were asked for
             return Unknown(needed, len(self._replicas), self._replicas, version if is_ours else None)
-        return Ended(answer if is_ours else verdict.answer, self._replicas, is_replay=not is_ours)
+        return Ended(answer if is_ours else verdict.result, self._replicas, is_replay=not is_ours)
 
     async def unlock(self, verdict: TxnOutcome | None) -> bool:
         """Whether all intents are known to have ended."""
         outcomes = await self._propose([(key, _unlock(self.attempt, key, verdict)) for key in self.intents])
-        copies = [one.replicas for one in outcomes if isinstance(one, Settled)]
+        copies = [one.replicas for one in outcomes if isinstance(one, ReadBackResult)]
         if copies and len(copies) == len(outcomes):
             self._replicas = copies[0]
         return len(copies) == len(outcomes)
 
-    def _edits(self, key: bytes) -> tuple[Edit, ...]:
+    def _edits(self, key: bytes) -> tuple[AtomicOperation, ...]:
         return tuple(self._request.edits[place][1] for place in self._places[key])
 
 
-async def resolve(attempt: Attempt, key: bytes, propose: Propose) -> bool:
+async def resolve(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
     """Ends an intent in its coordinator's place, which is safe at any time; whether that is known to be done."""
-    (outcome,) = await propose([(attempt.register, CommitOrAbort(attempt))])
-    if not isinstance(outcome, Settled) or is_intent(outcome.record):
+    (outcome,) = await propose([(attempt.record_key, CommitOrAbort(attempt))])
+    if not isinstance(outcome, ReadBackResult) or is_intent(outcome.record):
         return False
-    (outcome,) = await propose([(key, _unlock(attempt, key, decision_of(outcome.record).verdict))])
-    return isinstance(outcome, Settled)
+    (outcome,) = await propose([(key, _unlock(attempt, key, txn_record_of(outcome.record).outcome))])
+    return isinstance(outcome, ReadBackResult)
 
 
-def _unlock(attempt: Attempt, key: bytes, verdict: TxnOutcome | None) -> ResolveIntent:
+def _unlock(attempt: TxnAttempt, key: bytes, verdict: TxnOutcome | None) -> ResolveIntent:
     return ResolveIntent(attempt, NONE if verdict is None else verdict.version_of(attempt, key))

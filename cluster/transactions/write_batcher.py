@@ -14,18 +14,18 @@ from msgspec.structs import replace
 
 from kvstore.cluster.model.intents import (
     BUSY,
-    VERDICT_KEPT_MS,
-    Applied,
-    Attempt,
+    OUTCOME_RETENTION_MS,
+    TxnApplied,
+    TxnAttempt,
     TxnOutcome,
     TxnRecord,
     WriteIntent,
     intent_of,
 )
-from kvstore.cluster.model.operations import Edit, Edited, Evaluated, Set, run
-from kvstore.cluster.model.requests import Condition, ConditionKind, Overloaded
-from kvstore.cluster.protocol.messages import Settled
-from kvstore.cluster.runtime.tasks import Tasks, settle
+from kvstore.cluster.model.operations import AtomicOperation, Evaluated, OperationResult, SetAction, evaluate
+from kvstore.cluster.model.requests import Condition, ConditionKind, NodeOverloaded
+from kvstore.cluster.protocol.messages import ReadBackResult
+from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
 from kvstore.storage.ballot import NONE, node_id_of
@@ -57,13 +57,13 @@ def may_join(request: TransactionRequest, majority: int) -> bool:
 class Group(Transaction):
     """One attempt; its results are those of its members, in order. No I/O."""
 
-    def __init__(self, members: Sequence[Member], attempt: Attempt, propose: Propose, check: Check) -> None:
+    def __init__(self, members: Sequence[Member], attempt: TxnAttempt, propose: Propose, check: Check) -> None:
         edits = [member.request.edits[0] for member in members]
         super().__init__(replace(members[0].request, edits=edits, once=None), attempt, propose, check)
         self._members = members
-        self._results = list[Edited]()
+        self._results = list[OperationResult]()
 
-    async def confirm(self) -> Overloaded | None:
+    async def confirm(self) -> NodeOverloaded | None:
         """Locks the registers instead. No plain write goes there, so their intents stand."""
         (intent,) = self.intents.values()
         assert intent is not None
@@ -74,27 +74,31 @@ class Group(Transaction):
         if versions[0] <= record.version:
             return BUSY
         for (_, edit), version in zip(self._request.edits, versions, strict=True):
-            ran = run([edit], record, version)
+            ran = evaluate([edit], record, version)
             assert isinstance(ran, Evaluated), "else it would not be locked"
             record = ran.record
             self._results = self._results + ran.results
         locks = list(map(self._lock_of, self._members, self._results))
         for (register, _), outcome in zip(locks, await self._propose(locks), strict=True):
-            held = intent_of(outcome.record) if isinstance(outcome, Settled) else None
+            held = intent_of(outcome.record) if isinstance(outcome, ReadBackResult) else None
             self.intents[register] = held if held is not None and held.attempt == self.attempt else None
         return None if all(self.intents.values()) else BUSY
 
-    def _lock_of(self, member: Member, result: Edited) -> tuple[bytes, WriteIntent]:
+    def _lock_of(self, member: Member, result: OperationResult) -> tuple[bytes, WriteIntent]:
         once = member.request.once
         began_ms = self.attempt.began_ms
         assert once is not None
-        verdict = TxnOutcome(self.attempt.number, {}, once.fingerprint, Applied([result]), once.versioned_fingerprint)
-        decided = TxnRecord(verdict, kept_until_ms=began_ms + VERDICT_KEPT_MS).record(NONE)
-        edit = Edit(Set(decided.value, decided.content_type), EMPTY, ttl_ms=VERDICT_KEPT_MS, now_ms=began_ms)
-        return member.register, WriteIntent(self.attempt, (edit,), holds_others=True)
+        verdict = TxnOutcome(
+            self.attempt.number, {}, once.fingerprint, TxnApplied([result]), once.versioned_fingerprint
+        )
+        decided = TxnRecord(verdict, kept_until_ms=began_ms + OUTCOME_RETENTION_MS).record(NONE)
+        edit = AtomicOperation(
+            SetAction(decided.value, decided.content_type), EMPTY, ttl_ms=OUTCOME_RETENTION_MS, now_ms=began_ms
+        )
+        return member.register, WriteIntent(self.attempt, (edit,), holds_other_keys=True)
 
-    def _answer(self) -> Applied:
-        return Applied(self._results)
+    def _answer(self) -> TxnApplied:
+        return TxnApplied(self._results)
 
 
 Together = Callable[[Sequence[Member]], Awaitable[Sequence[TransactionOutcome | None]]]
@@ -123,7 +127,7 @@ class Gathering:
 
         def give_up() -> None:
             if waiting.pop(ended, None) is not None:
-                settle(ended, BUSY)
+                set_result_once(ended, BUSY)
 
         timer = loop.call_later(WAITING_SHARE * member.request.timeout_s, give_up)
         try:
@@ -138,7 +142,7 @@ class Gathering:
             group = {ended: waiting.pop(ended) for ended in by_register.values()}  # a repetition waits for the next
             try:
                 for ended, outcome in zip(group, await self._together(list(group.values())), strict=True):
-                    settle(ended, outcome)
+                    set_result_once(ended, outcome)
             except Exception as fault:
                 for ended in group:
                     if not ended.done():

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import ChangePhase
-from kvstore.cluster.model.changes import OLDEST
+from kvstore.cluster.model.changes import LOWEST_BALLOT
 from kvstore.cluster.protocol.messages import PeerReply, Unhealthy
-from kvstore.cluster.protocol.watch_messages import Follow, Note, Notes
+from kvstore.cluster.protocol.watch_messages import ChangeLogEntry, ChangeLogPage, ReadChangeLog
 from kvstore.cluster.watching.events import rank_of
 from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState, is_intent
 
@@ -37,7 +37,7 @@ class ChangeLog:
         """boot: tells this run of the process from others."""
         self._parts = parts
         self._boot = boot & 0xFFFF_FFFF
-        self._pages: deque[list[Note]] = deque(maxlen=PAGES)
+        self._pages: deque[list[ChangeLogEntry]] = deque(maxlen=PAGES)
         self._end = self._room = self._ticket = 0
         self._waiters: dict[int, asyncio.Event] = {}
         self._gaining: set[int] = set()
@@ -72,7 +72,7 @@ class ChangeLog:
         if self._room <= 0:
             self._pages.append([])
             self._room = PAGE_BYTES
-        self._pages[-1].append(Note(self._end, key, record, is_whole, rank, was))
+        self._pages[-1].append(ChangeLogEntry(self._end, key, record, is_whole, rank, was))
         self._room -= NOTE_BYTES + len(key) + size
         self._end += 1
         self._ticket = ticket
@@ -81,9 +81,9 @@ class ChangeLog:
 
     def _rank_of_nothing(self, key: bytes) -> int:
         """That of the tombstone which an absent key is given to bear a fence or an intent."""
-        return 2 * max(self._parts.watermarks.apply(key, ReplicaState()).watermark, OLDEST) + 1
+        return 2 * max(self._parts.watermarks.apply(key, ReplicaState()).watermark, LOWEST_BALLOT) + 1
 
-    async def answer(self, follow: Follow) -> PeerReply:
+    async def answer(self, follow: ReadChangeLog) -> PeerReply:
         """The notes that it asks for."""
         try:
             async with asyncio.timeout(ANSWER_S):
@@ -93,25 +93,32 @@ class ChangeLog:
             return Unhealthy("nothing can be written to its disk just now")
         return notes
 
-    async def _awaited(self, follow: Follow) -> Notes:
+    async def _awaited(self, follow: ReadChangeLog) -> ChangeLogPage:
         found = self._from(follow.position, follow)
         with suppress(TimeoutError):
             async with asyncio.timeout(WAIT_S):
-                while follow.waiter is not None and found.is_unbroken and found.complete and not found.notes:
-                    grown = self._waiters[follow.waiter] = asyncio.Event()  # what he asked before he has given up
+                while (
+                    follow.long_poll_node_id is not None
+                    and found.is_contiguous
+                    and found.complete
+                    and not found.entries
+                ):
+                    grown = self._waiters[follow.long_poll_node_id] = (
+                        asyncio.Event()
+                    )  # what he asked before he has given up
                     await grown.wait()
                     found = self._from(found.position, follow)
         return found
 
-    def _from(self, position: int, follow: Follow) -> Notes:
+    def _from(self, position: int, follow: ReadChangeLog) -> ChangeLogPage:
         first = self._pages[0][0].position if self._pages else 0
-        if follow.boot != self._boot or not first <= position <= self._end:
-            return Notes(self._boot, self._end, [], is_unbroken=False)
-        position = max(first, position - follow.back)
+        if follow.boot_id != self._boot or not first <= position <= self._end:
+            return ChangeLogPage(self._boot, self._end, [], is_contiguous=False)
+        position = max(first, position - follow.lookback)
         notes = []
         for page in self._pages:
             if page[-1].position >= position:
                 notes = [note for note in page[position - page[0].position :] if note.key.startswith(follow.prefixes)]
                 position = page[-1].position + 1
                 break
-        return Notes(self._boot, position, notes, is_unbroken=True, complete=position == self._end)
+        return ChangeLogPage(self._boot, position, notes, is_contiguous=True, complete=position == self._end)

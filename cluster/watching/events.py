@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple, Protocol
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.intents import locks_absent_key
-from kvstore.cluster.protocol.watch_messages import Note
+from kvstore.cluster.protocol.watch_messages import ChangeLogEntry
 from kvstore.storage.record import INTENT_TYPE, Record
 
 Kind = Literal["put", "delete", "expire"]
@@ -78,17 +78,17 @@ def rank_of(record: Record) -> int:
     return 2 * record.version + (record.value is None)
 
 
-def kind_of(record: Record, notes: Sequence[Note]) -> Kind | None:
+def kind_of(record: Record, notes: Sequence[ChangeLogEntry]) -> Kind | None:
     """What has happened to a key that holds this record after these notes; None where they have come to nothing."""
     rank = rank_of(record)
-    if all(rank <= note.was for note in notes):
+    if all(rank <= note.previous_rank for note in notes):
         return None
     if record.value is not None:
         return "put"
-    return "expire" if any(rank - 1 in (note.was, note.rank) for note in notes) else "delete"
+    return "expire" if any(rank - 1 in (note.previous_rank, note.rank) for note in notes) else "delete"
 
 
-def purged(notes: Sequence[Note]) -> Record:
+def purged(notes: Sequence[ChangeLogEntry]) -> Record:
     """What stands for the record of a key that has none: the tombstone that it had, if these notes tell of one."""
     version = max((note.rank // 2 for note in notes if note.rank % 2), default=0)
     return Record(version, version, False, None)

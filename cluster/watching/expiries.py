@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages import PeerReply, Unhealthy
-from kvstore.cluster.protocol.watch_messages import AskExpiring, Expiring
+from kvstore.cluster.protocol.watch_messages import ExpiringKeys, ListExpiringKeys
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.cluster.watching.events import Blind, are_witnesses
 from kvstore.cluster.watching.peer_requests import READS_AT_ONCE, RETRY_S, Asking
@@ -24,7 +24,7 @@ PAGE_KEYS = 2_000
 PAGE_S = 20.0
 
 
-async def find_expiring(parts: NodeServices, asked: AskExpiring) -> PeerReply:
+async def find_expiring(parts: NodeServices, asked: ListExpiringKeys) -> PeerReply:
     """A replica's answer."""
     if (reason := parts.health.read_rejection()) is not None:
         return Unhealthy(reason)
@@ -32,7 +32,7 @@ async def find_expiring(parts: NodeServices, asked: AskExpiring) -> PeerReply:
         found = await parts.engine.expiring(asked.prefix, asked.after, asked.from_ms, asked.until_ms, PAGE_KEYS)
     except StorageError as error:
         return Unhealthy(str(error))
-    return Expiring(found, len(found) < PAGE_KEYS)
+    return ExpiringKeys(found, len(found) < PAGE_KEYS)
 
 
 class Expiries:
@@ -123,10 +123,10 @@ class Expiries:
         for prefix in prefixes:
             after: bytes | None = b""
             while after is not None:
-                page = await self._asking.ask(node_id, AskExpiring(prefix, after, from_ms, until_ms), PAGE_S)
-                if not isinstance(page, Expiring):
+                page = await self._asking.ask(node_id, ListExpiringKeys(prefix, after, from_ms, until_ms), PAGE_S)
+                if not isinstance(page, ExpiringKeys):
                     return None
-                for key, due_ms in page.moments:
+                for key, due_ms in page.expiries:
                     self.expect(key, due_ms)
-                after = None if page.complete else page.moments[-1][0]
+                after = None if page.complete else page.expiries[-1][0]
         return node_id

@@ -12,8 +12,8 @@ from collections import OrderedDict, defaultdict
 
 from msgspec.structs import replace
 
-from kvstore.cluster.protocol.watch_messages import Note
-from kvstore.cluster.runtime.tasks import Tasks, until
+from kvstore.cluster.protocol.watch_messages import ChangeLogEntry
+from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.cluster.watching.events import Blind, Cursor, Event, kind_of, purged, rank_of
 from kvstore.cluster.watching.expiries import AHEAD_S, Expiries
 from kvstore.cluster.watching.log_tailer import Following
@@ -29,7 +29,7 @@ OPEN_MAX = TOLD_MAX = 50_000
 IDLE_S = 5.0
 """So long it outlasts its last watcher."""
 TOO_FEW = "this node does not hear from a majority of the replicas of all keys, or their release has no watches"
-Votes = dict[int, Note]
+Votes = dict[int, ChangeLogEntry]
 """The notes of one ballot, by slot."""
 
 
@@ -43,7 +43,7 @@ class Feed:
         self._expiries = Expiries(asking, self._tasks, self.audience)
         self._following = Following(asking, self._tasks, self._noted, self._broken)
         self._open: dict[bytes, dict[int, Votes]] = {}
-        self._by_log: defaultdict[int, OrderedDict[Note, float]] = defaultdict(OrderedDict)
+        self._by_log: defaultdict[int, OrderedDict[ChangeLogEntry, float]] = defaultdict(OrderedDict)
         """The same notes, and when they came."""
         self._to_read: OrderedDict[bytes, None] = OrderedDict()
         self._reading: set[bytes] = set()
@@ -78,7 +78,7 @@ class Feed:
     async def _close_open(self, prefix: bytes) -> None:
         """What is open here another node may have told already, and what came after it: versions would go backwards."""
         those = [(notes, note) for notes in self._by_log.values() for note in notes if note.key.startswith(prefix)]
-        await until(lambda: not any(note in notes for notes, note in those), float("inf"))
+        await poll_until(lambda: not any(note in notes for notes, note in those), float("inf"))
 
     def expire_from(self, prefix: bytes, from_ms: int) -> None:
         """What expires there from that moment on is to be an event."""
@@ -145,7 +145,7 @@ class Feed:
 
     # -- from notes to events ----------------------------------------------------------------------------------------
 
-    def _noted(self, node_id: int, note: Note) -> None:
+    def _noted(self, node_id: int, note: ChangeLogEntry) -> None:
         key = note.key
         record = note.record
         told = self._told.get(key)
@@ -159,14 +159,14 @@ class Feed:
         voters = [one for one in topology.replicas_of(key) if one in votes]
         if is_intent(record) or topology.votes_of(key)(voters) < topology.majority:
             return
-        is_enough = note.is_whole or not any(watcher.wants_values for watcher in self.audience.of(key))
+        is_enough = note.has_value or not any(watcher.wants_values for watcher in self.audience.of(key))
         if is_enough and (told is not None or note.rank > self._forgotten):
-            self._close(key, record if note.is_whole else replace(record, value=b""), [])
+            self._close(key, record if note.has_value else replace(record, value=b""), [])
         else:
             self._to_read[key] = None
             self._begin_reads()
 
-    def _close(self, key: bytes, record: Record, answered: list[tuple[int, Note]]) -> None:
+    def _close(self, key: bytes, record: Record, answered: list[tuple[int, ChangeLogEntry]]) -> None:
         """The record is chosen. That ends the notes up to its ballot, and those that were open before it was read."""
         ballots = self._open.get(key, {})
         ended = answered + [vote for ballot in ballots if ballot <= record.ballot for vote in ballots[ballot].items()]

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from math import inf
 
 from kvstore.cluster.protocol.messages import PeerResult
-from kvstore.cluster.protocol.watch_messages import Follow, Note, Notes
-from kvstore.cluster.runtime.tasks import Tasks, settle
+from kvstore.cluster.protocol.watch_messages import ChangeLogEntry, ChangeLogPage, ReadChangeLog
+from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.cluster.watching.events import are_witnesses
 from kvstore.cluster.watching.peer_requests import BLIND_S, RETRY_S, Asking
 
@@ -40,7 +40,7 @@ class Following:
     """Lasts as long as its tasks."""
 
     def __init__(
-        self, asking: Asking, tasks: Tasks, on_note: Callable[[int, Note], None], on_gap: Callable[[], None]
+        self, asking: Asking, tasks: Tasks, on_note: Callable[[int, ChangeLogEntry], None], on_gap: Callable[[], None]
     ) -> None:
         """on_note(slot, note) is told of each, in the order of its log; on_gap, that too many logs broke at once."""
         self._asking = asking
@@ -82,7 +82,7 @@ class Following:
         self._wanted_s = self._asking.now_s()
         for source in self._sources.values():
             if source.waiting is not None:
-                settle(source.waiting, None)
+                set_result_once(source.waiting, None)
         return self._wanted_s
 
     def _meet(self) -> None:
@@ -96,7 +96,7 @@ class Following:
             prefixes = self.prefixes
             if not self._asking.reachable([node_id]):
                 await asyncio.sleep(RETRY_S)
-            elif isinstance(answer := await self._ask(node_id, source), Notes):
+            elif isinstance(answer := await self._ask(node_id, source), ChangeLogPage):
                 if prefixes == self.prefixes:
                     self._take(node_id, source, answer, asked_s)
             elif answer is not None:
@@ -108,21 +108,21 @@ class Following:
         waits = source.until_s >= self._wanted_s
         answer: asyncio.Future[PeerResult | None] = asyncio.get_running_loop().create_future()
         source.waiting = answer if waits else None
-        follow = Follow(self.prefixes, source.boot, source.position, parts.node_id if waits else None)
-        parts.context.transport.send(node_id, follow, lambda _, told: settle(answer, told))
-        timer = asyncio.get_running_loop().call_later(BLIND_S, settle, answer, None)
+        follow = ReadChangeLog(self.prefixes, source.boot, source.position, parts.node_id if waits else None)
+        parts.context.transport.send(node_id, follow, lambda _, told: set_result_once(answer, told))
+        timer = asyncio.get_running_loop().call_later(BLIND_S, set_result_once, answer, None)
         try:
             return await answer
         finally:
             timer.cancel()
 
-    def _take(self, node_id: int, source: Source, answer: Notes, asked_s: float) -> None:
-        for note in answer.notes:
+    def _take(self, node_id: int, source: Source, answer: ChangeLogPage, asked_s: float) -> None:
+        for note in answer.entries:
             source.position = note.position + 1
             self._on_note(node_id, note)
-        source.boot = answer.boot
+        source.boot = answer.boot_id
         source.position = answer.position
-        if not answer.is_unbroken:
+        if not answer.is_contiguous:
             source.since_s = self._hurry()
         elif answer.complete:
             source.until_s = asked_s

@@ -9,9 +9,9 @@ from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Found, ReadOutcome, ReadRequest
-from kvstore.cluster.protocol.messages import PeerResult, Request
-from kvstore.cluster.protocol.versions import EDITING_PROTOCOL
+from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest
+from kvstore.cluster.protocol.messages import PeerRequest, PeerResult
+from kvstore.cluster.protocol.versions import TRANSACTION_PROTOCOL
 from kvstore.cluster.runtime.byte_pool import BytePool, in_chunks
 from kvstore.cluster.watching.events import Blind
 from kvstore.storage.record import Record
@@ -42,9 +42,11 @@ class Asking:
         """Those of them that seem alive, and keep a log."""
         protocols = self.parts.context.peer_health.protocols
         is_alive = self.parts.context.transport.is_alive
-        return [node_id for node_id in node_ids if protocols.get(node_id, 0) >= EDITING_PROTOCOL and is_alive(node_id)]
+        return [
+            node_id for node_id in node_ids if protocols.get(node_id, 0) >= TRANSACTION_PROTOCOL and is_alive(node_id)
+        ]
 
-    async def ask(self, node_id: int, request: Request, timeout_s: float = READ_S) -> PeerResult:
+    async def ask(self, node_id: int, request: PeerRequest, timeout_s: float = READ_S) -> PeerResult:
         """What that member answers."""
         return await send_request(self.parts.context.transport, node_id, request, timeout_s)
 
@@ -69,7 +71,7 @@ class Asking:
         deadline_s = self.now_s() + BLIND_S
         while self.now_s() < deadline_s:
             outcome = await self._read(ReadRequest(key, Level.STRONG, self.parts.topology().majority, READ_S))
-            if isinstance(outcome, Found):
+            if isinstance(outcome, ReadOk):
                 return outcome.record
             await asyncio.sleep(RETRY_S)
         raise Blind("a key that may have changed can't be read from a majority of its replicas")

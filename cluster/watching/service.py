@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from kvstore.cluster.protocol.messages import Respond
-from kvstore.cluster.protocol.watch_messages import AskExpiring, Follow, Note
+from kvstore.cluster.protocol.watch_messages import ChangeLogEntry, ListExpiringKeys, ReadChangeLog
 from kvstore.cluster.watching.catch_up import missed_since
 from kvstore.cluster.watching.change_log import ChangeLog
 from kvstore.cluster.watching.events import Cursor, Event, Watcher, kind_of, purged, rank_of
@@ -40,9 +40,9 @@ class Watches:
         feed = self._feed
         return feed is not None and feed.why_over is None and feed.epoch < self.asking.parts.topology().epoch
 
-    async def answer(self, request: Follow | AskExpiring, respond: Respond, token: int) -> None:
+    async def answer(self, request: ReadChangeLog | ListExpiringKeys, respond: Respond, token: int) -> None:
         """What a node with watchers asks."""
-        if isinstance(request, Follow):
+        if isinstance(request, ReadChangeLog):
             respond(token, await self.log.answer(request))
         else:
             respond(token, await find_expiring(self.asking.parts, request))
@@ -105,7 +105,7 @@ class Watch:
         self._after = ""
         asyncio.get_running_loop().call_later(2 * BLIND_S, self._ranks.clear)  # no feed is so far behind
 
-    async def _missed(self) -> dict[bytes, list[Note]] | None:
+    async def _missed(self) -> dict[bytes, list[ChangeLogEntry]] | None:
         watches = self._watches
         cursor = Cursor.parse(self._after)
         if cursor is None or cursor.expired_ms < watches.asking.now_ms() - 1000 * watches.purge_after_s:
@@ -116,7 +116,9 @@ class Watch:
             self._feed.expire_from(self._prefix, cursor.expired_ms)
         return missed
 
-    async def _tell_all(self, missed: dict[bytes, list[Note]], has_room: Callable[[], Awaitable[bool]]) -> None:
+    async def _tell_all(
+        self, missed: dict[bytes, list[ChangeLogEntry]], has_room: Callable[[], Awaitable[bool]]
+    ) -> None:
         keys = list(missed)
         while keys and await has_room():
             async with self._watches.resuming:

@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 
 from kvstore import errors
 from kvstore.api.size_limits import too_large
-from kvstore.cluster.model.operations import Edit, InvalidValue
-from kvstore.cluster.model.requests import ALWAYS, FENCES_MAX, BadFence, Condition, ConditionKind, Conflict
+from kvstore.cluster.model.operations import AtomicOperation, InvalidValue
+from kvstore.cluster.model.requests import ALWAYS, FENCES_MAX, Condition, ConditionKind, Conflict, InvalidFence
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
 
@@ -33,12 +33,12 @@ def lock_held(owner: str | None, permits_held: int, permits: int, retry_after_s:
     return errors.LockHeld(f"{detail}; nothing was granted.", holder=owner, permits=permits_held, retry_after=again_s)
 
 
-def refusal_of(outcome: Conflict | BadFence, done: str, condition: Condition = ALWAYS) -> errors.NotApplied:
+def refusal_of(outcome: Conflict | InvalidFence, done: str, condition: Condition = ALWAYS) -> errors.NotApplied:
     """Of a write, or a read under a fence. done: what was not, `read` or `written`."""
-    if isinstance(outcome, BadFence) and outcome.is_before_restore:
+    if isinstance(outcome, InvalidFence) and outcome.is_before_restore:
         detail = f"The fence is from before the cluster was restored; nothing was {done}. Take the lock anew."
         return errors.Fenced(detail, version=None, fence=outcome.highest)
-    if isinstance(outcome, BadFence):
+    if isinstance(outcome, InvalidFence):
         highest = outcome.highest
         granted = f"has never granted it; its last was {highest}" if highest else "has never granted one"
         detail = f"The lock {granted}; nothing was {done}. Give the fence that came with the lock, as it came."
@@ -50,7 +50,7 @@ def refusal_of(outcome: Conflict | BadFence, done: str, condition: Condition = A
             f"was {done}. Give up what was done under the old one, and take the lock anew."
         )
         return errors.Fenced(detail, version=version, fence=outcome.fence)
-    if outcome.is_full:
+    if outcome.too_many_fences:
         detail = (
             f"The key bears the fences of {FENCES_MAX} locks already, and takes none of another; nothing was {done}. "
             "Guard a key with one lock, or a few that keep their names."
@@ -63,12 +63,12 @@ def refusal_of(outcome: Conflict | BadFence, done: str, condition: Condition = A
     return errors.VersionMismatch(detail, version=version)
 
 
-def verb_of(edits: Iterable[Edit]) -> str:
+def verb_of(edits: Iterable[AtomicOperation]) -> str:
     """Return the verb for "nothing was ..." in an error about a transaction of these edits."""
     return "written" if any(edit.writes for edit in edits) else "read"
 
 
-def refusal_of_edit(edit: Edit, why: Conflict | InvalidValue, done: str = "written") -> errors.NotApplied:
+def refusal_of_edit(edit: AtomicOperation, why: Conflict | InvalidValue, done: str = "written") -> errors.NotApplied:
     """Of an edit, alone or in a transaction."""
     if isinstance(why, Conflict):
         return refusal_of(why, done, edit.condition)

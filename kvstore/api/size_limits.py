@@ -8,7 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from kvstore.api import limits
-from kvstore.cluster.model.operations import Append, Edit, Failed, Get, InvalidValue, Set
+from kvstore.cluster.model.operations import (
+    AppendAction,
+    AtomicOperation,
+    GetAction,
+    InvalidValue,
+    OperationFailed,
+    SetAction,
+)
 from kvstore.errors import TooLarge
 
 _EXCEEDED = {
@@ -36,12 +43,14 @@ def check_sent(size: int) -> None:
         raise TooLarge(detail, limit=limit)
 
 
-def bytes_sent(edits: Iterable[Edit]) -> int:
+def bytes_sent(edits: Iterable[AtomicOperation]) -> int:
     """Return the size of the values that these edits write, append or compare with."""
     return sum(len(getattr(edit.action, "value", None) or b"") + len(edit.equals or b"") for edit in edits)
 
 
-def check_transaction(edits: Iterable[tuple[bytes, Edit]], stored_size: Callable[[bytes], int]) -> Failed | int:
+def check_transaction(
+    edits: Iterable[tuple[bytes, AtomicOperation]], stored_size: Callable[[bytes], int]
+) -> OperationFailed | int:
     """Return the first edit that exceeds a limit, or else the bytes of values that the transaction returns.
 
     stored_size(key) is the size of the key's current value. It is not called again once a limit is exceeded.
@@ -53,23 +62,23 @@ def check_transaction(edits: Iterable[tuple[bytes, Edit]], stored_size: Callable
             sizes[key] = stored_size(key)
             used["stored"] += sizes[key]
         match edit.action:
-            case Get():
+            case GetAction():
                 used["read"] += sizes[key]
-            case Set(value, tells_old=tells_old):
+            case SetAction(value, returns_old=tells_old):
                 used["read"] += sizes[key] if tells_old else 0
                 sizes[key] = len(value or b"")
-            case Append(more, _, bytes_max):
+            case AppendAction(more, _, bytes_max):
                 sizes[key] = min(sizes[key] + len(more), bytes_max)
                 used["appended"] += sizes[key]
         for name, (limit, _) in _EXCEEDED.items():
             if used[name] > limit:
-                return Failed(place, InvalidValue("too-large", None, name))
+                return OperationFailed(place, InvalidValue("too-large", None, name))
     return used["read"]
 
 
-def too_large(edit: Edit, why: InvalidValue) -> TooLarge:
+def too_large(edit: AtomicOperation, why: InvalidValue) -> TooLarge:
     """Describe a too-large failure. Where check_transaction found it, `why.number` is the name of the limit."""
-    if why.number is None and isinstance(edit.action, Append):
+    if why.number is None and isinstance(edit.action, AppendAction):
         limit = edit.action.bytes_max
         detail = "The value would have more than {:,} bytes; nothing was written."
     else:

@@ -6,15 +6,15 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from kvstore.cluster.model.intents import DECISIONS, TxnOutcome, decision_of, intent_of
-from kvstore.cluster.model.snapshot_entries import Entry
+from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, TxnOutcome, intent_of, txn_record_of
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.record import INTENT_TYPE
 
 
 class Page(Struct, frozen=True):
     """Entries in the order of their keys."""
 
-    entries: list[Entry]
+    entries: list[SnapshotEntry]
     next: bytes | None
     """Behind which key to go on; None after the last."""
     values: int
@@ -31,22 +31,22 @@ class Settling:
         self._moment_ms = moment_ms
         self._verdicts: dict[bytes, TxnOutcome | None] = {}
 
-    def settled(self, entries: Iterable[Entry]) -> Iterator[Entry]:
+    def settled(self, entries: Iterable[SnapshotEntry]) -> Iterator[SnapshotEntry]:
         """What is left of them, without what had expired."""
         for found in entries:
-            if found.key.startswith(DECISIONS):
-                self._verdicts[found.key] = decision_of(found.under(found.version)).verdict
+            if found.key.startswith(TXN_RECORD_PREFIX):
+                self._verdicts[found.key] = txn_record_of(found.to_record(found.version)).outcome
                 continue
             entry = self._ended(found) if found.content_type == INTENT_TYPE else found
             if 0 < entry.expires_at_ms <= self._moment_ms:
-                entry = Entry(entry.key, entry.version, fences=entry.fences)
-            if not entry.is_nothing:
+                entry = SnapshotEntry(entry.key, entry.version, fences=entry.fences)
+            if not entry.is_empty:
                 yield entry
 
-    def _ended(self, entry: Entry) -> Entry:
-        intent = intent_of(entry.under(entry.version))
+    def _ended(self, entry: SnapshotEntry) -> SnapshotEntry:
+        intent = intent_of(entry.to_record(entry.version))
         assert intent is not None
-        verdict = self._verdicts.get(intent.attempt.register)
+        verdict = self._verdicts.get(intent.attempt.record_key)
         is_committed = verdict is not None and verdict.version_of(intent.attempt, entry.key) == intent.version
         record = intent.after if is_committed and intent.after is not None else intent.before
-        return Entry.of(entry.key, record.with_fences(entry.fences))
+        return SnapshotEntry.from_record(entry.key, record.with_fences(entry.fences))

@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from kvstore.cluster.model.stats import Figures
+from kvstore.cluster.model.stats import StatsSample
 
 State = Literal["ok", "silent", "down", "older", "changing"]
 """It has told its figures; did not answer in time; is not connected; has a version without them; has another epoch."""
@@ -19,7 +19,7 @@ class MemberStats(msgspec.Struct, frozen=True):
     name: str
     zone: str
     state: State
-    figures: Figures | None = None
+    figures: StatsSample | None = None
 
 
 class Slow(msgspec.Struct, frozen=True):

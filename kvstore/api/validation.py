@@ -14,8 +14,8 @@ from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSm
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
-from kvstore.cluster.model.operations import DIGITS_MAX, Add, Edit
-from kvstore.cluster.model.requests import ALWAYS, Condition, Fence
+from kvstore.cluster.model.operations import DIGITS_MAX, AddAction, AtomicOperation
+from kvstore.cluster.model.requests import ALWAYS, Condition, FencingToken
 from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
 from kvstore.values import Count
 
@@ -155,17 +155,17 @@ def operations(count: int) -> None:
 # -- levels, and what needs the strong one -----------------------------------------------------------------------------
 
 
-def addition(by: int, least: int | None, most: int | None) -> Add:
+def addition(by: int, least: int | None, most: int | None) -> AddAction:
     """What an increment adds, and its limits."""
     for name, number in (("by", by), ("min", least), ("max", most)):
         if number is not None and abs(number) >= _BEYOND_COUNTERS:
             raise bad(name, f"it has more than {DIGITS_MAX:,} digits")
     if least is not None and most is not None and least > most:
         raise bad("min", "it is above max")
-    return Add(str(by), None if least is None else str(least), None if most is None else str(most))
+    return AddAction(str(by), None if least is None else str(least), None if most is None else str(most))
 
 
-def transaction(edits: Sequence[tuple[bytes, Edit]]) -> None:
+def transaction(edits: Sequence[tuple[bytes, AtomicOperation]]) -> None:
     """The comparisons and operations of one."""
     operations(len(edits))
     if not edits:
@@ -204,7 +204,7 @@ def condition(said: Condition, wanted: Level) -> Condition:
     return said
 
 
-def fence(lock: bytes, number: object, wanted: Level, done: str) -> Fence:
+def fence(lock: bytes, number: object, wanted: Level, done: str) -> FencingToken:
     """The fence of a request. done: what it would have, read or written."""
     why = _why_no_text(lock, 1, state.NAME_BYTES_MAX)
     if why is not None:
@@ -213,7 +213,7 @@ def fence(lock: bytes, number: object, wanted: Level, done: str) -> Fence:
         why = f"it is a number from 1 to {limits.FENCE_MAX}, not {number!a:.40}"
     else:
         require_strong("fence", wanted, done)
-        return Fence(lock.decode(), number)
+        return FencingToken(lock.decode(), number)
     raise BadFence(f"The fence can't be used: {why}. Nothing was {done}.")
 
 

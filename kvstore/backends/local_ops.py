@@ -18,17 +18,17 @@ from kvstore.api import limits, size_limits, validation
 from kvstore.api.error_mapping import expires_in_s, refusal_of, refusal_of_edit, rfc3339, verb_of
 from kvstore.backends.arguments import bytes_of
 from kvstore.cluster.model import operations as edits
-from kvstore.cluster.model.changes import OLDEST, highest_seen
+from kvstore.cluster.model.changes import LOWEST_BALLOT, highest_fence_seen
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import vote
 from kvstore.cluster.model.locks.state import LockState
-from kvstore.cluster.model.requests import ALWAYS, BadFence, Condition, ConditionKind, Conflict, Fence
+from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, FencingToken, InvalidFence
 from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied
 from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record
 
-_NOTHING = Record(OLDEST, OLDEST, False, None)
+_NOTHING = Record(LOWEST_BALLOT, LOWEST_BALLOT, False, None)
 """With a version, which a row needs that only remembers a fence."""
 
 
@@ -39,7 +39,7 @@ class ValidatedOp(NamedTuple):
     """A comparison or a step, checked."""
 
     key: bytes
-    edit: edits.Edit
+    edit: edits.AtomicOperation
     place: dict[str, Any]
     """What a refusal says of where it stands."""
 
@@ -66,30 +66,36 @@ def _planned(one: values.Compare | values.Step, **place: int) -> ValidatedOp:
         raise _at(where, refusal) from None
 
 
-def _edit_of(one: values.Compare | values.Step, level: Level) -> edits.Edit:
+def _edit_of(one: values.Compare | values.Step, level: Level) -> edits.AtomicOperation:
     if isinstance(one, values.Compare):
-        return edits.Edit(None, condition_of(one.version), None if one.value is None else bytes_of(one.value))
+        return edits.AtomicOperation(
+            None, condition_of(one.version), None if one.value is None else bytes_of(one.value)
+        )
     fence = fence_of(one.fence, level, "read" if isinstance(one, values.Get) else "written")
     if isinstance(one, values.Get):
-        return edits.Edit(edits.Get(), fence=fence)
+        return edits.AtomicOperation(edits.GetAction(), fence=fence)
     ttl_ms = 0 if isinstance(one, values.Delete) or one.ttl is None else validation.ttl_ms(one.ttl * 1000)
-    return edits.Edit(_action_of(one), validation.condition(condition_of(one.if_match), level), None, fence, ttl_ms)
+    return edits.AtomicOperation(
+        _action_of(one), validation.condition(condition_of(one.if_match), level), None, fence, ttl_ms
+    )
 
 
-def _action_of(step: values.Put | values.Delete | values.Edit) -> edits.Set | edits.Add | edits.Append | edits.Touch:
+def _action_of(
+    step: values.Put | values.Delete | values.Edit,
+) -> edits.SetAction | edits.AddAction | edits.AppendAction | edits.TouchAction:
     match step:
         case values.Delete():
-            return edits.Set(None)
+            return edits.SetAction(None)
         case values.Touch():
-            return edits.Touch()
+            return edits.TouchAction()
         case values.Incr():
             return validation.addition(step.by, step.min, step.max)
     value = bytes_of(step.value)
     content_type = validation.content_type(step.content_type or limits.DEFAULT_CONTENT_TYPE)
     validation.value_size(len(value), limits.VALUE_BYTES_MAX)
     if isinstance(step, values.Append):
-        return edits.Append(value, content_type, limits.VALUE_BYTES_MAX)
-    return edits.Set(value, content_type, step.keep_ttl, tells_old=isinstance(step, values.GetSet))
+        return edits.AppendAction(value, content_type, limits.VALUE_BYTES_MAX)
+    return edits.SetAction(value, content_type, step.keep_ttl, returns_old=isinstance(step, values.GetSet))
 
 
 def check_size(operations: Sequence[values.Step]) -> None:
@@ -119,7 +125,7 @@ def parse_version_argument(name: str, said: str | None) -> int:
         raise validation.bad(name, f"{fault}; give the version as it came") from None
 
 
-def fence_of(fence: values.Fence | values.Fencing | None, level: Level, done: str) -> Fence | None:
+def fence_of(fence: values.Fence | values.Fencing | None, level: Level, done: str) -> FencingToken | None:
     """Of an operation. done: what it would have, read or written. Raises BadRequest."""
     if not isinstance(fence, values.Fence):
         return None
@@ -155,9 +161,9 @@ def evaluate(planned: Sequence[ValidatedOp], moment: ReadView) -> tuple[list[Any
     """The result of each step and the records to write; or only the refusal, and none."""
     stored = cache(lambda key: moment.record(key) or _NOTHING)
     checked = size_limits.check_transaction((one[:2] for one in planned), lambda key: len(stored(key).value or b""))
-    if isinstance(checked, edits.Failed):
-        _, edit, place = planned[checked.place]
-        return [_at(place, refusal_of_edit(edit, checked.why))], {}
+    if isinstance(checked, edits.OperationFailed):
+        _, edit, place = planned[checked.index]
+        return [_at(place, refusal_of_edit(edit, checked.reason))], {}
     changed: dict[bytes, Record] = {}
     results = []
     done = verb_of(one.edit for one in planned)
@@ -165,9 +171,9 @@ def evaluate(planned: Sequence[ValidatedOp], moment: ReadView) -> tuple[list[Any
         base = changed.get(key) or stored(key)
         if edit.fence and (refusal := never_granted(moment.lock(edit.fence.lock), base, edit.fence, done)):
             return [_at(place, refusal)], {}
-        ran = edits.run([replace(edit, now_ms=moment.now_ms)], base, moment.version)
-        if isinstance(ran, edits.Failed):
-            return [_at(place, refusal_of_edit(edit, ran.why, done))], {}
+        ran = edits.evaluate([replace(edit, now_ms=moment.now_ms)], base, moment.version)
+        if isinstance(ran, edits.OperationFailed):
+            return [_at(place, refusal_of_edit(edit, ran.reason, done))], {}
         (edited,) = ran.results
         if ran.record != base:
             changed[key] = ran.record
@@ -176,17 +182,17 @@ def evaluate(planned: Sequence[ValidatedOp], moment: ReadView) -> tuple[list[Any
     return results, changed
 
 
-def never_granted(lock: LockState, base: Record | None, fence: Fence, done: str) -> KvstoreError | None:
+def never_granted(lock: LockState, base: Record | None, fence: FencingToken, done: str) -> KvstoreError | None:
     """Why the fence is none; one that is too low for the key is called so, whether it was granted or made up."""
     if lock.may_have_granted(fence.number):
         return None
-    if (seen := highest_seen(base, fence)) > fence.number:
+    if (seen := highest_fence_seen(base, fence)) > fence.number:
         version = base.version if base is not None and base.value is not None else None
         return refusal_of(Conflict(version, 0, (), fence=seen), done)
-    return refusal_of(BadFence(lock.fence), done)
+    return refusal_of(InvalidFence(lock.fence), done)
 
 
-def vote_result(name: str, decision: vote.Decision, is_new: bool) -> values.Decision:
+def vote_result(name: str, decision: vote.VoteDecision, is_new: bool) -> values.Decision:
     """Of a vote, as it is told."""
     winner = decision.winner
     decided_at = rfc3339(decision.decided_ms)
@@ -194,18 +200,18 @@ def vote_result(name: str, decision: vote.Decision, is_new: bool) -> values.Deci
 
 
 def _result(
-    key: str, edit: edits.Edit, edited: edits.Edited, now_ms: int, receipt: values.Receipt
+    key: str, edit: edits.AtomicOperation, edited: edits.OperationResult, now_ms: int, receipt: values.Receipt
 ) -> values.Value | values.Written | int | None:
     match edit.action, edited.returned_value:
-        case edits.Add(), Record(value=bytes(total)):
+        case edits.AddAction(), Record(value=bytes(total)):
             return int(total)
         case _, Record(value=bytes(value)) as found:
             version = version_text(found.version)
             left_s = expires_in_s(found, now_ms)
             return values.Value(key, value, version, found.content_type, left_s, receipt)
-        case edits.Get() | edits.Set(tells_old=True), _:
+        case edits.GetAction() | edits.SetAction(returns_old=True), _:
             return None
-        case edits.Touch(), _:
+        case edits.TouchAction(), _:
             return True
     return values.Written(
         key, version_text(edited.version), str(Level.STRONG), receipt.acks or 1, receipt.n or 1, receipt

@@ -19,8 +19,8 @@ from kvstore.cluster.membership.topology import (
     Topology,
     encode_topology,
 )
-from kvstore.cluster.model.placement import rearranged, replica_set
-from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat, Remembered
+from kvstore.cluster.model.placement import rebalance_replica_sets, replica_set
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply, RememberedState
 from kvstore.cluster.rebalancing.outcomes import Plan, Share, Transfer
 from kvstore.storage.ballot import BALLOT_MAX, EPOCH_MS
 
@@ -63,7 +63,7 @@ class Figures:
     def bytes_per_s(self) -> float:
         """Of those frames."""
         beat = Heartbeat(EPOCH_MS, LARGE, 0, self.nodes - 1, ID, BALLOT_MAX)
-        alive = Alive(EPOCH_MS, LARGE, 0, Remembered(ID, LARGE), BALLOT_MAX)
+        alive = HeartbeatReply(EPOCH_MS, LARGE, 0, RememberedState(ID, LARGE), BALLOT_MAX)
         frames = (
             RequestFrame(EPOCH, LARGE, LARGE, [(LARGE, beat)]),
             ReplyFrame(EPOCH, [(LARGE, alive)], BALLOT_MAX, LARGE),
@@ -78,15 +78,15 @@ def figures_of(sizes: Iterable[int], partitions: int) -> Iterator[Figures]:
         zones = _zones(nodes)
         more = _zones(nodes + 1)
         founded = [replica_set(partition, zones, REPLICAS) for partition in range(partitions)]
-        grown = rearranged(grown, zones, REPLICAS, joining=zones.keys() - chain(*grown))
-        joined = rearranged(grown, more, REPLICAS, joining=more.keys() - zones)
+        grown = rebalance_replica_sets(grown, zones, REPLICAS, joining=zones.keys() - chain(*grown))
+        joined = rebalance_replica_sets(grown, more, REPLICAS, joining=more.keys() - zones)
         [(fullest, _)] = _held(joined).most_common(1)
-        left = rearranged(joined, {name: "" for name in more if name != fullest}, REPLICAS)
+        left = rebalance_replica_sets(joined, {name: "" for name in more if name != fullest}, REPLICAS)
         share = REPLICAS * partitions / len(more)
         yield Figures(
             nodes=nodes,
             founded=_fullest_over_mean(founded, nodes),
-            balanced=_fullest_over_mean(rearranged(founded, zones, REPLICAS, balance=True), nodes),
+            balanced=_fullest_over_mean(rebalance_replica_sets(founded, zones, REPLICAS, balance=True), nodes),
             grown=_fullest_over_mean(grown, nodes),
             join=_moved(grown, joined) / share,
             leave=_moved(joined, left) / share,

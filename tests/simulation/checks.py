@@ -6,7 +6,7 @@ from collections import defaultdict
 from itertools import count
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.model.locks.vote import Voted
+from kvstore.cluster.model.locks.vote import VoteOutcome
 from kvstore.storage.fences import merge_fences
 from kvstore.tools.verify.checkers import registers
 from kvstore.tools.verify.verdict import Verdict
@@ -71,7 +71,7 @@ class Votes:
         self.winners: dict[str, str] = {}
         self._deciders: dict[str, str] = {}
 
-    def voted(self, name: str, candidate: str, voted: Voted) -> None:
+    def voted(self, name: str, candidate: str, voted: VoteOutcome) -> None:
         """A proposal was answered. Raises Violation."""
         winner = voted.decision.winner.candidate
         if voted.is_new:

@@ -15,29 +15,29 @@ from msgspec.structs import replace
 from kvstore.backends.cluster.request_ids import Series
 from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level, majority
-from kvstore.cluster.model.intents import Applied
-from kvstore.cluster.model.locks.outcomes import LockGranted, LockLost
-from kvstore.cluster.model.locks.state import Wish, token_digest
-from kvstore.cluster.model.locks.vote import Decision, Proposal, Voted
+from kvstore.cluster.model.intents import TxnApplied
+from kvstore.cluster.model.locks.outcomes import LockGranted, LockNotHeld
+from kvstore.cluster.model.locks.state import LockRequest, token_digest
+from kvstore.cluster.model.locks.vote import Proposal, VoteDecision, VoteOutcome
 from kvstore.cluster.model.requests import (
     ALWAYS,
-    BadFence,
     Condition,
     ConditionKind,
     Conflict,
-    Fence,
-    Found,
-    Listed,
+    FencingToken,
+    InvalidFence,
+    ListOk,
     ListRequest,
+    NodeOverloaded,
     NoDiskSpace,
-    Overloaded,
+    ReadOk,
     ReadRequest,
-    Unavailable,
+    ReplicasUnavailable,
     Unknown,
+    WriteOk,
     WriteOutcome,
     WriteOutcomes,
     WriteRequest,
-    Written,
 )
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.transactions.outcomes import Ended
@@ -64,29 +64,31 @@ def _result_of(outcome: Any) -> object:
     """Return what all attempts of a write must agree on, or None if this outcome is not final."""
     if isinstance(outcome, Ended):
         return (
-            tuple(result.version for result in outcome.answer.results) if isinstance(outcome.answer, Applied) else "no"
+            tuple(result.version for result in outcome.answer.results)
+            if isinstance(outcome.answer, TxnApplied)
+            else "no"
         )
-    return outcome.version if isinstance(outcome, Written) else "no" if isinstance(outcome, Conflict) else None
+    return outcome.version if isinstance(outcome, WriteOk) else "no" if isinstance(outcome, Conflict) else None
 
 
 class Connection:
     """A client's connection, as a node that keeps a lock for it sees it."""
 
-    is_here = True
+    is_connected = True
 
     def __init__(self) -> None:
         self._callbacks: list[Callable[[], None]] = []
 
-    def when_gone(self, callback: Callable[[], None]) -> None:
+    def on_disconnect(self, callback: Callable[[], None]) -> None:
         """Calls back when it ends."""
-        if self.is_here:
+        if self.is_connected:
             self._callbacks.append(callback)
         else:
             callback()
 
     def end(self) -> None:
         """The client is gone."""
-        self.is_here = False
+        self.is_connected = False
         for callback in self._callbacks:
             callback()
 
@@ -250,7 +252,7 @@ class Client:
         *,
         level: Level = Level.STRONG,
         timeout_s: float = 0.0,
-        fence: Fence | None = None,
+        fence: FencingToken | None = None,
     ) -> Operation:
         """A read of any level; what a strong one saw is remembered."""
         timeout_s = timeout_s or self.options.timeout_s
@@ -260,14 +262,14 @@ class Client:
         request = ReadRequest(key.encode(), level, needed, timeout_s, fence)
         operation.fence = fence.number if fence is not None else 0
         outcome = await self.ask(host, lambda node: node.read(request), timeout_s)
-        if isinstance(outcome, Found):
+        if isinstance(outcome, ReadOk):
             record = outcome.record
             value = text_of(record.value) if record is not None else None
             operation.version = record.version if record is not None else 0
             self._end(operation, host, "ok", value)
             if level is Level.STRONG and record is not None:
                 self.known[key] = value, operation.version
-        elif isinstance(outcome, BadFence):
+        elif isinstance(outcome, InvalidFence):
             raise Violation(f"{self.name}: the fence {operation.fence} was granted, and is called bad by n{host}")
         else:
             self._end(operation, host, "fail", None, type(outcome).__name__)
@@ -282,7 +284,7 @@ class Client:
         operations = [self.journal.begin(self.loop.time(), f"{process}/{key}", "read", key) for key in keys]
         request = ListRequest(b"k", None, 100, True, Level.STRONG, majority(self.n), options.timeout_s)
         outcome = await self.ask(host, lambda node: node.page(request), options.timeout_s)
-        if not isinstance(outcome, Listed):
+        if not isinstance(outcome, ListOk):
             for operation in operations:
                 self._end(operation, host, "fail", None, type(outcome).__name__)
             return
@@ -313,7 +315,7 @@ class Client:
         level: Level = Level.STRONG,
         condition: Condition = ALWAYS,
         expected: str | None = None,
-        fence: Fence | None = None,
+        fence: FencingToken | None = None,
     ) -> Operation:
         """A write of any kind."""
         operation, request = self._begin_write(
@@ -321,7 +323,7 @@ class Client:
         )
         if level is Level.STRONG and self.options.logged and self.random.random() < self.options.logged:
             operation.has_request_id = True
-            outcome = await self.retried(host, lambda node, id_: node.write(replace(request, request=id_)))
+            outcome = await self.retried(host, lambda node, id_: node.write(replace(request, request_id=id_)))
         else:
             outcome = await self.ask(host, lambda node: node.write(request), self.options.timeout_s)
         self._written(operation, host, outcome, condition)
@@ -362,7 +364,7 @@ class Client:
         level: Level = Level.STRONG,
         condition: Condition = ALWAYS,
         expected: str | None = None,
-        fence: Fence | None = None,
+        fence: FencingToken | None = None,
     ) -> tuple[Operation, WriteRequest]:
         """What the journal is told of a write, and what is asked for it."""
         options = self.options
@@ -399,7 +401,7 @@ class Client:
         return operation, request
 
     def _written(self, operation: Operation, host: int, outcome: Any, condition: Condition) -> None:
-        if isinstance(outcome, Written):
+        if isinstance(outcome, WriteOk):
             self.journal.told(operation, outcome.version)
             operation.replicas = outcome.replicas
             if outcome.hinted:
@@ -412,18 +414,18 @@ class Client:
                 seen = None
             else:
                 seen = self.journal.values.get((operation.key, outcome.version), f"?{outcome.version}")
-            self.turns[operation.key] = outcome.turn
+            self.turns[operation.key] = outcome.queue_ticket
             self._end(operation, host, "conflict", seen, f"fence {outcome.fence}" if outcome.fence else "")
             if outcome.fence:
                 self.world.fences_reported.append((operation.key, outcome.fence, operation.end or 0.0))
-        elif isinstance(outcome, BadFence):
+        elif isinstance(outcome, InvalidFence):
             raise Violation(f"{self.name}: the fence {operation.fence} was granted, and is called bad by n{host}")
         elif isinstance(outcome, Unknown | Broken):
             if isinstance(outcome, Unknown) and outcome.version:
                 self.journal.told(operation, outcome.version)
             self._tell(operation, host, "unknown")
         else:
-            assert isinstance(outcome, Unavailable | Overloaded | NoDiskSpace | Refused), outcome
+            assert isinstance(outcome, ReplicasUnavailable | NodeOverloaded | NoDiskSpace | Refused), outcome
             self._end(operation, host, "fail", None, type(outcome).__name__)
 
     def _end(self, operation: Operation, host: int, outcome: str, seen: str | None, why: str = "") -> None:
@@ -460,7 +462,7 @@ class Holder(Client):
         ttl_s = random.choice((1.0, 2.0, 5.0))
         world.values += 1
         token = token_digest(f"{self.name}/{world.values}")
-        wish = Wish(self.name, token, int(ttl_s * 1000))
+        wish = LockRequest(self.name, token, int(ttl_s * 1000))
         wait_s = random.choice((0.0, 0.0, 2.0, 8.0))
         connection = Connection()
         began_s = loop.time()
@@ -473,7 +475,7 @@ class Holder(Client):
         )
         world.trace.note(loop.time(), f"{self.name} at n{host}: acquires {lock}: {outcome!r}")
         if not isinstance(outcome, LockGranted):
-            connection.is_here = False  # its node may be gone, or paused: nobody calls back into it from here
+            connection.is_connected = False  # its node may be gone, or paused: nobody calls back into it from here
             return
         world.locks.granted(lock, outcome.fence, asked, world.journal.moment(loop.time()))
         if wait_s:
@@ -485,7 +487,7 @@ class Holder(Client):
         if loop.time() >= until_s:
             return
         hold = world.locks.hold(lock, self.name, until_s, loop.time())
-        fence = Fence(lock, outcome.fence)
+        fence = FencingToken(lock, outcome.fence)
         dies = random.random() < 0.2
         ends_s = loop.time() + random.random() * random.choice((0.5, 2 * ttl_s))
         while loop.time() < min(ends_s, until_s) and not dies:
@@ -499,7 +501,7 @@ class Holder(Client):
             if isinstance(renewed, LockGranted) and loop.time() < sent_s + ttl_s:
                 until_s = sent_s + ttl_s
                 world.locks.renewed(lock, hold, until_s, loop.time())
-            elif isinstance(renewed, LockLost) and loop.time() < until_s:
+            elif isinstance(renewed, LockNotHeld) and loop.time() < until_s:
                 raise Violation(f"{self.name} lost {lock} before its lease was over")
         if not dies and loop.time() < until_s:
             world.locks.released(lock, hold)
@@ -513,7 +515,7 @@ class Holder(Client):
             await asyncio.sleep(random.random() * 2 * ttl_s)
             await self._write_under(fence)
 
-    async def _write_under(self, fence: Fence) -> None:
+    async def _write_under(self, fence: FencingToken) -> None:
         key = f"under-{fence.lock}"
         if self.random.random() < 0.3:
             await self.read(self.name, self.node(), key, fence=fence)
@@ -550,14 +552,14 @@ class Voter(Client):
             name = f"q{random.randrange(world.values // 8 + 1)}"
             was_decided = name in world.votes.winners
             told = await self.ask(host, lambda node: node.locks.decision(name, timeout_s), timeout_s, waits_s=1.0)
-            if told is None or isinstance(told, Decision):
+            if told is None or isinstance(told, VoteDecision):
                 winner = told.winner.candidate if told is not None else None
                 world.votes.seen(name, winner, self.name, was_decided=was_decided)
             return
         proposal = Proposal(f"{self.name}/{world.values}", b"1")
         voted = await self.ask(host, lambda node: node.locks.propose(name, proposal, timeout_s), timeout_s, waits_s=1.0)
         world.trace.note(self.loop.time(), f"{self.name} at n{host}: votes in {name}: {voted!r}")
-        if isinstance(voted, Voted):
+        if isinstance(voted, VoteOutcome):
             world.votes.voted(name, proposal.candidate, voted)
 
 

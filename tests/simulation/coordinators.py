@@ -7,7 +7,7 @@ from itertools import count
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.cluster.model.intents import Applied, TransactionStep, WriteIntent
+from kvstore.cluster.model.intents import TransactionStep, TxnApplied, WriteIntent
 from tests.simulation.journal import Violation
 from tests.simulation.ledger import SNAPSHOT
 from tests.simulation.machine import Machine
@@ -61,7 +61,7 @@ async def block_nobody(world: World, fate: str, steps: range = range(1, STEPS), 
         answers = await fail(world, world.machines[step % 3], fate, step, transfers)
         began_s = world.loop.time()
         told = await other.carry_out((step + 1) % 3, SNAPSHOT)
-        if (took_s := world.loop.time() - began_s) > BLOCKED_S_MAX or not isinstance(told, Applied):
+        if (took_s := world.loop.time() - began_s) > BLOCKED_S_MAX or not isinstance(told, TxnApplied):
             raise Violation(f"{fate} after {step} steps, a coordinator blocks others for {took_s:.2f} s: {told}")
         world.heal()
         await answers

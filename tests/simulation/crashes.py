@@ -20,7 +20,7 @@ from kvstore.cluster.membership.topology import ChangePhase, Member, Topology, d
 from kvstore.cluster.rebalancing.epoch_metadata import TOPOLOGY
 from kvstore.cluster.rebalancing.stream import STREAMED
 from kvstore.cluster.rebalancing.topology_register import CELL, _cell_of, _decode_votes
-from kvstore.cluster.runtime.tasks import until
+from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.storage.engine import StorageBatch
 from tests.simulation.campaign import VIOLATED
 from tests.simulation.journal import Violation
@@ -132,13 +132,13 @@ class Crash:
             if not await operator.commit(self._somebody(), change.steps):
                 await asyncio.sleep(DOWN_S)
         if change.is_aborted:
-            await until(lambda: "mid-stream" in self._seen, END_S, 0.005)
+            await poll_until(lambda: "mid-stream" in self._seen, END_S, 0.005)
             await self._abort()
         await world.until(lambda: self._moment in self._seen, END_S, f"the change comes to {self._moment}")
         if self._is_lost:
             await self._recover()
         elif self._stays_dead:
-            await until(lambda: world.topology.change is None, PATIENCE_S, 0.1)
+            await poll_until(lambda: world.topology.change is None, PATIENCE_S, 0.1)
             await self._abort()
         await world.until(lambda: world.topology.change is None, END_S, "the change ends")
         if not self._stays_dead and world.topology.last_change.phase is not change.phases[-1]:

@@ -26,16 +26,16 @@ from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.membership.epochs import abort_change
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
-from kvstore.cluster.model.changes import Merge, Put
-from kvstore.cluster.model.intents import Attempt, ResolveIntent, TxnRecord, WriteIntent, decision_of
-from kvstore.cluster.model.locks.state import LockState, acquired, released
-from kvstore.cluster.model.requests import Unavailable
+from kvstore.cluster.model.changes import Merge, PutChange
+from kvstore.cluster.model.intents import ResolveIntent, TxnAttempt, TxnRecord, WriteIntent, txn_record_of
+from kvstore.cluster.model.locks.state import LockState, after_acquire, after_release
+from kvstore.cluster.model.requests import ReplicasUnavailable
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
 from kvstore.cluster.protocol.messages import Accept, Accepted, NoReply, PeerResult
-from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots, prepared_from
+from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots, prepared_from
 from kvstore.cluster.protocol.proposer import Proposer
-from kvstore.cluster.protocol.quorum import Joint
+from kvstore.cluster.protocol.quorum import JointVotes
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Replies
 from kvstore.cluster.rebalancing.topology_register import Cell, TopologyRegister
@@ -47,7 +47,7 @@ from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.transactions.outcomes import TransactionRequest
-from kvstore.cluster.transactions.service import DECISIONS, Transactions
+from kvstore.cluster.transactions.service import TXN_RECORD_PREFIX, Transactions
 from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
@@ -142,7 +142,7 @@ def _nothing_is_own(self: Proposer, base: Record | None) -> bool:
 
 
 def _all_nack_means_no(self: Proposer, answers: Replies) -> None:
-    self._look_above(answers)
+    self._note_higher_ballots(answers)
     if all(type(answer) is not Accepted for _, answer in answers):
         self.sent = None
 
@@ -158,13 +158,13 @@ def _release_nothing(self: Primary, key: bytes) -> None:
 
 
 def _is_put(change: Any) -> bool:
-    return type(change) is Put and change.condition.holds(None) and change.fence is None
+    return type(change) is PutChange and change.condition.holds(None) and change.fence is None
 
 
-def _take_and_leave(self: PreparedBallots, key: bytes, expired_up_to: int = 0) -> Prepared | None:
+def _take_and_leave(self: PreparedBallots, key: bytes, expired_up_to: int = 0) -> PreparedBallot | None:
     found = self._ballots.get(key)
     state = self.own_state(key)
-    return Prepared(found[0], state.record) if found and state and state.record else None
+    return PreparedBallot(found[0], state.record) if found and state and state.record else None
 
 
 # -- time and memory ---------------------------------------------------------------------------------------------
@@ -231,19 +231,19 @@ _answered = ForwardedWrites._on_reply
 
 def _silence_is_no(self: ForwardedWrites, places: list[int]) -> None:
     for place in places:
-        tell((self._batch, place), Unavailable(self._batch.needed, 0, ()))
+        tell((self._batch, place), ReplicasUnavailable(self._batch.needed, 0, ()))
 
 
 # -- locks -------------------------------------------------------------------------------------------------------
 
 
 def _released_with_its_fence(state: LockState, token: bytes, only: Any = None) -> LockState | None:
-    after = released(state, token, only)
+    after = after_release(state, token, only)
     return None if after is None else LockState(0, after.permits, after.grants, after.recent)
 
 
 def _acquired_by_counting(state: LockState, wish: Any, over: Any, now_ms: int) -> LockState | None:
-    return acquired(state, wish, over, 0)
+    return after_acquire(state, wish, over, 0)
 
 
 def _ends_early(since_s: float, grant: Any) -> float:
@@ -257,7 +257,7 @@ def _sees_no_higher_fence(base: Record | None, fence: Any) -> int:
 # -- members -----------------------------------------------------------------------------------------------------
 
 
-def _old_set_alone(self: Joint, node_ids: Collection[int]) -> int:
+def _old_set_alone(self: JointVotes, node_ids: Collection[int]) -> int:
     return len(self.sets[0].intersection(node_ids))
 
 
@@ -327,7 +327,7 @@ _RACES = replace(coordinators.QUIET, racers=3, duration_s=2.0, think_s=0.1, dela
 
 
 class _DropsReadLocks(Transaction):
-    def __init__(self, request: TransactionRequest, attempt: Attempt, propose: Propose, check: Check) -> None:
+    def __init__(self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check) -> None:
         written = {key for key, edit in request.edits if edit.writes}
 
         async def propose_and_drop(steps: Any) -> Any:
@@ -347,21 +347,21 @@ class _DropsReadLocks(Transaction):
         """It would notice."""
 
 
-async def _presume_abort(attempt: Attempt, key: bytes, propose: Propose) -> bool:
+async def _presume_abort(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
     await propose([(key, ResolveIntent(attempt))])
     return True
 
 
-def _prepared_from_own_record(ballot: int, own: ReplicaState | None, _: object) -> Prepared | None:
+def _prepared_from_own_record(ballot: int, own: ReplicaState | None, _: object) -> PreparedBallot | None:
     return prepared_from(ballot, own, [])
 
 
 def _forget_aborts(record: Record | None) -> TxnRecord:
-    return structs.replace(decision_of(record), aborted=())
+    return structs.replace(txn_record_of(record), aborted=())
 
 
 def _register_by_chance(self: Transactions, request: TransactionRequest) -> bytes:
-    return DECISIONS + self._context.random.randbytes(16).hex().encode()
+    return TXN_RECORD_PREFIX + self._context.random.randbytes(16).hex().encode()
 
 
 FAULTS = (
@@ -497,7 +497,7 @@ FAULTS = (
         "touch-supersedes-weak-write",
         "a touch keeps the origin of the value that it renews",
         "a touch brings back a value that a weak write has replaced",
-        lambda: [patch("kvstore.cluster.model.operations.only_touch", lambda _: False)],
+        lambda: [patch("kvstore.cluster.model.operations.is_touch_only", lambda _: False)],
         scenes.UNCOMPARED,
         weak_races.touch_while_the_only_copy_is_away,
     ),
@@ -582,8 +582,8 @@ FAULTS = (
         "a lock's fence outlives its release, and grows with time",
         "a later holder has a lower fence",
         lambda: [
-            patch("kvstore.cluster.model.locks.lock.released", _released_with_its_fence),
-            patch("kvstore.cluster.model.locks.lock.acquired", _acquired_by_counting),
+            patch("kvstore.cluster.model.locks.lock.after_release", _released_with_its_fence),
+            patch("kvstore.cluster.model.locks.lock.after_acquire", _acquired_by_counting),
         ],
         _LOCKS,
     ),
@@ -591,21 +591,21 @@ FAULTS = (
         "lease-broken-early",
         "a grant is watched for its whole lease before it is taken over",
         "two hold one lock",
-        lambda: [patch("kvstore.cluster.model.locks.lease_tracker._ends", _ends_early)],
+        lambda: [patch("kvstore.cluster.model.locks.lease_tracker._expiry_s", _ends_early)],
         _LOCKS,
     ),
     Fault(
         "fence-not-looked-at",
         "a key refuses what comes under a lower fence than it has seen",
         "a late holder writes over the work of the next one",
-        lambda: [patch("kvstore.cluster.model.changes.highest_seen", _sees_no_higher_fence)],
+        lambda: [patch("kvstore.cluster.model.changes.highest_fence_seen", _sees_no_higher_fence)],
         _LOCKS,
     ),
     Fault(
         "finish-without-both-majorities",
         "while a partition moves, a vote has to be won among its new replicas, too",
         "a write that came behind the stream is lost",
-        lambda: [patch.object(Joint, "__call__", _old_set_alone)],
+        lambda: [patch.object(JointVotes, "__call__", _old_set_alone)],
         scenes.ONE,
         scenes.write_behind_the_stream,
     ),
@@ -622,7 +622,7 @@ FAULTS = (
         "a node that was given up wakes up, and its vote makes a majority that is none any more",
         lambda: [
             patch.object(Topology, "serves", lambda *_: True),
-            patch("kvstore.cluster.link.frames.may_be_behind", lambda _: True),
+            patch("kvstore.cluster.link.frames.allows_previous_epoch", lambda _: True),
         ],
         scenes.THREE,
         scenes.wake_up_the_replaced,
@@ -695,7 +695,7 @@ FAULTS = (
         "commit-after-abort",
         "an attempt that somebody has aborted can't give the verdict",
         "a coordinator that was paused acknowledges what is not applied",
-        lambda: [patch("kvstore.cluster.model.intents.decision_of", _forget_aborts)],
+        lambda: [patch("kvstore.cluster.model.intents.txn_record_of", _forget_aborts)],
         coordinators.QUIET,
         partial(coordinators.block_nobody, fate="paused", steps=range(3, 4)),
     ),
@@ -710,21 +710,21 @@ FAULTS = (
         "request-log-not-read",
         "an attempt looks for its request id in the key's log",
         "a retry is applied a second time",
-        lambda: [patch.object(retries, "look_up", lambda *_: retries.Status.NEW)],
+        lambda: [patch.object(retries, "look_up", lambda *_: retries.RequestStatus.NEW)],
         _LOGGED,
     ),
     Fault(
         "refusal-not-logged",
         "the refusal of a conditional write is logged",
         "a write is applied after its client was told that it failed",
-        lambda: [patch.object(retries, "refused", lambda _, base: base)],
+        lambda: [patch.object(retries, "with_logged_refusal", lambda _, base: base)],
         replace(_LOGGED, deletes=4.0),
     ),
     Fault(
         "request-log-not-inherited",
         "a record that skipped the prepare inherits the requests of the one that it replaces",
         "a retry after a weak write is applied a second time",
-        lambda: [patch.object(Acceptor, "inheriting", lambda _, record, earlier: record)],
+        lambda: [patch.object(Acceptor, "with_requests_of", lambda _, record, earlier: record)],
         replace(_LOGGED, weak_writes=8.0),
     ),
     Fault(
@@ -745,7 +745,7 @@ FAULTS = (
         "edit-handed-over-twice",
         "an edit that may have reached its primary goes to no other",
         "it is applied twice",
-        lambda: [patch("kvstore.cluster.coordination.writing.forwarding.Edit", Put)],
+        lambda: [patch("kvstore.cluster.coordination.writing.forwarding.AtomicOperation", PutChange)],
         replace(_DEALS, broken=0.02),
     ),
     Fault(

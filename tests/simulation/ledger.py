@@ -8,14 +8,14 @@ from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
-from kvstore.cluster.model.intents import Applied
-from kvstore.cluster.model.operations import Add, Append, Edit, Failed, Get
+from kvstore.cluster.model.intents import TxnApplied
+from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, OperationFailed
 from tests.simulation.journal import Operation, Violation, is_write
 
 ACCOUNTS = (b"account0", b"account1", b"account2")
 LOGS = (b"log0", b"log1")
 OVERDRAFT = 20
-SNAPSHOT = [(key, Edit(Get())) for key in (*ACCOUNTS, *LOGS)]
+SNAPSHOT = [(key, AtomicOperation(GetAction())) for key in (*ACCOUNTS, *LOGS)]
 TIME = b""
 Span = tuple[object, bytes, float, float]
 """Who, on which scale, from where to where. A key's scale has the write of version v at 2v, and its readers at 2v+1."""
@@ -26,13 +26,13 @@ class Deal:
     """One request, however often it was sent."""
 
     client: str
-    edits: Sequence[tuple[bytes, Edit]]
+    edits: Sequence[tuple[bytes, AtomicOperation]]
     start: float
     end: float = 0.0
-    answer: Applied | Failed | None = None
+    answer: TxnApplied | OperationFailed | None = None
     is_in_doubt: bool = True
 
-    def answered(self, answer: Applied | Failed, moment: float) -> None:
+    def answered(self, answer: TxnApplied | OperationFailed, moment: float) -> None:
         """Raises Violation where a repetition is told something else."""
         if self.answer is None:
             self.answer = answer
@@ -59,7 +59,7 @@ class Ledger:
 
     def judge(self, operations: Sequence[Operation]) -> None:
         """Raises Violation."""
-        applied = [deal for deal in self.deals if isinstance(deal.answer, Applied)]
+        applied = [deal for deal in self.deals if isinstance(deal.answer, TxnApplied)]
         for deal in applied:
             if deal.edits == SNAPSHOT:
                 self._judge_snapshot(deal)
@@ -75,13 +75,13 @@ class Ledger:
         due = dict.fromkeys(ACCOUNTS, 0)
         for deal in self.deals:
             log, last = deal.edits[-1]
-            if not isinstance(last.action, Append):
+            if not isinstance(last.action, AppendAction):
                 continue
             if last.action.value in (backup.values.get(log) or b""):
                 earliest = max(earliest, deal.start)
                 for account, edit in deal.edits[:-1]:
                     due[account] += int(edit.action.by)
-            elif isinstance(deal.answer, Applied):
+            elif isinstance(deal.answer, TxnApplied):
                 latest = min(latest, deal.end)
         if earliest > latest or due != {key: int(backup.values.get(key) or 0) for key in ACCOUNTS}:
             raise Violation(f"a backup is of no one moment ({earliest:.4f} to {latest:.4f}, due {due}): {backup}")
@@ -93,17 +93,17 @@ class Ledger:
         due = dict.fromkeys(ACCOUNTS, 0)
         for deal in self.deals:
             log, last = deal.edits[-1]
-            if not isinstance(last.action, Append):
+            if not isinstance(last.action, AppendAction):
                 continue
             line = last.action.value
-            is_applied = isinstance(deal.answer, Applied)
+            is_applied = isinstance(deal.answer, TxnApplied)
             times = shown[log].count(line)
             if not (is_applied and deal.end < snapshot.start) <= times <= (is_applied or deal.is_in_doubt):
                 raise Violation(f"applied {times} times by {snapshot.start:.4f}: {deal}")
             if times and is_applied and not shown[log][: deal.answer.results[-1].size].endswith(line):
                 raise Violation(f"a line is not where its writer was told: {deal}")
             for key, edit in deal.edits:
-                if isinstance(edit.action, Add):
+                if isinstance(edit.action, AddAction):
                     due[key] += times * int(edit.action.by)
         if (balances := {key: int(shown[key] or 0) for key in ACCOUNTS}) != due or min(due.values()) < -OVERDRAFT:
             raise Violation(f"the accounts have {balances} at {snapshot.start:.4f}, and by the logs {due}")

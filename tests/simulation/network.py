@@ -36,24 +36,24 @@ from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptMany,
     DigestRead,
-    OnTopology,
     PeerReply,
+    PeerRequest,
     Prepare,
     PrepareMany,
-    Read,
-    Request,
+    ReadRecord,
+    TopologyRequest,
     UnderEpoch,
     WrongEpoch,
     has_more,
 )
 from kvstore.cluster.runtime.clock import Clock
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.runtime.tasks import call_safely
 from tests.simulation.loop import Life, SimulationLoop
 from tests.simulation.trace import Trace
 
 LOSS_S_MAX = 4.0
 DOUBLED_S_MAX = 3.0
-_MAY_COME_TWICE = (Read, DigestRead, Prepare, PrepareMany, Accept, AcceptMany, UnderEpoch, OnTopology)
+_MAY_COME_TWICE = (ReadRecord, DigestRead, Prepare, PrepareMany, Accept, AcceptMany, UnderEpoch, TopologyRequest)
 ADDRESS = "127.0.0.1"
 FIRST_PORT = 7100
 
@@ -115,7 +115,7 @@ class Network:
         self.links = {(one, other): Link() for one in range(hosts) for other in range(hosts) if one != other}
         self.processes: dict[int, Process] = {}
         """Those that run, by host."""
-        self.asked: Callable[[Request], None] = lambda request: None
+        self.asked: Callable[[PeerRequest], None] = lambda request: None
         """Told of whatever a node asks of a replica, its own or another's."""
         self.frames = 0
 
@@ -211,7 +211,7 @@ class Connection:
         self._back = network.links[target.host, source.host]
         self._numbers = 0
         self._in_flight: dict[int, OnReply] = {}
-        self._requests: list[tuple[int, Request]] = []
+        self._requests: list[tuple[int, PeerRequest]] = []
         self._replies: list[tuple[int, PeerReply]] = []
         self._fastest_ms: int | None = None
         self.is_up = True
@@ -219,7 +219,7 @@ class Connection:
 
     # -- in the life of the source -----------------------------------------------------------------------------
 
-    def send(self, request: Request, on_answer: OnReply) -> None:
+    def send(self, request: PeerRequest, on_answer: OnReply) -> None:
         """Queues the request; all that is queued in one turn leaves together."""
         self._numbers += 1
         self._in_flight[self._numbers] = on_answer
@@ -270,7 +270,7 @@ class Connection:
         for number in numbers:
             on_answer = self._in_flight.pop(number, None)
             if on_answer is not None:
-                safely(on_answer, self._node_id, REPLY_LOST)
+                call_safely(on_answer, self._node_id, REPLY_LOST)
 
     def end(self) -> None:
         """It breaks."""
@@ -300,7 +300,7 @@ class Connection:
                 self._source.process.home.receive_topology(reply.topology)
             on_answer = self._in_flight.get(number) if has_more(reply) else self._in_flight.pop(number, None)
             if on_answer is not None:
-                safely(on_answer, node_id, reply)
+                call_safely(on_answer, node_id, reply)
 
     # -- in the life of the target -----------------------------------------------------------------------------
 
@@ -387,7 +387,7 @@ class SimulatedTransport:
     def is_alive(self, node_id: int) -> bool:
         return node_id in self._alive
 
-    def send(self, node_id: int, request: Request, on_answer: OnReply) -> None:
+    def send(self, node_id: int, request: PeerRequest, on_answer: OnReply) -> None:
         if not self.process.is_copy:
             self._network.asked(request)
         if node_id == self.node_id:

@@ -10,7 +10,7 @@ from kvstore.cluster.membership.steps import Balance, Join, Leave, MembershipSte
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.rebalancing.admin import Admin
 from kvstore.cluster.rebalancing.outcomes import ChangeError, Loss, Plan, Progress
-from kvstore.cluster.runtime.tasks import until
+from kvstore.cluster.runtime.tasks import poll_until
 from tests.simulation.clients import Client
 from tests.simulation.machine import Machine
 from tests.simulation.network import host_of
@@ -84,11 +84,11 @@ class Operator(Client):
                 await self.abort(self.node())
         elif random.random() < self.options.aborts:
             epoch = world.topology.epoch + random.randrange(4)
-            await until(lambda: world.topology.epoch >= epoch, min(PATIENCE_S, self._left_s))
+            await poll_until(lambda: world.topology.epoch >= epoch, min(PATIENCE_S, self._left_s))
             await asyncio.sleep(random.random() * 0.15)
             await self.abort(self.node())
         if random.random() < 0.8:
-            await until(lambda: world.topology.change is None, min(PATIENCE_S, self._left_s), 0.1)
+            await poll_until(lambda: world.topology.change is None, min(PATIENCE_S, self._left_s), 0.1)
         await self._ask(self.node(), "looks", lambda admin: admin.progress())
         self.loop.call_later(min(random.expovariate(1 / self.options.down_s), self._left_s), wake_up)
 

@@ -6,10 +6,10 @@ import asyncio
 
 from kvstore.cluster.membership.steps import Join, Replace, SetReplicas
 from kvstore.cluster.membership.topology import ChangePhase, Topology
-from kvstore.cluster.model.changes import RENEW
+from kvstore.cluster.model.changes import FORCED_READ_BACK
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.rebalancing.stream import STREAMED
-from kvstore.cluster.runtime.tasks import until
+from kvstore.cluster.runtime.tasks import poll_until
 from tests.simulation.machine import Machine
 from tests.simulation.operators import Operator
 from tests.simulation.options import Options
@@ -36,7 +36,7 @@ async def abort_after_the_last_step(world: World) -> None:
     operator = await _begin(world)
     heir = world.machines[1]
     await operator.commit(0, [Replace("n0", "n1")])
-    await until(lambda: heir.process.topology.is_ending, WITHIN_S, 0.001)
+    await poll_until(lambda: heir.process.topology.is_ending, WITHIN_S, 0.001)
     await _write_all(operator, 1, "switched")
     await operator.abort(1)
 
@@ -46,7 +46,7 @@ async def abort_beside_the_last_step(world: World) -> None:
     operator = await _begin(world)
     _isolate_who_enters(world, ChangePhase.SWITCHED)
     await operator.commit(0, [Join("n3")])
-    await until(lambda: world.topology.is_ending, WITHIN_S)
+    await poll_until(lambda: world.topology.is_ending, WITHIN_S)
     await operator.abort(1)
 
 
@@ -89,7 +89,13 @@ async def push_out_the_only_copy(world: World) -> None:
     process = world.machines[0].process
     settled = world.loop.create_future()
     context = process.node.context
-    renewal = (b"k0", RENEW, world.topology.majority, context.clock.monotonic_s() + WITHIN_S, settled.set_result)
+    renewal = (
+        b"k0",
+        FORCED_READ_BACK,
+        world.topology.majority,
+        context.clock.monotonic_s() + WITHIN_S,
+        settled.set_result,
+    )
     world.loop.call_soon(context.submit, *renewal, context=process.life.context)
     await settled
 

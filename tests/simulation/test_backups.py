@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.api.snapshot_pages import Settling
 from kvstore.cluster.model.intents import intent_of
-from kvstore.cluster.model.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.snapshots.preimages import Cut
 from tests.simulation.journal import Violation
 from tests.simulation.options import Options
@@ -15,7 +15,11 @@ from tests.simulation.world import run_seed
 BUSY = Options(clients=0, transactors=6, backups=0.15, think_s=0.02, duration_s=3.0, tail=0.05, tail_s=0.1)
 MISTAKES = {
     "nothing old is kept": (Cut, "keep", lambda *_: None),
-    "verdicts are ignored": (Settling, "_ended", lambda _, one: Entry.of(one.key, intent_of(one.under(1)).before)),
+    "verdicts are ignored": (
+        Settling,
+        "_ended",
+        lambda _, one: SnapshotEntry.from_record(one.key, intent_of(one.to_record(1)).before),
+    ),
 }
 
 

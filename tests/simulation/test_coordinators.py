@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from kvstore.cluster.model import intents
-from kvstore.cluster.model.operations import Add, Edit
+from kvstore.cluster.model.operations import AddAction, AtomicOperation
 from kvstore.cluster.transactions import service
 from kvstore.cluster.transactions.outcomes import Ended, TransactionRequest
 from tests.simulation.coordinators import END_S, FATES, QUIET, STEPS, block_nobody, fail
@@ -36,7 +36,7 @@ def test_nor_does_one_that_has_precedence_or_waits_for_it(fate: str) -> None:
 
 def test_wide_and_narrow_transactions_at_the_same_keys_all_get_through() -> None:
     keys = [b"wide/%d" % number for number in range(60)]
-    add = Edit(Add("1"))
+    add = AtomicOperation(AddAction("1"))
 
     async def script(world: World) -> None:
         async def add_to(client: Transactor, width: int) -> None:
@@ -71,12 +71,12 @@ def test_a_key_that_too_many_want_serves_as_many_as_ever() -> None:
 
 
 def test_decisions_that_were_left_open_are_closed_and_purged(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("COMMIT_MS_MAX", "ABORT_KEPT_MS", "VERDICT_KEPT_MS"):
+    for name in ("COMMIT_MS_MAX", "ABORT_RETENTION_MS", "OUTCOME_RETENTION_MS"):
         monkeypatch.setattr(intents, name, getattr(intents, name) // 50)
 
     async def script(world: World) -> None:
         def decisions() -> list[bytes]:
-            return [key for one in world.machines for key in one.folder.states if service.DECISIONS in key]
+            return [key for one in world.machines for key in one.folder.states if service.TXN_RECORD_PREFIX in key]
 
         for step in range(1, STEPS):
             await fail(world, world.machines[step % 3], "restarted", step)

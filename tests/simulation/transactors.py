@@ -11,19 +11,27 @@ from msgspec.structs import replace
 
 from kvstore.api.snapshot_pages import Settling
 from kvstore.cluster.model.consistency import Level, majority
-from kvstore.cluster.model.intents import Applied
-from kvstore.cluster.model.operations import Add, Append, Edit, Edited, Failed, Get, Set
+from kvstore.cluster.model.intents import TxnApplied
+from kvstore.cluster.model.operations import (
+    AddAction,
+    AppendAction,
+    AtomicOperation,
+    GetAction,
+    OperationFailed,
+    OperationResult,
+    SetAction,
+)
 from kvstore.cluster.model.requests import (
     ALWAYS,
     Condition,
     ConditionKind,
-    Found,
+    ReadOk,
     ReadRequest,
-    Unavailable,
+    ReplicasUnavailable,
     Unknown,
-    Written,
+    WriteOk,
 )
-from kvstore.cluster.model.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.snapshots.errors import Refusal
 from kvstore.cluster.snapshots.service import ANSWER_S, Snapshot
@@ -33,8 +41,8 @@ from tests.simulation.journal import Operation, Violation
 from tests.simulation.ledger import ACCOUNTS, LOGS, OVERDRAFT, SNAPSHOT, Deal, Saved
 from tests.simulation.machine import BROKEN, Broken
 
-Edits = Sequence[tuple[bytes, Edit]]
-NOT_APPLIED = Unavailable(0, 0, ())
+Edits = Sequence[tuple[bytes, AtomicOperation]]
+NOT_APPLIED = ReplicasUnavailable(0, 0, ())
 TRIES_MAX = 4
 
 
@@ -60,14 +68,14 @@ class Transactor(Client):
         self.world.ledger.deals.append(deal)
         if (
             len(edits) == 1
-            and isinstance(edits[0][1].action, Append)
+            and isinstance(edits[0][1].action, AppendAction)
             and options.logged > 0
             and random.random() < options.logged
         ):
 
             def send(node: ClusterNode, id_: Any) -> Any:
                 return node.transactions.carry_out(
-                    replace(request, edits=[(edits[0][0], replace(edits[0][1], request=id_))])
+                    replace(request, edits=[(edits[0][0], replace(edits[0][1], request_id=id_))])
                 )
 
             told = [await self.retried(host, send)]
@@ -114,36 +122,38 @@ class Transactor(Client):
                 condition = Condition(ConditionKind.IF_VERSION, version)
             if random.random() < 0.5:
                 reading = self.journal.begin(self.loop.time(), f"{process}/{key}", "read", key)
-                parts.append((reading, Edit(Get(), condition)))
+                parts.append((reading, AtomicOperation(GetAction(), condition)))
             else:
                 value = None if random.random() < 0.1 else self._new_value()
                 parts.append(self._setting(f"{process}/{key}", key, value, condition=condition, expected=known))
         await self._carry_out_all(self.node(), parts)
 
-    def _setting(self, process: str, key: str, value: str | None, **how: Any) -> tuple[Operation, Edit]:
+    def _setting(self, process: str, key: str, value: str | None, **how: Any) -> tuple[Operation, AtomicOperation]:
         operation, put = self._begin_write(process, key, value, **how)
-        return operation, Edit(Set(put.value, tells_old=True), put.condition, None, put.fence, put.ttl_ms, put.turn)
+        return operation, AtomicOperation(
+            SetAction(put.value, returns_old=True), put.condition, None, put.fence, put.ttl_ms, put.queue_ticket
+        )
 
-    async def _carry_out_all(self, host: int, parts: Sequence[tuple[Operation, Edit]]) -> None:
+    async def _carry_out_all(self, host: int, parts: Sequence[tuple[Operation, AtomicOperation]]) -> None:
         told = await self.carry_out(host, [(operation.key.encode(), edit) for operation, edit in parts])
         for place, (operation, edit) in enumerate(parts):
-            if isinstance(told, Applied):
+            if isinstance(told, TxnApplied):
                 self._applied(operation, host, edit, told.results[place])
             elif not edit.writes:
                 self._end(operation, host, "fail", None)
-            elif isinstance(told, Failed):
-                self._written(operation, host, told.why if place == told.place else NOT_APPLIED, edit.condition)
+            elif isinstance(told, OperationFailed):
+                self._written(operation, host, told.reason if place == told.index else NOT_APPLIED, edit.condition)
             else:
                 self._written(operation, host, told, edit.condition)
 
-    def _applied(self, operation: Operation, host: int, edit: Edit, result: Edited) -> None:
+    def _applied(self, operation: Operation, host: int, edit: AtomicOperation, result: OperationResult) -> None:
         if not edit.condition.holds(result.returned_value):
             raise Violation(f"{self.name}: {edit} was applied to {result.returned_value}")
         old = result.returned_value and text_of(result.returned_value.value)
         if edit.writes:
             operation.kind = "cas"
             operation.expected = old
-            self._written(operation, host, Written(result.version, 0, ()), edit.condition)
+            self._written(operation, host, WriteOk(result.version, 0, ()), edit.condition)
         else:
             operation.version = result.version
             self._end(operation, host, "ok", old)
@@ -159,7 +169,7 @@ class Transactor(Client):
         operation = self.journal.begin(self.loop.time(), process, "weak-read", last.key)
         request = ReadRequest(last.key.encode(), Level.WEAK, 1, timeout_s, at_least=last.version)
         found = await self.ask(host, lambda node: node.read(request), timeout_s)
-        if not isinstance(found, Found):
+        if not isinstance(found, ReadOk):
             self._end(operation, host, "fail", None, type(found).__name__)
             return
         if found.record.version < last.version if found.record else not self.options.hasty_floors:
@@ -175,7 +185,10 @@ class Transactor(Client):
     def transfer_of(self, amount: int) -> Edits:
         """From one account to another, with a line in a log."""
         giver, taker = self.random.sample(ACCOUNTS, 2)
-        edits = [(giver, Edit(Add(str(-amount), least=str(-OVERDRAFT)))), (taker, Edit(Add(str(amount))))]
+        edits = [
+            (giver, AtomicOperation(AddAction(str(-amount), minimum=str(-OVERDRAFT)))),
+            (taker, AtomicOperation(AddAction(str(amount)))),
+        ]
         return [*edits, self.line_in(self.random.choice(LOGS))]
 
     async def snapshot(self, process: str, timeout_s: float = 0.0) -> Any:
@@ -192,7 +205,9 @@ class Transactor(Client):
         async def read(node: ClusterNode) -> None:
             with suppress(Refusal):
                 page, _ = await node.snapshots.page(snapshot.name, b"")
-                entries = Settling(snapshot.moment_ms).settled(Entry.of(*one) for one in page.records.items())
+                entries = Settling(snapshot.moment_ms).settled(
+                    SnapshotEntry.from_record(*one) for one in page.records.items()
+                )
                 if page.last is None:
                     self.world.ledger.backups.append(Saved({one.key: one.value for one in entries}, start, end))
             node.snapshots.drop(snapshot.name, is_saved=False)
@@ -209,9 +224,9 @@ class Transactor(Client):
         count = self.random.choice((1, 1, BURST_MAX))
         await asyncio.gather(*(self.carry_out(self.node(), [self.line_in(log)]) for _ in range(count)))
 
-    def line_in(self, log: bytes) -> tuple[bytes, Edit]:
+    def line_in(self, log: bytes) -> tuple[bytes, AtomicOperation]:
         """One that no other request appends."""
-        return log, Edit(Append(f"{self._new_value()}\n".encode(), "", 1 << 20))
+        return log, AtomicOperation(AppendAction(f"{self._new_value()}\n".encode(), "", 1 << 20))
 
 
 class TransactingHolder(Transactor, Holder):

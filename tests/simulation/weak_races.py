@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.intents import intent_of
-from kvstore.cluster.model.operations import Append, Edit, Set, Touch
-from kvstore.cluster.model.requests import Condition, ConditionKind, WriteRequest, Written
+from kvstore.cluster.model.operations import AppendAction, AtomicOperation, SetAction, TouchAction
+from kvstore.cluster.model.requests import Condition, ConditionKind, WriteOk, WriteRequest
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from tests.simulation.clients import Client
 from tests.simulation.journal import Operation, Violation
@@ -21,8 +21,8 @@ from tests.simulation.journal import Operation, Violation
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-TOUCH = Edit(Touch(), ttl_ms=3_600_000)
-APPEND = Edit(Append(b"+", "", 1 << 20))
+TOUCH = AtomicOperation(TouchAction(), ttl_ms=3_600_000)
+APPEND = AtomicOperation(AppendAction(b"+", "", 1 << 20))
 
 
 @dataclass
@@ -30,7 +30,7 @@ class Race:
     """An acknowledged weak write that must show in the key's final value."""
 
     write: Operation
-    edits: list[Edit]
+    edits: list[AtomicOperation]
 
     def allows(self, final: bytes | None) -> bool:
         """Return True if the final value is the weak write's, followed by some of the appends."""
@@ -49,9 +49,9 @@ class Racer(Client):
             await asyncio.sleep(random.expovariate(1 / self.options.think_s))
             key = f"race-{self._new_value()}"
             old = await self.put(self.node(), key, b"old", random.choice((Level.WEAK, Level.STRONG)), self.n)
-            if not isinstance(old, Written):
+            if not isinstance(old, WriteOk):
                 continue
-            swap = Edit(Set(b"swapped"), Condition(ConditionKind.IF_VERSION, old.version))
+            swap = AtomicOperation(SetAction(b"swapped"), Condition(ConditionKind.IF_VERSION, old.version))
             edits = random.choices(random.choice(([TOUCH], [TOUCH, APPEND, swap])), k=random.randint(1, 3))
             value = random.choice(("new", None))
             needed = random.choice((1, majority(self.n), self.n))
@@ -73,13 +73,13 @@ class Racer(Client):
         return await self.ask(host, lambda node: node.write(request), request.timeout_s)
 
     async def weak_write(
-        self, host: int, key: str, value: str | None, needed: int, edits: list[Edit], old_version: int = 0
+        self, host: int, key: str, value: str | None, needed: int, edits: list[AtomicOperation], old_version: int = 0
     ) -> None:
         """Send the weak write, and register it with the world if these edits must not undo it."""
         start = self.loop.time()
         n = self.n
         outcome = await self.put(host, key, value and value.encode(), Level.WEAK, needed)
-        if not isinstance(outcome, Written) or outcome.version < old_version:  # Its node's clock may be behind.
+        if not isinstance(outcome, WriteOk) or outcome.version < old_version:  # Its node's clock may be behind.
             return
         if needed >= majority(max(n, self.n)) or set(edits) == {TOUCH}:
             replicas = (*outcome.replicas, f"n{host}") if outcome.hinted else outcome.replicas
@@ -89,11 +89,11 @@ class Racer(Client):
             write.replicas = replicas
             self.world.races.append(Race(write, edits))
 
-    async def edit(self, host: int, key: str, edit: Edit, in_transaction: bool = False) -> None:
+    async def edit(self, host: int, key: str, edit: AtomicOperation, in_transaction: bool = False) -> None:
         """Send the edit alone, or in a transaction with a write of another key."""
         edits = [(key.encode(), edit)]
         if in_transaction:
-            edits.append((f"{key}-other".encode(), Edit(Set(b"other"))))
+            edits.append((f"{key}-other".encode(), AtomicOperation(SetAction(b"other"))))
         request = TransactionRequest(edits, majority(self.n), self.options.timeout_s)
         await self.ask(host, lambda node: node.transactions.carry_out(request), request.timeout_s)
 

@@ -29,8 +29,8 @@ from msgspec import structs
 
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology, initial_topology
-from kvstore.cluster.model.intents import DECISION_TYPE, Applied, decision_of, intent_of
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, Request, UnderEpoch
+from kvstore.cluster.model.intents import TXN_RECORD_TYPE, TxnApplied, intent_of, txn_record_of
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, PeerRequest, UnderEpoch
 from kvstore.cluster.transactions import priority_lock
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageBatch
@@ -194,7 +194,7 @@ class World:
         self.forgotten.append((self.loop.time(), machine.host, key))
         machine.forgot_s.append(self.loop.time())
 
-    def _asked(self, request: Request) -> None:
+    def _asked(self, request: PeerRequest) -> None:
         """What a majority takes may be on no disk as such: the next write of the key may go with the same commit."""
         request = request.request if isinstance(request, UnderEpoch) else request
         for accept in request.accepts if isinstance(request, AcceptMany) else [request]:
@@ -365,7 +365,9 @@ class World:
                 len(counted) < len(node_ids) or any(one != counted[node_ids[0]] for one in counted.values())
             ):
                 return f"the replicas of {key!r} differ: {held}, floor {floor}"
-            if any(one.content_type == DECISION_TYPE and decision_of(one).is_needed for one in counted.values()):
+            if any(
+                one.content_type == TXN_RECORD_TYPE and txn_record_of(one).has_open_intents for one in counted.values()
+            ):
                 return f"the decision {key!r} is not closed"
         return ""
 
@@ -393,7 +395,7 @@ class World:
                     raise Violation(f"{key} can't be read through {machine.name} though all is well")
         if self.ledger.deals:
             told = await Transactor(self, "last", 0).snapshot("last", LAST_READ_S)
-            if not isinstance(told, Applied):
+            if not isinstance(told, TxnApplied):
                 raise Violation(f"the accounts can't be read though all is well: {told}")
 
     def fail_if_caught(self) -> None:

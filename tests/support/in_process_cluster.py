@@ -26,8 +26,8 @@ from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import (
     ALWAYS,
     Condition,
-    Fence,
     FencedReadOutcome,
+    FencingToken,
     ListOutcome,
     ListRequest,
     ReadRequest,
@@ -42,13 +42,13 @@ from kvstore.cluster.protocol.messages import (
     DigestRead,
     NoReply,
     PeerReply,
+    PeerRequest,
     Prepare,
     PrepareMany,
-    Read,
+    ReadRecord,
     ReplicaRequest,
-    Request,
     Unhealthy,
-    is_harmless,
+    is_safe_with_bad_clock,
 )
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.ballot import NONE
@@ -104,7 +104,7 @@ class Rule:
     then: Callable[[], None] | None = None
     """Called whenever a request meets this rule."""
 
-    def covers(self, source: int, target: int, request: Request) -> bool:
+    def covers(self, source: int, target: int, request: PeerRequest) -> bool:
         return (
             self.source in (None, source)
             and self.target in (None, target)
@@ -133,7 +133,7 @@ class Network:
         answer_after_s: float = 0.0,
         then: Callable[[], None] | None = None,
     ) -> None:
-        if Read in kinds:  # whichever way a read goes
+        if ReadRecord in kinds:  # whichever way a read goes
             kinds = (*kinds, DigestRead)
         if Prepare in kinds:  # whichever way it goes
             kinds = (*kinds, PrepareMany)
@@ -157,7 +157,7 @@ class Network:
         self.rules.clear()
         self.down.clear()
 
-    def rule_for(self, source: int, target: int, request: Request) -> Rule:
+    def rule_for(self, source: int, target: int, request: PeerRequest) -> Rule:
         return next((rule for rule in reversed(self.rules) if rule.covers(source, target, request)), AS_USUAL)
 
 
@@ -171,13 +171,13 @@ class FakeTransport:
     def is_alive(self, node_id: int) -> bool:
         return node_id == self._node_id or node_id not in self._network.down
 
-    def send(self, node_id: int, request: Request, on_answer: OnReply) -> None:
+    def send(self, node_id: int, request: PeerRequest, on_answer: OnReply) -> None:
         if node_id == self._node_id:
             self._network.nodes[node_id].on_request(request, 0, on_answer, node_id)
         else:
             self._send(node_id, request, on_answer)
 
-    def _send(self, node_id: int, request: Request, on_answer: OnReply) -> None:
+    def _send(self, node_id: int, request: PeerRequest, on_answer: OnReply) -> None:
         node = self._network.nodes[node_id]
         loop = asyncio.get_running_loop()
         rule = self._network.rule_for(self._node_id, node_id, request)
@@ -185,7 +185,7 @@ class FakeTransport:
             rule.then()
         if rule.fate in (Fate.UNSENT, Fate.LOST):
             loop.call_soon(on_answer, node_id, NoReply(sent=rule.fate is Fate.LOST))
-        elif (reason := node.rejection_reason(self._node_id)) is not None and not is_harmless(request):
+        elif (reason := node.rejection_reason(self._node_id)) is not None and not is_safe_with_bad_clock(request):
             loop.call_soon(on_answer, node_id, Unhealthy(reason))
         elif rule.fate is not Fate.SILENT:
 
@@ -324,7 +324,7 @@ class Cluster:
         timeout_s: float = 5.0,
         condition: Condition = ALWAYS,
         ttl_ms: int = 0,
-        fence: Fence | None = None,
+        fence: FencingToken | None = None,
         turn: int = 0,
     ) -> WriteOutcome:
         request = WriteRequest(
@@ -340,7 +340,7 @@ class Cluster:
         level: Level = Level.STRONG,
         needed: int | None = None,
         timeout_s: float = 5.0,
-        fence: Fence | None = None,
+        fence: FencingToken | None = None,
     ) -> FencedReadOutcome:
         request = ReadRequest(key, level, self._needed(level, needed), timeout_s, fence)
         return await _in_time(self.nodes[at].read(request), timeout_s)
@@ -362,7 +362,7 @@ class Cluster:
 
     async def leave_unsettled(self, node_id: int, key: bytes, value: bytes) -> Record:
         """Only this replica has a strong proposal: its proposer died after the first accept."""
-        ballot = self.nodes[node_id].ballots.tick(max(self._promised(node, key) for node in self.nodes))
+        ballot = self.nodes[node_id].ballots.next_ballot(max(self._promised(node, key) for node in self.nodes))
         record = Record(ballot, ballot, False, value)
         await self.ask(node_id, Accept(key, record, NONE))
         return record

@@ -3,7 +3,7 @@ to."""
 
 from __future__ import annotations
 
-from kvstore.cluster.model.locks.register import Changed, Function, MayBeChanged, NotChanged
+from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged, RegisterFunction, RegisterResult
 from kvstore.cluster.runtime.clock import Clock
 
 
@@ -40,7 +40,7 @@ class MemoryRegister:
         self._fail()
         return self.value
 
-    async def change(self, function: Function, timeout_s: float) -> Changed:
+    async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
         if not self.is_applied:
             self._fail()
         new = function(self.value, self._clock.wall_ms())
@@ -48,7 +48,7 @@ class MemoryRegister:
             self.value = new
             self.changes = self.changes + 1
         self._fail()
-        return Changed(self.value, new is not None)
+        return RegisterResult(self.value, new is not None)
 
     def _fail(self) -> None:
         failure = self.next_failure

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, Request
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, PeerRequest
 from tests.support.in_process_cluster import Cluster, Rule
 
-Said = list[tuple[int, Request]]
+Said = list[tuple[int, PeerRequest]]
 """(target, request)"""
 
 
@@ -15,7 +15,7 @@ def watch(cluster: Cluster) -> Said:
     said: Said = []
     rule_for = cluster.network.rule_for
 
-    def noting(source: int, target: int, request: Request) -> Rule:
+    def noting(source: int, target: int, request: PeerRequest) -> Rule:
         if not isinstance(request, Heartbeat):
             said.append((target, request))
         return rule_for(source, target, request)

@@ -18,8 +18,8 @@ from kvstore.cli.common.global_options import CliOptions
 from kvstore.cluster.link.discovery import fetch_identity
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, NodeIdentity
 from kvstore.cluster.membership.topology import Member, Topology
-from kvstore.cluster.protocol.versions import MOVING_PROTOCOL
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError
 
 KEYS_AT_ONCE = 32
@@ -75,7 +75,7 @@ async def ask_others(diagnosis: Diagnosis, choices: CliOptions) -> Others:
 
 async def _endpoint_of(member: Member, topology: Topology, scheme: str) -> str | None:
     """A folder knows peer addresses only. Just the port is believed: a token goes to no host but the member's."""
-    protocol = MOVING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION
+    protocol = REBALANCING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION
     caller = NodeIdentity(protocol, topology.cluster_id, "check", "", "", "")
     said = await fetch_identity(member.peer_host, member.peer_port, caller)
     if said is not None and said.cluster_id == topology.cluster_id:
@@ -111,4 +111,4 @@ async def _ask_for_keys(nodes: Nodes, diagnosis: Diagnosis, others: Others) -> N
 
     with suppress(TimeoutError):
         async with asyncio.timeout(KEYS_WITHIN_S):
-            await work_on_all(diagnosis.keys, ask, KEYS_AT_ONCE)
+            await for_each_concurrently(diagnosis.keys, ask, KEYS_AT_ONCE)

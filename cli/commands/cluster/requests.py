@@ -18,7 +18,7 @@ from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.responses import read
 from kvstore.cli.commands.status import ANSWER_TIMEOUT_S, is_member
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, Unavailable
 
 CHANGE_TIMEOUT_S = 20.0
@@ -106,7 +106,7 @@ class Members:
 
         with suppress(TimeoutError):
             async with patience:
-                await work_on_all(addresses, look, len(addresses))
+                await for_each_concurrently(addresses, look, len(addresses))
         self._note({address: views[address] for address in addresses if address in views})
         return failures
 

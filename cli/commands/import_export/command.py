@@ -31,7 +31,7 @@ from kvstore.cli.common.options import CONSISTENCY_LEVELS, DURATION, KEY, combin
 from kvstore.cli.common.output import escape_unprintable, note, show_fields, wants_json
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.signals import run
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import BadRequest, NoNodeReachable, NotAllowed, OutcomeUnknown, ReadFailed, Unavailable
 
 if TYPE_CHECKING:
@@ -224,7 +224,7 @@ async def import_files(
         progress.advance()
 
     progress.start(len(files))
-    await work_on_all(files, import_one, concurrency)
+    await for_each_concurrently(files, import_one, concurrency)
     return report
 
 
@@ -275,6 +275,6 @@ async def export_keys(
     keys = [entry.key[len(prefix) :] async for entry in client.list(prefix)]
     target.expect(keys)
     progress.start(len(keys))
-    await work_on_all(keys, export, concurrency)
+    await for_each_concurrently(keys, export, concurrency)
     report.rest = target.other_keys()
     return report

@@ -11,7 +11,7 @@ from rich.text import Text
 from kvstore.api.stats_report import MemberStats, Report, State
 from kvstore.cli.common.output import escape_unprintable
 from kvstore.cli.common.table import Row, table_lines, table_width
-from kvstore.cluster.model.stats import Times, Traffic
+from kvstore.cluster.model.stats import LatencyStats, TrafficStats
 
 BAR_CELLS = 12
 COLUMNS_MIN = 4
@@ -93,11 +93,11 @@ def _table(rows: Sequence[Row], width: int) -> list[Text]:
     return [Text(titles, "bold"), *map(Text, lines)]
 
 
-def _traffic(traffic: Traffic) -> Row:
+def _traffic(traffic: TrafficStats) -> Row:
     return _number(traffic.per_s), str(traffic.errors), _number(traffic.p50_ms), _number(traffic.p99_ms)
 
 
-def _now(times: Times | None) -> str:
+def _now(times: LatencyStats | None) -> str:
     return _number(times.now_ms if times else None)
 
 

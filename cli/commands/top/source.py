@@ -9,7 +9,7 @@ import msgspec
 from kvstore.api.paths import CLUSTER, STATS
 from kvstore.api.stats_report import Report
 from kvstore.cli.commands.status import ANSWER_TIMEOUT_S, Sighting, is_member, nobody_among
-from kvstore.cluster.protocol.versions import INSPECTING_PROTOCOL
+from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
 from kvstore.errors import KvstoreError, NotAllowed
 
 if TYPE_CHECKING:
@@ -47,6 +47,6 @@ class Source:
         self._addresses = list(dict.fromkeys([*self._addresses, *named]))
         if not is_member(overview):
             return "it is no member of a cluster"
-        if any(member["state"] == "self" and member.get("protocol", 0) < INSPECTING_PROTOCOL for member in members):
+        if any(member["state"] == "self" and member.get("protocol", 0) < SNAPSHOT_PROTOCOL for member in members):
             return "its version tells no figures; upgrade it"
         return msgspec.convert(await self._nodes.look(STATS, only=address, timeout_s=ANSWER_TIMEOUT_S), Report)

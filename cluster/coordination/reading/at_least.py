@@ -17,9 +17,9 @@ from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Found, ReadOutcome, ReadRequest, Unavailable, VersionMissing
-from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Mark
-from kvstore.cluster.protocol.messages import Held, Prepare, Read, Refused
+from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest, ReplicasUnavailable, VersionMissing
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker
+from kvstore.cluster.protocol.messages import Prepare, ReadRecord, RecordReply, Refused
 from kvstore.storage.ballot import NONE, unix_ms_of, version_text
 
 ASK_S = 0.25
@@ -39,14 +39,14 @@ async def read_at_least(parts: NodeServices, coordinator: Coordinator, request: 
     outcome = await coordinator.read(request)
     restored_ms = None
     is_on_no_replica = False
-    while isinstance(outcome, Found) and (outcome.record is None or outcome.record.version < version):
+    while isinstance(outcome, ReadOk) and (outcome.record is None or outcome.record.version < version):
         topology = parts.topology()
         rounds = rounds + 1
         without_it = set()
         for node_id in parts.context.peer_health.readable(topology.replicas_of(key)):
             within_s = min(ASK_S * rounds, deadline_s - now_s())
-            held = await send_request(parts.context.transport, node_id, Read(key, value=True), within_s)
-            if not isinstance(held, Held):
+            held = await send_request(parts.context.transport, node_id, ReadRecord(key, value=True), within_s)
+            if not isinstance(held, RecordReply):
                 continue
             if (
                 held.record is None
@@ -56,7 +56,7 @@ async def read_at_least(parts: NodeServices, coordinator: Coordinator, request: 
                 return outcome  # deleted for good
             if held.record is not None and held.record.version >= version and request.level is not Level.STRONG:
                 names = tuple(sorted({*outcome.replicas, *topology.names([node_id])}))
-                return Found(coordinator.shown(key, held.record), len(names), names)
+                return ReadOk(coordinator.shown(key, held.record), len(names), names)
             if held.record is None or held.record.version < version:
                 without_it.add(node_id)
         # A member that is down may hold the write as a hint, even if it is no replica of the key.
@@ -73,10 +73,10 @@ async def read_at_least(parts: NodeServices, coordinator: Coordinator, request: 
                 f"the replicas that it reaches have nothing as new as version {version_text(version)} of the key "
                 "(if the cluster was restored since that version, start a new session or read without at-least)"
             )
-            return Unavailable(request.needed, 0, (), why)
+            return ReplicasUnavailable(request.needed, 0, (), why)
         await asyncio.sleep(PAUSE_S * rounds)
         outcome = await coordinator.read(replace(request, timeout_s=deadline_s - now_s()))
-        if is_on_no_replica and not isinstance(outcome, Found):  # the last read had too little time
+        if is_on_no_replica and not isinstance(outcome, ReadOk):  # the last read had too little time
             return VersionMissing(request.needed, 0, ())
     return outcome
 
@@ -86,9 +86,9 @@ async def _restored_ms(parts: NodeServices, coordinator: Coordinator, within_s: 
     if within_s <= 0:
         return None
     found = await coordinator.read(ReadRequest(RESTORE_KEY, Level.STRONG, parts.topology().majority, within_s))
-    if not isinstance(found, Found):
+    if not isinstance(found, ReadOk):
         return None
-    return Mark.decode(None if found.record is None else found.record.value).began_ms
+    return RestoreMarker.decode(None if found.record is None else found.record.value).began_ms
 
 
 async def _floor(parts: NodeServices, node_id: int, key: bytes, within_s: float) -> int:

@@ -14,8 +14,8 @@ import asyncio
 from typing import Protocol
 
 from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, HasDeadline, ProtocolContext
-from kvstore.cluster.protocol.messages import DigestRead, Digests, PeerResult
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.protocol.messages import DigestRead, DigestReply, PeerResult
+from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
@@ -55,13 +55,13 @@ class DigestReads:
         digest_read.readings.append((reading, record))
         if len(digest_read.keys) >= KEYS_MAX:
             del self._gathered[node_id]
-            safely(digest_read.ask, node_id)
+            call_safely(digest_read.ask, node_id)
 
     def _send(self) -> None:
         gathered = self._gathered
         self._gathered = {}
         for node_id, digest_read in gathered.items():
-            safely(digest_read.ask, node_id)
+            call_safely(digest_read.ask, node_id)
 
 
 class _DigestRead(HasDeadline):
@@ -86,14 +86,14 @@ class _DigestRead(HasDeadline):
     def _answered(self, node_id: int, answer: PeerResult) -> None:
         if self._is_over:
             return
-        if type(answer) is not Digests or len(answer.ballots) != len(self.readings):
+        if type(answer) is not DigestReply or len(answer.ballots) != len(self.readings):
             self._give_up()
             return
         for (reading, record), ballot in zip(self._end(), answer.ballots, strict=True):
             if ballot == (NONE if record is None else record.ballot):
-                safely(reading.agreed, record, node_id)
+                call_safely(reading.agreed, record, node_id)
             else:
-                safely(reading.start)
+                call_safely(reading.start)
 
     def _end(self) -> list[tuple[Reading, Record | None]]:
         """The readings, which nobody holds on to from now on: a slow replica's answer may be long in coming."""
@@ -106,7 +106,7 @@ class _DigestRead(HasDeadline):
 
     def _give_up(self) -> None:
         for reading, _ in self._end():
-            safely(reading.start)
+            call_safely(reading.start)
 
     def on_slow_replicas(self) -> None:
         """The replica is slow: others may be faster."""

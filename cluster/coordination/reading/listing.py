@@ -22,19 +22,19 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, ProtocolContext
 from kvstore.cluster.coordination.expiry import is_doubtful, is_expired
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.consistency import Level, fitted
+from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
 from kvstore.cluster.model.requests import (
-    Found,
-    Listed,
+    ListOk,
     ListOutcome,
     ListRequest,
-    Overloaded,
+    NodeOverloaded,
+    ReadOk,
     ReadOutcome,
     ReadRequest,
+    ReplicasUnavailable,
     TimedOut,
-    Unavailable,
 )
-from kvstore.cluster.protocol.messages import PeerResult, Scan, Scanned
+from kvstore.cluster.protocol.messages import PeerResult, Scan, ScanReply
 from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.storage.ballot import NONE
@@ -50,7 +50,7 @@ STRONG_READ_BYTES_MAX = 4 << 20
 """A strong read fetches the value, even for a listing that does not show it."""
 
 Read = Callable[[ReadRequest], Awaitable[ReadOutcome]]
-Pages = dict[int, Scanned]
+Pages = dict[int, ScanReply]
 
 
 class KeyLister:
@@ -67,14 +67,14 @@ class KeyLister:
         deadline_s = self._context.clock.monotonic_s() + request.timeout_s
         while True:
             topology = self._topology()
-            needed = fitted(request.level, topology.n, request.needed)
+            needed = adjusted_quorum_size(request.level, topology.n, request.needed)
             outcome = await self._page(topology, replace(request, needed=needed), deadline_s)
-            if not isinstance(outcome, Unavailable) or self._topology() is topology:
+            if not isinstance(outcome, ReplicasUnavailable) or self._topology() is topology:
                 return outcome
 
     async def _page(self, topology: Topology, request: ListRequest, deadline_s: float) -> ListOutcome:
         targets = self._targets(topology, request)
-        if isinstance(targets, Unavailable):
+        if isinstance(targets, ReplicasUnavailable):
             return targets
         is_alone = targets == (self._own_id,)
         entries: list[ScanEntry] = []
@@ -87,11 +87,11 @@ class KeyLister:
             if short is not None and is_alone:  # what it holds of this page is damaged: the others are asked, too
                 is_alone = False
                 targets = self._all_alive(topology, request)
-                if isinstance(targets, Unavailable):
+                if isinstance(targets, ReplicasUnavailable):
                     return targets
                 continue
             if short is not None:
-                refusal = TimedOut if self._context.clock.monotonic_s() >= deadline_s else Unavailable
+                refusal = TimedOut if self._context.clock.monotonic_s() >= deadline_s else ReplicasUnavailable
                 return refusal(request.needed, short, topology.names(heard))
             keys, after = keys_of(pages)
             merged = await self._merge(topology, request, pages, keys, deadline_s)
@@ -101,14 +101,14 @@ class KeyLister:
             names = topology.names(heard)
             if len(merged) > room:
                 entries += merged[:room]
-                return Listed(entries, entries[-1].key, len(heard), names)
+                return ListOk(entries, entries[-1].key, len(heard), names)
             entries += merged
             if after is None:
-                return Listed(entries, None, len(heard), names)
+                return ListOk(entries, None, len(heard), names)
             if len(entries) == request.limit or (request.values and entries):
-                return Listed(entries, after, len(heard), names)
+                return ListOk(entries, after, len(heard), names)
 
-    def _targets(self, topology: Topology, request: ListRequest) -> tuple[int, ...] | Unavailable:
+    def _targets(self, topology: Topology, request: ListRequest) -> tuple[int, ...] | ReplicasUnavailable:
         """Whom to ask: this node alone where it may, holds everything and one answer is enough, else all that live."""
         roster = self._context.peer_health
         suffices = request.level is not Level.STRONG and request.needed == 1 and roster.is_readable(self._own_id)
@@ -116,11 +116,11 @@ class KeyLister:
             return (self._own_id,)
         return self._all_alive(topology, request)
 
-    def _all_alive(self, topology: Topology, request: ListRequest) -> tuple[int, ...] | Unavailable:
+    def _all_alive(self, topology: Topology, request: ListRequest) -> tuple[int, ...] | ReplicasUnavailable:
         roster = self._context.peer_health
         alive = tuple(m.node_id for m in topology.members if roster.is_readable(m.node_id))
         short = _partition_short_of(topology, alive, request.needed)
-        return alive if short is None else Unavailable(request.needed, short, topology.names(alive))
+        return alive if short is None else ReplicasUnavailable(request.needed, short, topology.names(alive))
 
     async def _scan(
         self,
@@ -140,7 +140,7 @@ class KeyLister:
             waiting.add(future)
             self._context.transport.send(node_id, scan, _answering(future))
         answers = await self._collect(topology, request.needed, waiting, deadline_s)
-        return {node_id: answer for node_id, answer in sorted(answers.items()) if isinstance(answer, Scanned)}
+        return {node_id: answer for node_id, answer in sorted(answers.items()) if isinstance(answer, ScanReply)}
 
     async def _collect(
         self, topology: Topology, needed: int, waiting: set[asyncio.Future[tuple[int, PeerResult]]], deadline_s: float
@@ -149,7 +149,7 @@ class KeyLister:
         answers: dict[int, PeerResult] = {}
         now_s = began_s = self._context.clock.monotonic_s()
         while waiting and now_s < deadline_s:
-            scanned = tuple(node_id for node_id, answer in answers.items() if isinstance(answer, Scanned))
+            scanned = tuple(node_id for node_id, answer in answers.items() if isinstance(answer, ScanReply))
             if now_s - began_s >= SLOW_REPLICA_S and _partition_short_of(topology, scanned, needed) is None:
                 break
             wait_s = min(SLOW_REPLICA_S, deadline_s - now_s)
@@ -160,7 +160,7 @@ class KeyLister:
 
     async def _merge(
         self, topology: Topology, request: ListRequest, pages: Pages, keys: list[bytes], deadline_s: float
-    ) -> list[ScanEntry] | TimedOut | Unavailable | Overloaded:
+    ) -> list[ScanEntry] | TimedOut | ReplicasUnavailable | NodeOverloaded:
         """The live entry of each key, in order."""
         held = {node_id: {entry.key: entry for entry in page.entries} for node_id, page in pages.items()}
         chosen: dict[bytes, ScanEntry | None] = {}
@@ -186,7 +186,7 @@ class KeyLister:
         for some in in_chunks(doubtful, sizes, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
             outcomes = await asyncio.gather(*(self._read_one(key, request, deadline_s) for key in some))
             for key, outcome in zip(some, outcomes, strict=True):
-                if not isinstance(outcome, Found):
+                if not isinstance(outcome, ReadOk):
                     return outcome
                 chosen[key] = _entry(key, outcome, request.values)
         return [entry for key in keys if (entry := chosen[key]) is not None and not entry.tombstone]
@@ -232,7 +232,7 @@ def _ballot(entry: ScanEntry | None) -> int:
     return entry.record.ballot if entry is not None else NONE
 
 
-def _entry(key: bytes, found: Found, values: bool) -> ScanEntry | None:
+def _entry(key: bytes, found: ReadOk, values: bool) -> ScanEntry | None:
     record = found.record
     if record is None:
         return None

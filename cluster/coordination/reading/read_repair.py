@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import RENEW, Merge
-from kvstore.cluster.protocol.messages import Accept, Held, Outcome, PeerResult, Read, Refused
+from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
+from kvstore.cluster.protocol.messages import Accept, ChangeOutcome, PeerResult, ReadRecord, RecordReply, Refused
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
@@ -35,13 +35,13 @@ class ReadRepair:
         ballot = _ballot(returned)
         ahead = [node_id for node_id, record in held.items() if _ballot(record) > ballot]
         if ahead:
-            self._context.transport.send(ahead[0], Read(self._key, value=True), self._fetched)
+            self._context.transport.send(ahead[0], ReadRecord(self._key, value=True), self._fetched)
         elif returned is not None:
             self._spread(returned, tuple(node_id for node_id, record in held.items() if _ballot(record) < ballot))
 
     def _fetched(self, node_id: int, answer: PeerResult) -> None:
         """The newer record, in full: it goes to all the others."""
-        if type(answer) is Held and answer.record is not None:
+        if type(answer) is RecordReply and answer.record is not None:
             others = tuple(other for other in self._topology.replicas_of(self._key) if other != node_id)
             self._spread(answer.record, others)
 
@@ -65,7 +65,7 @@ class ReadRepair:
 
 
 def clear_promise(
-    context: ProtocolContext, topology: Topology, key: bytes, record: Record, on_end: Callable[[Outcome], None]
+    context: ProtocolContext, topology: Topology, key: bytes, record: Record, on_end: Callable[[ChangeOutcome], None]
 ) -> None:
     """A promise whose proposer has died keeps a replica from taking this record: a round of the primary clears it.
 
@@ -76,7 +76,7 @@ def clear_promise(
     if record.weak:
         context.submit(key, Merge(record), topology.majority, deadline_s, _ignore)
     # A merge that finds the write settled already does not bring the last replica along.
-    context.submit(key, RENEW, topology.majority, deadline_s, on_end)
+    context.submit(key, FORCED_READ_BACK, topology.majority, deadline_s, on_end)
 
 
 def _ignore(outcome: object) -> None:

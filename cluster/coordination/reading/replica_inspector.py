@@ -13,8 +13,8 @@ from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.reading.listing import AFTER_INTERNAL_KEYS, keys_of
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.intents import visible
-from kvstore.cluster.protocol.messages import Held, PeerResult, Read, Scan, Scanned, Unhealthy
+from kvstore.cluster.model.intents import visible_record
+from kvstore.cluster.protocol.messages import PeerResult, ReadRecord, RecordReply, Scan, ScanReply, Unhealthy
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.keyspace import partition_of
 
@@ -98,10 +98,10 @@ class ReplicaInspector:
         topology = self._topology()
         now_ms = self._context.clock.wall_ms()
         partition = partition_of(key, topology.partitions)
-        answers = await self._ask(topology.owners[partition], Read(key, value=True), timeout_s)
+        answers = await self._ask(topology.owners[partition], ReadRecord(key, value=True), timeout_s)
         copies = []
         for node_id, answer in answers.items():
-            record = visible(answer.record) if isinstance(answer, Held) else None
+            record = visible_record(answer.record) if isinstance(answer, RecordReply) else None
             entry = ScanEntry.from_record(key, record, values=True) if record is not None and record.version else None
             copies.append(_copy(topology.name_of(node_id), answer, entry, now_ms))
         return compare(key, partition, copies)
@@ -121,7 +121,7 @@ class ReplicaInspector:
         topology = self._topology()
         now_ms = self._context.clock.wall_ms()
         answers = await self._ask(topology.by_node_id, scan, timeout_s)
-        pages = {node_id: answer for node_id, answer in answers.items() if isinstance(answer, Scanned)}
+        pages = {node_id: answer for node_id, answer in answers.items() if isinstance(answer, ScanReply)}
         entries = {(node_id, entry.key): entry for node_id, page in pages.items() for entry in page.entries}
 
         def compared(key: bytes) -> KeyComparison:
@@ -140,7 +140,7 @@ class ReplicaInspector:
         return ComparisonPage([*map(compared, keys)], end, unheard)
 
     async def _ask(
-        self, node_ids: Iterable[int], request: Read | Scan, timeout_s: float
+        self, node_ids: Iterable[int], request: ReadRecord | Scan, timeout_s: float
     ) -> dict[int, PeerResult | None]:
         """None of those that seem to be away."""
         transport = self._context.transport
@@ -150,7 +150,7 @@ class ReplicaInspector:
 
 
 def _copy(node: str, answer: PeerResult | None, entry: ScanEntry | None, now_ms: int) -> ReplicaCopy:
-    if not isinstance(answer, Held | Scanned):
+    if not isinstance(answer, RecordReply | ScanReply):
         return ReplicaCopy(node, "unfit" if isinstance(answer, Unhealthy) else "unreachable")
     if entry is None:
         return ReplicaCopy(node, "absent")

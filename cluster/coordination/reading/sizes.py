@@ -14,8 +14,8 @@ from kvstore.cluster.coordination.driver import SLOW_REPLICA_S
 from kvstore.cluster.coordination.reading.digest_reads import KEYS_MAX
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import send_request
-from kvstore.cluster.protocol.messages import DigestRead, Digests, Respond
-from kvstore.cluster.runtime.tasks import settle
+from kvstore.cluster.protocol.messages import DigestRead, DigestReply, Respond
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.engine import ScanEntry, StorageError
 
 SizeEntries = dict[bytes, ScanEntry]
@@ -96,7 +96,7 @@ class ValueSizes:
                 found |= {one.key: one for one in await self._ask(node_id, keys[start : start + KEYS_MAX], timeout_s)}
         finally:
             for _, lookup in lookups:
-                settle(lookup, found)
+                set_result_once(lookup, found)
 
     async def _ask(self, node_id: int, keys: list[bytes], timeout_s: float) -> Sequence[ScanEntry]:
         if node_id == self._parts.node_id:
@@ -104,7 +104,7 @@ class ValueSizes:
         reply = await send_request(
             self._parts.context.transport, node_id, DigestRead(keys, wants_sizes=True), timeout_s
         )
-        return reply.entries if isinstance(reply, Digests) else ()
+        return reply.entries if isinstance(reply, DigestReply) else ()
 
     async def _own_entries(self, keys: Sequence[bytes]) -> list[ScanEntry]:
         entries = []
@@ -122,4 +122,4 @@ class ValueSizes:
 
     async def handle(self, request: DigestRead, respond: Respond, token: int) -> None:
         """Tell a peer the sizes of the values in this node's replica."""
-        respond(token, Digests([], tuple(await self._own_entries(request.keys))))
+        respond(token, DigestReply([], tuple(await self._own_entries(request.keys))))

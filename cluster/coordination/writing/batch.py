@@ -13,7 +13,7 @@ import msgspec
 
 from kvstore.cluster.model.changes import Compute
 from kvstore.cluster.protocol.messages import Change
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.runtime.tasks import call_safely
 
 OnOutcomes = Callable[[Sequence[tuple[int, Any]]], None]
 """Told of those that have ended, by their places, until each was told of once. What is told is an Outcome, or, of a
@@ -52,7 +52,7 @@ PendingWrite = tuple[ChangeBatch, int]
 def tell(write: PendingWrite, outcome: object) -> None:
     """Tells whoever asked for this change what became of it."""
     batch, place = write
-    safely(batch.on_outcomes, [(place, outcome)])
+    call_safely(batch.on_outcomes, [(place, outcome)])
 
 
 def batch_of_one(

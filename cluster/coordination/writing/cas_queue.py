@@ -22,12 +22,12 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite, by_itself, tell
-from kvstore.cluster.model.changes import Compute, Put
+from kvstore.cluster.model.changes import Compute, PutChange
 from kvstore.cluster.model.intents import WriteIntent
-from kvstore.cluster.model.operations import Edit
-from kvstore.cluster.model.requests import ConditionKind, Conflict, Overloaded, Written
-from kvstore.cluster.protocol.messages import Change, Outcome
-from kvstore.cluster.protocol.retries import request_of
+from kvstore.cluster.model.operations import AtomicOperation
+from kvstore.cluster.model.requests import ConditionKind, Conflict, NodeOverloaded, WriteOk
+from kvstore.cluster.protocol.messages import Change, ChangeOutcome
+from kvstore.cluster.protocol.retries import request_id_of
 from kvstore.storage.ballot import NONE
 
 GRACE_PERIOD_S = 0.1
@@ -35,7 +35,7 @@ GRACE_PERIOD_S = 0.1
 CONFLICT_DELAY_S_MAX = 0.75
 """Nobody waits longer to hear of his refusal. Who comes again is where he was in the line."""
 RETRY_AFTER_S = 0.1
-Contestant = Put | Edit
+Contestant = PutChange | AtomicOperation
 
 
 class _Waiting(NamedTuple):
@@ -71,7 +71,7 @@ class Contests:
         told_by_s = min(batch.deadline_s, self.context.clock.monotonic_s() + CONFLICT_DELAY_S_MAX)
         contest = self.of.get(key)
         if contest is not None:
-            contest.enter(self._waiting(write, put.turn, told_by_s))
+            contest.enter(self._waiting(write, put.queue_ticket, told_by_s))
             return
         self.propose(by_itself(write, partial(self.ended, key, put, write, told_by_s)))
 
@@ -89,15 +89,15 @@ class Contests:
         self._turn = max(self._turn + 1, self.context.clock.wall_ms() << 10)
         return self._turn
 
-    def ended(self, key: bytes, put: Contestant, write: PendingWrite, told_by_s: float, outcome: Outcome) -> None:
+    def ended(self, key: bytes, put: Contestant, write: PendingWrite, told_by_s: float, outcome: ChangeOutcome) -> None:
         """Of one who was alone, or whom the others have left behind."""
         if not is_beaten(outcome):
             tell(write, outcome)
-        elif key in self.of or put.turn:
+        elif key in self.of or put.queue_ticket:
             contest = self.of.setdefault(key, Contest(self, key))
-            contest.enter(self._waiting(write, put.turn, told_by_s, outcome))
+            contest.enter(self._waiting(write, put.queue_ticket, told_by_s, outcome))
         else:
-            tell(write, replace(outcome, turn=self._new_turn()))
+            tell(write, replace(outcome, queue_ticket=self._new_turn()))
 
 
 class Contest(HasDeadline):
@@ -131,12 +131,12 @@ class Contest(HasDeadline):
             self._called = self._proposed = 0
         overdue = [one for one in self._line if one.told_by_s <= now_s]
         self._line = [one for one in self._line if one.told_by_s > now_s]
-        ends: list[tuple[_Waiting, Outcome]] = []
+        ends: list[tuple[_Waiting, ChangeOutcome]] = []
         for one in overdue:
             if (refusal := self._refusal(one)) is not None:
-                ends.append((one, replace(refusal, turn=one.turn)))
+                ends.append((one, replace(refusal, queue_ticket=one.turn)))
             elif one.write[0].deadline_s <= now_s:
-                ends.append((one, Overloaded(RETRY_AFTER_S)))
+                ends.append((one, NodeOverloaded(RETRY_AFTER_S)))
             else:
                 self._line.append(one._replace(told_by_s=one.write[0].deadline_s))
         heapify(self._line)
@@ -162,14 +162,14 @@ class Contest(HasDeadline):
         self.deadline_s = min(self.deadline_s, self._moment_ends_s)
         contests.context.deadlines.add(self)
         if one is not None and refusal is not None:
-            tell(one.write, replace(refusal, turn=one.turn))
+            tell(one.write, replace(refusal, queue_ticket=one.turn))
         elif one is not None:
             self._propose(one)
 
     def _refusal(self, one: _Waiting) -> Conflict | None:
         """Why he can't write, as far as that is known: the latest that was true while he waited."""
         # Only its own proposal shows whether an earlier attempt of a retry-safe write was applied.
-        if self._seen is None or one.came > self._seen[0] or request_of(one.put) is not None:
+        if self._seen is None or one.came > self._seen[0] or request_id_of(one.put) is not None:
             return one.refusal
         latest = self._seen[1]
         return None if latest.version == one.put.condition.version and latest is not one.refusal else latest
@@ -183,33 +183,33 @@ class Contest(HasDeadline):
         self.deadline_s = min(self.deadline_s, self._moment_ends_s)
         contests.propose(by_itself(one.write, partial(self._ended, one, self._proposed)))
 
-    def _ended(self, one: _Waiting, proposed: int, outcome: Outcome) -> None:
+    def _ended(self, one: _Waiting, proposed: int, outcome: ChangeOutcome) -> None:
         if proposed != self._proposed:  # it took so long that others went on
             self._contests.ended(self._key, one.put, one.write, one.told_by_s, outcome)
             return
         self._proposed = 0
         if is_beaten(outcome):
-            if request_of(one.put) is None:  # The outcome of a retry can be an old one.
+            if request_id_of(one.put) is None:  # The outcome of a retry can be an old one.
                 self._seen = proposed, outcome
             heappush(self._line, one._replace(refusal=outcome))
             self._go_on()
             return
-        if type(outcome) is Written and request_of(one.put) is None:
-            is_there = cast(Put, one.put).value is not None
+        if type(outcome) is WriteOk and request_id_of(one.put) is None:
+            is_there = cast(PutChange, one.put).value is not None
             self._seen = proposed, Conflict(outcome.version if is_there else None, outcome.acks, outcome.replicas)
         self._go_on()
         tell(one.write, outcome)
 
 
-def is_beaten(outcome: Outcome) -> TypeGuard[Conflict]:
+def is_beaten(outcome: ChangeOutcome) -> TypeGuard[Conflict]:
     """Whether another wrote first, and nothing else is in the way."""
-    return type(outcome) is Conflict and outcome.fence is None and not outcome.is_full
+    return type(outcome) is Conflict and outcome.fence is None and not outcome.too_many_fences
 
 
 def contestant_in(change: Change | Compute) -> Contestant | None:
     """The write that it is, if that is on the condition that a version is there. Who holds other keys can't wait."""
-    if type(change) is WriteIntent and change.waits and not change.holds_others and len(change.edits) == 1:
-        change = change.edits[0]
-    elif type(change) is not Put:
+    if type(change) is WriteIntent and change.waits and not change.holds_other_keys and len(change.operations) == 1:
+        change = change.operations[0]
+    elif type(change) is not PutChange:
         return None
     return change if change.condition.kind == ConditionKind.IF_VERSION and change.condition.version > NONE else None

@@ -30,12 +30,12 @@ from typing import cast
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite, by_itself, tell
-from kvstore.cluster.model.changes import SETTLE, Put, is_plain_put
-from kvstore.cluster.model.operations import Edit, only_touch
-from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Unknown, Written
+from kvstore.cluster.model.changes import READ_BACK, PutChange, is_plain_put
+from kvstore.cluster.model.operations import AtomicOperation, is_touch_only
+from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Unknown, WriteOk
 from kvstore.cluster.protocol import retries
-from kvstore.cluster.protocol.messages import Outcome, Settled
-from kvstore.cluster.protocol.prepared import Prepared
+from kvstore.cluster.protocol.messages import ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.prepared import PreparedBallot
 from kvstore.cluster.runtime.ballot_clock import ballot_below
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
@@ -76,7 +76,7 @@ def _may_go(
 
 def folded(
     writes: Sequence[PendingWrite],
-    prepared: Prepared,
+    prepared: PreparedBallot,
     majority: int,
     now_s: float,
     again: Callable[[list[PendingWrite]], None],
@@ -87,19 +87,19 @@ def folded(
     """
     assert prepared.base is not None
     base = prepared.base
-    edits = list[Edit]()
+    edits = list[AtomicOperation]()
 
     def is_alike(change: object) -> bool:
         return (
-            type(change) is Edit
-            and not (change.condition.kind or change.fence or change.request)
+            type(change) is AtomicOperation
+            and not (change.condition.kind or change.fence or change.request_id)
             and not record.is_expired(change.now_ms)
         )
 
     record = base
     size = 0
     for batch, place in takewhile(partial(_may_go, writes[0], majority, now_s, is_alike), writes):
-        edit = cast(Edit, batch.changes[place][1])
+        edit = cast(AtomicOperation, batch.changes[place][1])
         if size > FOLDED_BYTES_MAX or (after := edit.apply(record, prepared.ballot)) is None:
             break
         edits.append(edit)
@@ -110,13 +110,15 @@ def folded(
     together = list(writes[: len(edits)])
     key = writes[0][0].changes[writes[0][1]][0]
     unchanged = Condition(ConditionKind.IF_VERSION, base.version)
-    put = Put(record.value, record.content_type, unchanged, record.expires_at_ms, keeps_value=only_touch(edits))
+    put = PutChange(
+        record.value, record.content_type, unchanged, record.expires_at_ms, keeps_value=is_touch_only(edits)
+    )
 
-    def ended(outcomes: Sequence[tuple[int, Outcome]]) -> None:
+    def ended(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
         ((_, outcome),), before = outcomes, cast(Record | None, base)
         if type(outcome) is Conflict:
             again(together)
-        elif type(outcome) is not Written:
+        elif type(outcome) is not WriteOk:
             _tell_each(together, outcomes)
         else:
             for place, (write, edit) in enumerate(zip(together, edits, strict=True), 1):
@@ -127,14 +129,14 @@ def folded(
     deadline_s = min(batch.deadline_s for batch, _ in together)
     return (
         (ChangeBatch(((key, put),), majority, deadline_s, ended, is_folded=True), 0),
-        retries.successor(put, base, record),
+        retries.with_request_log(put, base, record),
         len(edits),
     )
 
 
 def logged_run(
     writes: Sequence[PendingWrite],
-    prepared: Prepared,
+    prepared: PreparedBallot,
     majority: int,
     now_s: float,
     may_use_ballot: Callable[[object], bool],
@@ -146,7 +148,7 @@ def logged_run(
     """
 
     def is_alike(change: object) -> bool:
-        return retries.request_of(change) is not None and may_use_ballot(change)
+        return retries.request_id_of(change) is not None and may_use_ballot(change)
 
     candidates = list(takewhile(partial(_may_go, writes[0], majority, now_s, is_alike), writes))
     assert prepared.base is not None
@@ -154,27 +156,29 @@ def logged_run(
     size = 0
     count = 0
     for batch, place in candidates:
-        change = cast("Put | Edit", batch.changes[place][1])
-        assert change.request is not None
+        change = cast("PutChange | AtomicOperation", batch.changes[place][1])
+        assert change.request_id is not None
         if size > FOLDED_BYTES_MAX or record.is_expired(change.now_ms):
             break
-        if retries.look_up(record, change.request) is not retries.Status.NEW:
+        if retries.look_up(record, change.request_id) is not retries.RequestStatus.NEW:
             break
         if (after := change.apply(record, ballot_below(prepared.ballot, len(candidates) - 1 - count))) is None:
             break
-        record = retries.successor(change, record, after)
+        record = retries.with_request_log(change, record, after)
         size = size + len(record.value or b"")
         count = count + 1
     if not count:
         return None
     together = candidates[:count]
 
-    def ended(outcomes: Sequence[tuple[int, Outcome]]) -> None:
+    def ended(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
         ((_, end),) = outcomes
         undecided = []
         for write in together:
-            request = retries.request_of(write[0].changes[write[1]][1])
-            outcome = request and type(end) is Settled and retries.logged_outcome(end.record, request, end.replicas)
+            request = retries.request_id_of(write[0].changes[write[1]][1])
+            outcome = (
+                request and type(end) is ReadBackResult and retries.logged_outcome(end.record, request, end.replicas)
+            )
             if outcome:
                 tell(write, outcome)
             else:
@@ -183,23 +187,25 @@ def logged_run(
             again(undecided)
 
     key = writes[0][0].changes[writes[0][1]][0]
-    batch = ChangeBatch(((key, SETTLE),), majority, min(one.deadline_s for one, _ in together), ended, is_folded=True)
+    batch = ChangeBatch(
+        ((key, READ_BACK),), majority, min(one.deadline_s for one, _ in together), ended, is_folded=True
+    )
     return (batch, 0), record.with_ballot(prepared.ballot, weak=False), count
 
 
-def _tell_in_doubt(write: PendingWrite, outcome: Outcome) -> None:
-    tell(write, retries.in_doubt(outcome, write[0].needed))
+def _tell_in_doubt(write: PendingWrite, outcome: ChangeOutcome) -> None:
+    tell(write, retries.outcome_of_retry(outcome, write[0].needed))
 
 
-def _tell_each(together: Sequence[PendingWrite], outcomes: Sequence[tuple[int, Outcome]]) -> None:
+def _tell_each(together: Sequence[PendingWrite], outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
     ((_, outcome),) = outcomes
     for place, write in enumerate(together, 1):
         tell(write, outcome_of_earlier(outcome, len(together) - place))
 
 
-def outcome_of_earlier(outcome: Outcome, steps: int) -> Outcome:
+def outcome_of_earlier(outcome: ChangeOutcome, steps: int) -> ChangeOutcome:
     """What became of a write so many places before the last, which had this outcome."""
-    if (type(outcome) is Written or type(outcome) is Unknown) and outcome.version is not None:
+    if (type(outcome) is WriteOk or type(outcome) is Unknown) and outcome.version is not None:
         return replace(outcome, version=ballot_below(outcome.version, steps))
     return outcome
 
@@ -216,7 +222,7 @@ def take_refused(waiting: deque[PendingWrite], count: int, settled: Record | Non
     while waiting and len(refused) < count:
         batch, place = waiting[0]
         change = batch.changes[place][1]
-        if type(change) is not Put or change.request is not None or change.apply(settled, ballot) is not None:
+        if type(change) is not PutChange or change.request_id is not None or change.apply(settled, ballot) is not None:
             break
         refused.append(waiting.popleft())
     return refused

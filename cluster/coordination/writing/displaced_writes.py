@@ -16,10 +16,10 @@ from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.hints import stored_size
 from kvstore.cluster.coordination.pending_versions import PendingVersions
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import RENEW, Merge
-from kvstore.cluster.model.requests import Written
-from kvstore.cluster.protocol.messages import Change, Outcome, Settled
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
+from kvstore.cluster.model.requests import WriteOk
+from kvstore.cluster.protocol.messages import Change, ChangeOutcome, ReadBackResult
+from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 
@@ -73,7 +73,7 @@ class DisplacedWrites:
         self._versions.add(partition, (key, record.version), record.version)
         self._count += 1
         self.size_bytes += stored_size(key, record)
-        safely(self.on_added, partition, record.version)
+        call_safely(self.on_added, partition, record.version)
 
     async def run(self) -> None:
         """Merges, for ever. A slow primary holds back its own keys only."""
@@ -89,7 +89,7 @@ class DisplacedWrites:
         while self._next and self._failures_left > 0 and len(self._under_way) < CONCURRENT_MERGES_MAX:
             key = self._next.popleft()
             if key in self._records and key not in self._under_way:
-                safely(self._merge, key)
+                call_safely(self._merge, key)
 
     def _merge(self, key: bytes) -> None:
         """Merges the newest of a key: what is older is superseded by it."""
@@ -98,7 +98,7 @@ class DisplacedWrites:
         self._records[key] = self._records.pop(key)
         self._propose(key, Merge(record), partial(self._merged, key, record.version))
 
-    def _propose(self, key: bytes, change: Change, ended: Callable[[Outcome], None]) -> None:
+    def _propose(self, key: bytes, change: Change, ended: Callable[[ChangeOutcome], None]) -> None:
         deadline_s = self._context.clock.monotonic_s() + MERGE_TIMEOUT_S
         self._under_way.add(key)
         try:
@@ -108,18 +108,18 @@ class DisplacedWrites:
             self._failures_left -= 1
             raise
 
-    def _merged(self, key: bytes, version: int, outcome: Outcome) -> None:
-        if isinstance(outcome, Written | Settled):
+    def _merged(self, key: bytes, version: int, outcome: ChangeOutcome) -> None:
+        if isinstance(outcome, WriteOk | ReadBackResult):
             self._settled(key, version)
         else:
             self._failures_left -= 1
-        if isinstance(outcome, Settled) and outcome.record is not None and outcome.record.version == version:
+        if isinstance(outcome, ReadBackResult) and outcome.record is not None and outcome.record.version == version:
             # A majority had it already, so nothing was proposed: whoever refused it still lacks it.
-            self._propose(key, RENEW, partial(self._ended, key))
+            self._propose(key, FORCED_READ_BACK, partial(self._ended, key))
         else:
             self._ended(key, outcome)
 
-    def _ended(self, key: bytes, outcome: Outcome) -> None:
+    def _ended(self, key: bytes, outcome: ChangeOutcome) -> None:
         self._under_way.discard(key)
         asyncio.get_running_loop().call_soon(self._merge_next)  # not here: this may be called before submit returns
 

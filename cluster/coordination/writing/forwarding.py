@@ -16,32 +16,32 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from kvstore.cluster.admission.controller import Admission
+from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.coordination.driver import BUDGET_SHARE, SLOW_REPLICA_S, HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.writing.batch import ChangeBatch, tell
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import Merge, Put
-from kvstore.cluster.model.intents import keeps_others_waiting
-from kvstore.cluster.model.operations import Edit, Edited
-from kvstore.cluster.model.requests import Overloaded, Unavailable, Unknown, Written
-from kvstore.cluster.protocol.disk_full import change_needs_room
+from kvstore.cluster.model.changes import Merge, PutChange
+from kvstore.cluster.model.intents import blocks_other_writes
+from kvstore.cluster.model.operations import AtomicOperation, OperationResult
+from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
+from kvstore.cluster.protocol.disk_full import change_needs_disk_space
 from kvstore.cluster.protocol.messages import (
     Change,
+    ChangeOutcome,
     Forward,
-    Forwarded,
-    ForwardedMany,
     ForwardMany,
+    ForwardManyReply,
+    ForwardReply,
     NoReply,
-    Outcome,
     PeerResult,
     Respond,
     Unhealthy,
 )
-from kvstore.cluster.protocol.retries import request_of
+from kvstore.cluster.protocol.retries import request_id_of
 from kvstore.cluster.runtime.clock import Clock
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.keyspace import slices_of
 
 OfferToOthers = Callable[[ChangeBatch, Sequence[int], tuple[int, ...]], None]
@@ -73,10 +73,10 @@ class ForwardedWrites(HasDeadline):
         self._refused_by = refused_by
         context.deadlines.add(self)
         budget_ms = int((batch.deadline_s - context.clock.monotonic_s()) * BUDGET_SHARE * 1000)
-        changes = cast("list[tuple[bytes, Put]]", [batch.changes[place] for place in self._waiting.values()])
+        changes = cast("list[tuple[bytes, PutChange]]", [batch.changes[place] for place in self._waiting.values()])
         request: Forward | ForwardMany
         if len(changes) == 1:
-            if request_of(changes[0][1]) is not None and not context.peer_health.keeps_request_logs(primary):
+            if request_id_of(changes[0][1]) is not None and not context.peer_health.keeps_request_logs(primary):
                 self._go_on(batch)  # An older release would apply the write without logging its id.
                 return
             request = Forward(*changes[0], batch.needed, budget_ms, batch.passes)
@@ -96,15 +96,15 @@ class ForwardedWrites(HasDeadline):
     def _on_reply(self, node_id: int, answer: PeerResult) -> None:
         if not self._waiting:
             return
-        if type(answer) is Forwarded and len(self._waiting) == 1:
+        if type(answer) is ForwardReply and len(self._waiting) == 1:
             (place,) = self._end()
             tell((self._batch, place), answer.outcome)
-        elif type(answer) is ForwardedMany:
+        elif type(answer) is ForwardManyReply:
             told = [(self._waiting.pop(at), outcome) for at, outcome in answer.outcomes if at in self._waiting]
             if not self._waiting:
                 self._end()
             if told:
-                safely(self._batch.on_outcomes, told)
+                call_safely(self._batch.on_outcomes, told)
         elif type(answer) is NoReply and answer.sent:
             self._lost()
         else:  # not sent, or refused before anything was done with them
@@ -113,7 +113,7 @@ class ForwardedWrites(HasDeadline):
     def _lost(self) -> None:
         """They may be done there, now or later."""
         change = self._batch.changes[next(iter(self._waiting.values()))][1]
-        if isinstance(change, Put | Edit):
+        if isinstance(change, PutChange | AtomicOperation):
             self._report_unknown(self._end())
         elif isinstance(change, Merge):
             self._go_on(replace(self._batch, on_outcomes=partial(_tell_in_doubt, self._batch)))
@@ -133,7 +133,7 @@ class ForwardedWrites(HasDeadline):
     def _report_unknown(self, places: list[int]) -> None:
         if places:
             batch = self._batch
-            safely(batch.on_outcomes, [(place, _unknown(batch, place)) for place in places])
+            call_safely(batch.on_outcomes, [(place, _unknown(batch, place)) for place in places])
 
 
 def _unknown(batch: ChangeBatch, place: int) -> Unknown:
@@ -141,10 +141,10 @@ def _unknown(batch: ChangeBatch, place: int) -> Unknown:
     return Unknown(batch.needed, 0, (), change.record.version if isinstance(change, Merge) else None)
 
 
-def _tell_in_doubt(batch: ChangeBatch, outcomes: Sequence[tuple[int, Outcome]]) -> None:
+def _tell_in_doubt(batch: ChangeBatch, outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
     """Somebody may do it who is not waited for any more: nobody may say that it is surely not done."""
     for place, outcome in outcomes:
-        is_refused = isinstance(outcome, Unavailable | Overloaded)
+        is_refused = isinstance(outcome, ReplicasUnavailable | NodeOverloaded)
         tell((batch, place), _unknown(batch, place) if is_refused else outcome)
 
 
@@ -159,7 +159,7 @@ class ForwardHandler:
         self._topology = topology
         self._own_id = own_id
         self._now_s = clock.monotonic_s
-        self.admission = Admission()
+        self.admission = AdmissionController()
         self.is_closed = False
         """Whether this node stops, and begins nothing more for others."""
 
@@ -173,27 +173,29 @@ class ForwardHandler:
         if (why_unfit := self._why_unfit(left_s, changes)) is not None:
             respond(token, Unhealthy(why_unfit))
             return
-        self.admission.look(began_s)
-        if not self.admission.can_make(left_s) and not keeps_others_waiting(changes[0][1]):
-            self.admission.refused += count
-            refusal = Overloaded(self.admission.expected_s())
-            many = ForwardedMany([(place, refusal) for place in range(count)], is_last=True)
-            respond(token, Forwarded(refusal) if is_alone else many)
+        self.admission.advance(began_s)
+        if not self.admission.can_finish_within(left_s) and not blocks_other_writes(changes[0][1]):
+            self.admission.rejected += count
+            refusal = NodeOverloaded(self.admission.expected_s())
+            many = ForwardManyReply([(place, refusal) for place in range(count)], is_last=True)
+            respond(token, ForwardReply(refusal) if is_alone else many)
             return
         if is_alone:
             self.admission.begin()
         else:
-            self.admission.begin_together(count, began_s)
+            self.admission.begin_batch(count, began_s)
 
-        def ended(outcomes: Sequence[tuple[int, Outcome]]) -> None:
+        def ended(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
             nonlocal count
             count -= len(outcomes)
             took_s = self._now_s() - began_s
             for _, outcome in outcomes:
-                self.admission.end(took_s, type(outcome) in (Written, Edited), type(outcome) is Unknown)
-            respond(token, Forwarded(outcomes[0][1]) if is_alone else ForwardedMany(list(outcomes), is_last=not count))
+                self.admission.end(took_s, type(outcome) in (WriteOk, OperationResult), type(outcome) is Unknown)
+            respond(
+                token, ForwardReply(outcomes[0][1]) if is_alone else ForwardManyReply(list(outcomes), is_last=not count)
+            )
 
-        passes = forward.passes if isinstance(forward, Forward) else 0
+        passes = forward.hops if isinstance(forward, Forward) else 0
         self._primary.submit(ChangeBatch(changes, forward.needed, began_s + left_s, ended, passes=passes), range(count))
 
     def _why_unfit(self, left_s: float, changes: Sequence[tuple[bytes, Change]]) -> str | None:
@@ -203,7 +205,7 @@ class ForwardHandler:
         if self.is_closed:
             return "it is stopping"
         if self._fitness.flags:
-            is_room_needed = any(change_needs_room(key, change) for key, change in changes)
+            is_room_needed = any(change_needs_disk_space(key, change) for key, change in changes)
             if (reason := self._fitness.write_rejection(is_room_needed)) is not None:
                 return reason
         topology = self._topology()

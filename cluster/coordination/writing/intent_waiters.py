@@ -14,9 +14,9 @@ from itertools import takewhile
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.writing.batch import PendingWrite, tell
 from kvstore.cluster.coordination.writing.key_queue import QUEUE_MAX, RETRY_AFTER_S
-from kvstore.cluster.model.changes import Settle
-from kvstore.cluster.model.intents import BUSY, Attempt, ResolveIntent, WriteIntent, intent_of
-from kvstore.cluster.model.requests import Overloaded
+from kvstore.cluster.model.changes import ReadBack
+from kvstore.cluster.model.intents import BUSY, ResolveIntent, TxnAttempt, WriteIntent, intent_of
+from kvstore.cluster.model.requests import NodeOverloaded
 from kvstore.storage.record import Record
 
 PATIENCE_S = 0.25
@@ -33,7 +33,7 @@ class IntentWaitQueue(HasDeadline):
     def __init__(self, lines: IntentWaitQueues, key: bytes) -> None:
         self._lines = lines
         self.key = key
-        self.holder: Attempt | None = None
+        self.holder: TxnAttempt | None = None
         self.held_since_s = 0.0
         self.waiting: deque[PendingWrite] = deque()
 
@@ -44,7 +44,7 @@ class IntentWaitQueue(HasDeadline):
         self.deadline_s = min((batch.deadline_s for batch, _ in self.waiting), default=NEVER)
         self._lines.context.deadlines.add(self)
         for write in overdue:
-            tell(write, Overloaded(RETRY_AFTER_S))
+            tell(write, NodeOverloaded(RETRY_AFTER_S))
 
     def on_slow_replicas(self) -> None:
         """The holder takes its time; or who was let go has not become one."""
@@ -68,7 +68,7 @@ class IntentWaitQueue(HasDeadline):
         for write in turned:
             tell(write, BUSY)
 
-    def on_checked(self, holder: Attempt, *, is_over: bool) -> None:
+    def on_checked(self, holder: TxnAttempt, *, is_over: bool) -> None:
         """is_over: whether there is no reason to watch that intent any longer."""
         if self.holder == holder and is_over:
             self._lines.let_go(self)
@@ -79,7 +79,7 @@ class IntentWaitQueue(HasDeadline):
 class IntentWaitQueues:
     """One primary's."""
 
-    look_after: Callable[[IntentWaitQueue, Attempt], None]
+    look_after: Callable[[IntentWaitQueue, TxnAttempt], None]
     """Ends the intent if its attempt was left, and tells the line. Set by transactions/transactions.py."""
 
     def __init__(self, context: ProtocolContext, put_first: Callable[[bytes, list[PendingWrite]], None]) -> None:
@@ -102,8 +102,8 @@ class IntentWaitQueues:
         if line.holder != intent.attempt:
             line.holder, line.held_since_s = intent.attempt, self.context.clock.monotonic_s()
             line.slow_after_s = line.held_since_s + (PATIENCE_S if is_new else 0)
-            if intent.attempt.has_precedence:
-                line.reject_intents(lambda lock: lock.holds_others)
+            if intent.attempt.has_priority:
+                line.reject_intents(lambda lock: lock.holds_other_keys)
 
     def take(self, write: PendingWrite) -> bool:
         """Whether its key is held by another; then it waits here, or is told why not."""
@@ -113,15 +113,15 @@ class IntentWaitQueues:
         if line is None or line.holder is None:
             return False
         match change:
-            case ResolveIntent() | Settle(renew=True) | WriteIntent(attempt=line.holder):
+            case ResolveIntent() | ReadBack(force_accept=True) | WriteIntent(attempt=line.holder):
                 return False
             case WriteIntent(waits=False):
                 tell(write, BUSY)
-            case WriteIntent(holds_others=True) if line.holder.has_precedence:
+            case WriteIntent(holds_other_keys=True) if line.holder.has_priority:
                 tell(write, BUSY)
             case _ if len(line.waiting) >= QUEUE_MAX:
-                tell(write, Overloaded(RETRY_AFTER_S))
-            case WriteIntent(holds_others=True):
+                tell(write, NodeOverloaded(RETRY_AFTER_S))
+            case WriteIntent(holds_other_keys=True):
                 line.waiting.insert(sum(map(_holds_others, line.waiting)), write)
             case _:
                 line.waiting.append(write)
@@ -150,8 +150,8 @@ def _change_of(write: PendingWrite) -> object:
 
 
 def _is_first_lock(write: PendingWrite) -> bool:
-    return isinstance(change := _change_of(write), WriteIntent) and not change.holds_others
+    return isinstance(change := _change_of(write), WriteIntent) and not change.holds_other_keys
 
 
 def _holds_others(write: PendingWrite) -> bool:
-    return isinstance(change := _change_of(write), WriteIntent) and change.holds_others
+    return isinstance(change := _change_of(write), WriteIntent) and change.holds_other_keys

@@ -13,7 +13,7 @@ from itertools import islice
 
 from kvstore.cluster.coordination.driver import HasDeadline
 from kvstore.cluster.coordination.writing.batch import PendingWrite, tell
-from kvstore.cluster.model.requests import Overloaded
+from kvstore.cluster.model.requests import NodeOverloaded
 
 QUEUE_MAX = 1_000
 """Changes that wait for one key. At some hundred a second and key the last would wait longer than any timeout."""
@@ -81,4 +81,4 @@ class KeyQueue(HasDeadline):
         self.waiting = deque(write for write in self.waiting if write[0].deadline_s > now_s)
         self.deadline_s = min((batch.deadline_s for batch, _ in self.waiting), default=float("inf"))
         for write in overdue:
-            tell(write, Overloaded(RETRY_AFTER_S))
+            tell(write, NodeOverloaded(RETRY_AFTER_S))

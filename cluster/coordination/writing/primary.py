@@ -45,38 +45,31 @@ from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound, Comp
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import (
-    SETTLE,
+    READ_BACK,
     Compute,
-    Computed,
+    ComputeResult,
     Merge,
-    Put,
-    Settle,
+    PutChange,
+    ReadBack,
     is_plain_put,
     is_unconditional_put,
 )
-from kvstore.cluster.model.intents import ResolveIntent, WriteIntent, keeps_others_waiting
-from kvstore.cluster.model.operations import Edit, Edited
-from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown, Written
+from kvstore.cluster.model.intents import ResolveIntent, WriteIntent, blocks_other_writes
+from kvstore.cluster.model.operations import AtomicOperation, OperationResult
+from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol import retries
-from kvstore.cluster.protocol.extra_replication import Spread
-from kvstore.cluster.protocol.messages import (
-    Accept,
-    Change,
-    Outcome,
-    Prepare,
-    PrepareMany,
-    Settled,
-)
-from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
+from kvstore.cluster.protocol.extra_replication import ExtraReplication
+from kvstore.cluster.protocol.messages import Accept, Change, ChangeOutcome, Prepare, PrepareMany, ReadBackResult
+from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
 from kvstore.cluster.protocol.proposer import (
+    ChangeRejected,
     Chosen,
     Proposer,
-    Refuted,
     Uncertain,
     accept_after_promises,
-    straight_accept,
+    fast_path_accept,
 )
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record, ReplicaState, is_intent
@@ -149,15 +142,15 @@ class Primary:
     def _admit(self, write: PendingWrite) -> bool:
         """Register the attempt of a retry-safe write, which always comes alone. Return False if it was refused."""
         key, change = write[0].changes[write[1]]
-        request = retries.request_of(change)
+        request = retries.request_id_of(change)
         if request is None or self.unprepared.admit(key, change, request, self._topology()):
             return True
-        tell(write, Unavailable(write[0].needed, 0, (), FROM_THE_FUTURE))
+        tell(write, ReplicasUnavailable(write[0].needed, 0, (), FROM_THE_FUTURE))
         return False
 
     def _may_use(self, key: bytes, ballot: int, topology: Topology, change: object) -> bool:
         """Return True if the change may be proposed under this ballot without a full Paxos run."""
-        if (request := retries.request_of(change)) is None:
+        if (request := retries.request_id_of(change)) is None:
             return True
         is_above_floor = request.created_ms > unix_ms_of(self._floor_of(key))
         return is_above_floor and ballot > self.unprepared.lower_bound(key, change, topology)
@@ -165,7 +158,7 @@ class Primary:
     def _may_skip_prepare(self, key: bytes, change: object, ballot: int, topology: Topology) -> bool:
         if not (is_unconditional_put(change) and self._is_alone(key, topology)):
             return False
-        if (request := retries.request_of(change)) is None:
+        if (request := retries.request_id_of(change)) is None:
             return True
         is_owner = self._may_use(key, NONE + 1, topology, change)
         return is_owner and self.unprepared.may_skip_prepare(request, ballot, self.prepared.own_state(key))
@@ -175,9 +168,9 @@ class Primary:
         if queue is None:
             queue = self.queues[key] = KeyQueue()
         wait_s = queue.excessive_wait_s(self._now_s(), write[0].deadline_s)
-        if wait_s and not keeps_others_waiting(write[0].changes[write[1]][1]):
+        if wait_s and not blocks_other_writes(write[0].changes[write[1]][1]):
             self.rejected += 1
-            tell(write, Overloaded(wait_s))
+            tell(write, NodeOverloaded(wait_s))
         else:
             queue.join(write)
             if len(queue.waiting) == 1:
@@ -215,7 +208,7 @@ class Primary:
         prepared_for: list[PendingWrite] = []
         comparing: list[Prepare] = []
         compared_for: list[PendingWrite] = []
-        next_ballots = iter(self.context.ballots.ticks(len(writes)))
+        next_ballots = iter(self.context.ballots.next_ballots(len(writes)))
         expired_up_to = self.prepared.expired_up_to()
         there = votes_of(writes, topology)(alive)
         if there < topology.n:
@@ -224,7 +217,7 @@ class Primary:
             batch, place = write
             key, change = batch.changes[place]
             if there < batch.needed:
-                self.end(write, Unavailable(batch.needed, there, topology.names(alive)))
+                self.end(write, ReplicasUnavailable(batch.needed, there, topology.names(alive)))
                 continue
             prepared = self.prepared.take(key, expired_up_to)
             queue = self.queues[key]
@@ -243,7 +236,9 @@ class Primary:
                 accepts.append(accept)
                 accepted.append(going)
             elif self._may_skip_prepare(key, change, ballot, topology):
-                first_accepts.append(accept_after_promises(key, cast(Put, change), ballot, self.context.ballots.tick()))
+                first_accepts.append(
+                    accept_after_promises(key, cast(PutChange, change), ballot, self.context.ballots.next_ballot())
+                )
                 first_accepted.append(write)
             elif is_plain_put(change):
                 prepares.append(Prepare(key, ballot))
@@ -252,7 +247,7 @@ class Primary:
                 comparing.append(Prepare(key, ballot))
                 compared_for.append(write)
             else:
-                safely(self.run_full_paxos, write, topology)
+                call_safely(self.run_full_paxos, write, topology)
         self.send(accepts, accepted, alive, topology)
         self.send(first_accepts, first_accepted, alive, topology)  # apart: these may have to be read from disk first
         self._prepare(prepares, prepared_for, alive, topology, compares=False)
@@ -271,29 +266,29 @@ class Primary:
         for first in range(0, len(prepares), PREPARES_MAX):
             some = slice(first, first + PREPARES_MAX)
             request = PrepareMany(prepares[some], wants_summaries=compares)
-            safely(kind(self, alive, topology, topology.majority, request, writes[some]).begin)
+            call_safely(kind(self, alive, topology, topology.majority, request, writes[some]).begin)
 
     def _may_share_prepare(self, key: bytes, change: Change | Compute) -> bool:
         """Return True if a ComparingPrepareRound is likely to succeed, and its ballot is high enough for the change."""
         if (state := self._known_state(key)) is None or type(change) is Merge or is_unconditional_put(change):
             return False
-        if type(change) is Settle:  # Readers settle a key because its replicas differ.
-            return change == SETTLE and state.record is None
+        if type(change) is ReadBack:  # Readers settle a key because its replicas differ.
+            return change == READ_BACK and state.record is None
         return state.record is None or state.record.fences is None
 
     def go_on_prepared(
-        self, write: PendingWrite, prepared: Prepared, node_ids: tuple[int, ...], topology: Topology
+        self, write: PendingWrite, prepared: PreparedBallot, node_ids: tuple[int, ...], topology: Topology
     ) -> Accept | None:
         """Continue a write whose ballot these replicas have just promised. Return its accept, if it has one yet."""
         key, change = write[0].changes[write[1]]
-        if change == SETTLE and prepared.base is None:
+        if change == READ_BACK and prepared.base is None:
             self.prepared.put(key, *prepared)
-            self.decided(write, topology, Refuted(None, node_ids))
+            self.decided(write, topology, ChangeRejected(None, node_ids))
             return None
         if not self._may_use(key, prepared.ballot, topology, change):
             self.run_full_paxos(write, topology)
             return None
-        accept = self._accept(key, change, prepared, self.context.ballots.tick())
+        accept = self._accept(key, change, prepared, self.context.ballots.next_ballot())
         if accept is None:
             self.run_full_paxos(write, topology, just_promised=node_ids)
         return accept
@@ -312,11 +307,13 @@ class Primary:
     def _is_alone(self, key: bytes, topology: Topology) -> bool:
         return self.contention.is_uncontended(partition_of(key, topology.partitions), self.prepared.own_state(key))
 
-    def _accept(self, key: bytes, change: Change | Compute, prepared: Prepared, next_ballot: int) -> Accept | None:
+    def _accept(
+        self, key: bytes, change: Change | Compute, prepared: PreparedBallot, next_ballot: int
+    ) -> Accept | None:
         """What is sent where nothing stands in the way of a prepared ballot; if something does, it stays prepared."""
         accept = None
         try:
-            accept = straight_accept(key, change, prepared, next_ballot)
+            accept = fast_path_accept(key, change, prepared, next_ballot)
         except Exception:  # of somebody's function (Compute): its own conversation has a deadline
             log.exception("a change failed")
         if accept is None:
@@ -324,14 +321,14 @@ class Primary:
         return accept
 
     def _accept_with_others(
-        self, write: PendingWrite, prepared: Prepared, queue: KeyQueue, topology: Topology
+        self, write: PendingWrite, prepared: PreparedBallot, queue: KeyQueue, topology: Topology
     ) -> tuple[PendingWrite, Accept | None]:
         """The same at a key where others wait: those that can go along do."""
-        next_ballot = self.context.ballots.tick(room=RESERVED_BALLOTS)
+        next_ballot = self.context.ballots.next_ballot(reserved=RESERVED_BALLOTS)
         key, change = write[0].changes[write[1]]
-        is_logged = retries.request_of(change) is not None
+        is_logged = retries.request_id_of(change) is not None
         is_live = prepared.base is not None and not prepared.base.is_expired(self.context.ballots.now_ms())
-        if is_live and (is_logged or type(change) is Edit):
+        if is_live and (is_logged or type(change) is AtomicOperation):
             some = [write, *islice(queue.waiting, RESERVED_BALLOTS if prepared.ballot == queue.roomy else 0)]
             now_s = self._now_s()
             again = partial(self._put_first, key)
@@ -360,7 +357,7 @@ class Primary:
     def send(self, accepts: list[Accept], writes: list[PendingWrite], asked: Sequence[int], topology: Topology) -> None:
         """Asks these replicas to take the accepts of these writes."""
         for request, some in messages_of(accepts, writes):
-            safely(AcceptRound(self, asked, topology, topology.majority, request, some).begin)
+            call_safely(AcceptRound(self, asked, topology, topology.majority, request, some).begin)
 
     # -- one by one --------------------------------------------------------------------------------------------------
 
@@ -377,21 +374,21 @@ class Primary:
         if begun is None and not just_promised and queue is not None:
             queue.behind = len(queue.waiting)
         votes = topology.votes_of(key)
-        if retries.request_of(change) is not None:
-            votes = retries.votes_of_log_keepers(votes, self.context.peer_health.keeps_request_logs)
+        if retries.request_id_of(change) is not None:
+            votes = retries.count_only_with_request_logs(votes, self.context.peer_health.keeps_request_logs)
         proposer = Proposer(
             key,
             change,
             majority=topology.majority,
-            tick=self.context.ballots.tick,
+            new_ballot=self.context.ballots.next_ballot,
             prepared=self.prepared,
             now_ms=self.context.ballots.now_ms,
             clock_offset_max_ms=self._clock_offset_max_ms,
             votes=votes,
             above=self.unprepared.lower_bound(key, change, topology),
-            floor=partial(self._floor_of, key),
+            watermark=partial(self._floor_of, key),
         )
-        steps = proposer.run(just_promised) if begun is None else proposer.carry_on(begun)
+        steps = proposer.run(just_promised) if begun is None else proposer.resume(begun)
         decided = partial(self.decided, write, topology)
         undecided = partial(self._undecided, write, proposer)
         node_ids = topology.replicas_of(key)
@@ -399,7 +396,7 @@ class Primary:
             self.context, key, steps, node_ids, batch.deadline_s, decided, undecided, topology, votes
         ).start()
 
-    def decided(self, write: PendingWrite, topology: Topology, end: Chosen | Refuted | Uncertain) -> None:
+    def decided(self, write: PendingWrite, topology: Topology, end: Chosen | ChangeRejected | Uncertain) -> None:
         """What became of it."""
         batch, place = write
         key, change = batch.changes[place]
@@ -409,13 +406,13 @@ class Primary:
             return
         self._refuse_behind(key, end.record, names)
         self.intent_waiters.settled(key, change, end.record, is_new=isinstance(end, Chosen))
-        request = retries.request_of(change)
+        request = retries.request_id_of(change)
         logged = request and retries.logged_outcome(end.record, request, names)
-        if isinstance(end, Refuted) and not logged and not batch.is_folded and self._stands_in_line(write):
+        if isinstance(end, ChangeRejected) and not logged and not batch.is_folded and self._stands_in_line(write):
             return
         # A refusal waits for no more replicas than it takes; what a reader's fence marked is no refusal.
-        is_done = isinstance(end, Chosen) or (isinstance(change, Settle) and change.is_remembered(end.record))
-        is_done = is_done or isinstance(logged, Written | Edited)
+        is_done = isinstance(end, Chosen) or (isinstance(change, ReadBack) and change.has_reader_fence(end.record))
+        is_done = is_done or isinstance(logged, WriteOk | OperationResult)
         is_short = topology.votes_of(key)(end.node_ids) < batch.needed
         if is_short and end.record is not None and (is_done or isinstance(change, ResolveIntent)):
             self.release(key)
@@ -427,11 +424,11 @@ class Primary:
         """The deadline came first."""
         needed = write[0].needed
         if proposer.sent is None and not proposer.may_be_applied:
-            self.end(write, Unavailable(needed, proposer.promised, ()))
+            self.end(write, ReplicasUnavailable(needed, proposer.promised, ()))
         else:
             self.end(write, Unknown(needed, proposer.accepted, (), proposer.sent))
 
-    def end(self, write: PendingWrite, outcome: Outcome | Computed) -> None:
+    def end(self, write: PendingWrite, outcome: ChangeOutcome | ComputeResult) -> None:
         """It is decided, or surely not applied, or its time is up."""
         batch, place = write
         self.release(batch.changes[place][0])
@@ -446,16 +443,18 @@ class Primary:
         queue.served += len(refused)
         for write in refused:
             batch, place = write
-            tell(write, cast(Put, batch.changes[place][1]).conflict(settled, names))
+            tell(write, cast(PutChange, batch.changes[place][1]).conflict(settled, names))
 
-    def _spread(self, write: PendingWrite, topology: Topology, record: Record, end: Chosen | Refuted) -> None:
+    def _spread(self, write: PendingWrite, topology: Topology, record: Record, end: Chosen | ChangeRejected) -> None:
         """The change is applied; more replicas than a majority are to have it before the answer."""
         batch, place = write
         key, change = batch.changes[place]
-        spread = Spread(key, record, needed=batch.needed, majority=topology.majority, votes=topology.votes_of(key))
+        spread = ExtraReplication(
+            key, record, needed=batch.needed, majority=topology.majority, votes=topology.votes_of(key)
+        )
 
         def reached(node_ids: tuple[int, ...]) -> None:
-            request = retries.request_of(change)
+            request = retries.request_id_of(change)
             names = topology.names(node_ids)
             tell(write, (request and retries.logged_outcome(record, request, names)) or _outcome_of(change, end, names))
 
@@ -467,19 +466,21 @@ class Primary:
         ProtocolDriver(self.context, key, spread.run(), asked, batch.deadline_s, reached, fell_short, topology).start()
 
 
-def _outcome_of(change: Change | Compute, end: Chosen | Refuted, names: tuple[str, ...]) -> Outcome | Computed:
+def _outcome_of(
+    change: Change | Compute, end: Chosen | ChangeRejected, names: tuple[str, ...]
+) -> ChangeOutcome | ComputeResult:
     match change, end:
         case Compute(), _:
-            return Computed(end.record, isinstance(end, Chosen))
-        case Put() | Merge(), Chosen(record):
-            return Written(record.version, len(names), names)
-        case Put() as put, _:
+            return ComputeResult(end.record, isinstance(end, Chosen))
+        case PutChange() | Merge(), Chosen(record):
+            return WriteOk(record.version, len(names), names)
+        case PutChange() as put, _:
             return put.conflict(end.record, names)
-        case Edit() as edit, Chosen(record, _, over):
+        case AtomicOperation() as edit, Chosen(record, _, over):
             return edit.outcome(over, record.version, names)
-        case Edit() as edit, _:
+        case AtomicOperation() as edit, _:
             return edit.outcome(end.record, NONE, names)
-        case WriteIntent(edits=[edit]), _ if not is_intent(end.record):
+        case WriteIntent(operations=[edit]), _ if not is_intent(end.record):
             if isinstance(refusal := edit.outcome(end.record, NONE, names), Conflict):
                 return refusal  # which is given its turn: see contests.py
-    return Settled(end.record, names)
+    return ReadBackResult(end.record, names)

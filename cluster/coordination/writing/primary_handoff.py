@@ -20,8 +20,8 @@ from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute
 from kvstore.cluster.protocol.messages import Respond
-from kvstore.cluster.protocol.rebalancing_messages import Done, HandOver
-from kvstore.cluster.runtime.tasks import Tasks, until
+from kvstore.cluster.protocol.rebalancing_messages import PrimaryHandoffRequest, RebalancingAck
+from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.storage.keyspace import partition_of
 
 HOLD_S = 0.4
@@ -77,10 +77,12 @@ class PrimaryHandoff:
         of the older protocol can't be asked, and has a moment to end what it has begun."""
         roster = self._context.peer_health
         end_s = self._now_s() + HOLD_S
-        await until(lambda: node_id in roster.protocols, HOLD_S, LOOK_S)
-        await until(partial(roster.supports_rebalancing, node_id), min(MEET_S, end_s - self._now_s()), LOOK_S)
+        await poll_until(lambda: node_id in roster.protocols, HOLD_S, LOOK_S)
+        await poll_until(partial(roster.supports_rebalancing, node_id), min(MEET_S, end_s - self._now_s()), LOOK_S)
         if roster.supports_rebalancing(node_id):
-            await send_request(self._context.transport, node_id, HandOver(self._own_id), end_s - self._now_s())
+            await send_request(
+                self._context.transport, node_id, PrimaryHandoffRequest(self._own_id), end_s - self._now_s()
+            )
 
     def entered(self, before: Topology) -> None:
         """Partitions have other replicas than under that topology."""
@@ -91,7 +93,7 @@ class PrimaryHandoff:
         self._pass_on()
         self.succeed(gained, sorted({node_id for node_id in gained.values() if node_id is not None}))
 
-    async def hand_over(self, request: HandOver, respond: Respond, token: int) -> None:
+    async def hand_over(self, request: PrimaryHandoffRequest, respond: Respond, token: int) -> None:
         """Answers when nothing is under way here of which that node is the primary."""
 
         def is_through() -> bool:
@@ -99,15 +101,15 @@ class PrimaryHandoff:
             return is_known and all(self._primary_of(key) != request.node_id for key in self._under_way())
 
         self._pass_on()
-        await until(is_through, HOLD_S, LOOK_S)
-        respond(token, Done())
+        await poll_until(is_through, HOLD_S, LOOK_S)
+        respond(token, RebalancingAck())
 
     async def retire(self, announce: Callable[[], None]) -> None:
         """This node stops: it ends what it has begun, has the others told, and passes on all else."""
         everything = range(self._topology().partitions)
         self._is_retiring = True
         self._hold(everything)
-        await until(lambda: not self._under_way(), HOLD_S, LOOK_S)
+        await poll_until(lambda: not self._under_way(), HOLD_S, LOOK_S)
         self._has_retired = True
         announce()
         self._let_go(everything)

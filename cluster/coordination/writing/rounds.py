@@ -19,7 +19,7 @@ from typing import Generic, Protocol, TypeVar
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.membership.topology import ReplicaQuorum, Topology
-from kvstore.cluster.protocol.disk_full import change_needs_room
+from kvstore.cluster.protocol.disk_full import change_needs_disk_space
 from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptedMany,
@@ -29,8 +29,8 @@ from kvstore.cluster.protocol.messages import (
     PrepareMany,
     PromisedMany,
 )
-from kvstore.cluster.protocol.quorum import Votes
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.protocol.quorum import VoteCounter
+from kvstore.cluster.runtime.tasks import call_safely
 
 PATIENCE_S = 0.05
 """How long what one replica did not grant waits for the others: they answer in a fraction of that, or not soon."""
@@ -88,12 +88,14 @@ class Turn:
             alive = writable(node_ids)
             with_full = alive if len(alive) == len(node_ids) else writable(node_ids, needs_space=False)
             if len(with_full) == len(alive):
-                safely(self._begin, together, alive, topology)
+                call_safely(self._begin, together, alive, topology)
                 continue
             for needs_room, asked in ((False, with_full), (True, alive)):  # a full disk still takes deletions
-                some = [write for write in together if change_needs_room(*write[0].changes[write[1]]) is needs_room]
+                some = [
+                    write for write in together if change_needs_disk_space(*write[0].changes[write[1]]) is needs_room
+                ]
                 if some:
-                    safely(self._begin, some, asked, topology)
+                    call_safely(self._begin, some, asked, topology)
 
 
 def _merged(groups: dict[ReplicaQuorum, list[PendingWrite]]) -> dict[ReplicaQuorum, list[PendingWrite]]:
@@ -187,7 +189,7 @@ class Round(HasDeadline, Generic[OwnerType]):
         self._outstanding.discard(node_id)
         if type(answer) is AcceptedMany or type(answer) is PromisedMany:
             self._granted_by.append(node_id)
-            for place in answer.left:
+            for place in answer.skipped:
                 self._left_by.setdefault(place, []).append(node_id)
             if type(answer) is AcceptedMany:
                 self.unpromised.update(answer.unpromised)
@@ -210,11 +212,11 @@ class Round(HasDeadline, Generic[OwnerType]):
             by_all = [place for place in self._open if place not in left_by]
             self._open = {place: None for place in self._open if place in left_by}
             if by_all:
-                safely(self.granted, by_all, tuple(self._granted_by))
+                call_safely(self.granted, by_all, tuple(self._granted_by))
             for place in list(self._open):
                 if count(node_ids := self.votes(place)) >= self._quorum:
                     del self._open[place]
-                    safely(self.granted, [place], node_ids)
+                    call_safely(self.granted, [place], node_ids)
         possible = self._outstanding.union(self._granted_by)
         if left_by or count(possible) < self._quorum:
             self._leave([at for at in self._open if count(possible.difference(left_by.get(at, ()))) < self._quorum])
@@ -222,7 +224,7 @@ class Round(HasDeadline, Generic[OwnerType]):
     def _leave(self, places: list[int]) -> None:
         for place in places:
             del self._open[place]
-            safely(self.left, place)
+            call_safely(self.left, place)
 
     def votes(self, place: int) -> tuple[int, ...]:
         """Who has granted this one so far."""
@@ -238,7 +240,7 @@ class Round(HasDeadline, Generic[OwnerType]):
         """The time of one of them, at least, has run out."""
         for place in [place for place in self._open if self.writes[place][0].asked_until_s <= now_s]:
             del self._open[place]
-            safely(self.overdue, place)
+            call_safely(self.overdue, place)
         if self._open:
             self.deadline_s = min([self.writes[place][0].asked_until_s for place in self._open])
         else:
@@ -252,7 +254,7 @@ class Round(HasDeadline, Generic[OwnerType]):
             self._end()
 
 
-def votes_of(writes: Sequence[PendingWrite], topology: Topology) -> Votes:
+def votes_of(writes: Sequence[PendingWrite], topology: Topology) -> VoteCounter:
     """What the replicas are counted with of writes that begin together."""
     batch, place = writes[0]
     return topology.votes_of(batch.changes[place][0])

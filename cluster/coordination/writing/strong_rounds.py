@@ -15,22 +15,12 @@ from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.rounds import Round
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import Put
-from kvstore.cluster.model.requests import Unavailable, Unknown, Written
-from kvstore.cluster.protocol.messages import (
-    Accept,
-    AcceptMany,
-    Outcome,
-    PeerResult,
-    PrepareMany,
-    PromisedMany,
-)
-from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots, Summary, prepared_from
-from kvstore.cluster.protocol.proposer import (
-    Chosen,
-    accept_after_promises,
-)
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.model.changes import PutChange
+from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown, WriteOk
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, ChangeOutcome, PeerResult, PrepareMany, PromisedMany
+from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots, RecordSummary, prepared_from
+from kvstore.cluster.protocol.proposer import Chosen, accept_after_promises
+from kvstore.cluster.runtime.tasks import call_safely
 
 
 class Proposing(Protocol):
@@ -48,7 +38,7 @@ class Proposing(Protocol):
         """Start accept rounds for these writes."""
 
     def go_on_prepared(
-        self, write: PendingWrite, prepared: Prepared, node_ids: tuple[int, ...], topology: Topology
+        self, write: PendingWrite, prepared: PreparedBallot, node_ids: tuple[int, ...], topology: Topology
     ) -> Accept | None:
         """Continue a write whose ballot has just been promised."""
 
@@ -58,7 +48,7 @@ class Proposing(Protocol):
     def decided(self, write: PendingWrite, topology: Topology, end: Chosen) -> None:
         """Finish a write that a majority has accepted."""
 
-    def end(self, write: PendingWrite, outcome: Outcome) -> None:
+    def end(self, write: PendingWrite, outcome: ChangeOutcome) -> None:
         """Finish a write with this outcome."""
 
 
@@ -72,7 +62,7 @@ class AcceptRound(Round[Proposing]):
         primary = self.owner
         accepts = self.request.accepts
         names = self.topology.names(node_ids)
-        written: dict[ChangeBatch, list[tuple[int, Written]]] = {}
+        written: dict[ChangeBatch, list[tuple[int, WriteOk]]] = {}
         copies = self.count(node_ids)
         for at in places:
             accept = accepts[at]
@@ -81,13 +71,13 @@ class AcceptRound(Round[Proposing]):
             record = accept.record
             if at not in self.unpromised:
                 primary.prepared.put(key, accept.next_ballot, record)
-            if primary.queues[key] is None and copies >= batch.needed and type(batch.changes[place][1]) is Put:
+            if primary.queues[key] is None and copies >= batch.needed and type(batch.changes[place][1]) is PutChange:
                 primary.release(key)
-                written.setdefault(batch, []).append((place, Written(record.version, len(node_ids), names)))
+                written.setdefault(batch, []).append((place, WriteOk(record.version, len(node_ids), names)))
             else:
                 primary.decided(self.writes[at], self.topology, Chosen(record, node_ids))
         for batch, outcomes in written.items():
-            safely(batch.on_outcomes, outcomes)
+            call_safely(batch.on_outcomes, outcomes)
 
     def left(self, place: int) -> None:
         """Run the full protocol for an accept that did not reach a majority."""
@@ -109,12 +99,14 @@ class PrepareRound(Round[Proposing]):
 
     def granted(self, places: list[int], node_ids: tuple[int, ...]) -> None:
         """Send the accepts of the puts whose ballots a majority has promised."""
-        next_ballots = self.context.ballots.ticks(len(places))
+        next_ballots = self.context.ballots.next_ballots(len(places))
         writes = [self.writes[at] for at in places]
         accepts = []
         for at, (batch, place), next_ballot in zip(places, writes, next_ballots, strict=True):
             key, put = batch.changes[place]
-            accepts.append(accept_after_promises(key, cast(Put, put), self.request.prepares[at].ballot, next_ballot))
+            accepts.append(
+                accept_after_promises(key, cast(PutChange, put), self.request.prepares[at].ballot, next_ballot)
+            )
         self.owner.send(accepts, writes, self.asked, self.topology)
 
     def left(self, place: int) -> None:
@@ -124,7 +116,7 @@ class PrepareRound(Round[Proposing]):
     def overdue(self, place: int) -> None:
         """Report that the write was not applied, because no accept was sent."""
         write = self.writes[place]
-        self.owner.end(write, Unavailable(write[0].needed, len(self.votes(place)), ()))
+        self.owner.end(write, ReplicasUnavailable(write[0].needed, len(self.votes(place)), ()))
 
 
 class ComparingPrepareRound(PrepareRound):
@@ -134,7 +126,7 @@ class ComparingPrepareRound(PrepareRound):
     change is applied to that. Any other key falls back to a prepare of its own, which fetches the values.
     """
 
-    _summaries: dict[int, list[Summary]]
+    _summaries: dict[int, list[RecordSummary]]
 
     def begin(self) -> None:
         """Send the prepares, and collect the summaries from the replies."""
@@ -161,7 +153,7 @@ class ComparingPrepareRound(PrepareRound):
             own = primary.prepared.own_state(prepare.key)
             prepared = prepared_from(prepare.ballot, own, [summaries[at] for summaries in replies])
             if prepared is None:
-                safely(self.left, at)
+                call_safely(self.left, at)
             elif (accept := primary.go_on_prepared(write, prepared, node_ids, self.topology)) is not None:
                 accepts.append(accept)
                 writes.append(write)

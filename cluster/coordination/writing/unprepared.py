@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections import deque
 
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import Put, is_unconditional_put
-from kvstore.cluster.protocol.retries import UNPREPARED_KEPT_MS
+from kvstore.cluster.model.changes import PutChange, is_unconditional_put
+from kvstore.cluster.protocol.retries import UNPREPARED_RETENTION_MS
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.record import ReplicaState
@@ -69,16 +69,20 @@ class UnpreparedPuts:
 
     def lower_bound(self, key: bytes, change: object, topology: Topology) -> int:
         """Return the ballot that a proposal of this change must exceed (rule 3), or NONE."""
-        if type(change) is not Put or change.request is None or not is_unconditional_put(change):
+        if type(change) is not PutChange or change.request_id is None or not is_unconditional_put(change):
             return NONE
-        if self._is_owner(key, change.request, topology):
+        if self._is_owner(key, change.request_id, topology):
             return NONE
-        return ballot_of(change.request.created_ms + FRESH_MS + 1, 0, 1)
+        return ballot_of(change.request_id.created_ms + FRESH_MS + 1, 0, 1)
 
     def may_skip_prepare(self, request: RequestId, ballot: int, own: ReplicaState | None) -> bool:
         """Apply rule 2 at the owner. `own` is what this node's replica has of the key in memory."""
         log = own.record.requests if own is not None and own.record is not None else None
-        if log is not None and log.entries and log.entries[-1].id.created_ms > request.created_ms - UNPREPARED_KEPT_MS:
+        if (
+            log is not None
+            and log.entries
+            and log.entries[-1].id.created_ms > request.created_ms - UNPREPARED_RETENTION_MS
+        ):
             return False  # It would be safe, but the recent requests would lose their results.
         return self.is_first_attempt(request) and unix_ms_of(ballot) <= request.created_ms + FRESH_MS
 

@@ -24,13 +24,19 @@ from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.coordination.writing.contention import Announcements
 from kvstore.cluster.coordination.writing.rounds import Round, Turn, messages_of, votes_of
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import Put
+from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Unavailable, Unknown, WriteOutcome, Written
+from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown, WriteOk, WriteOutcome
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, PeerResult
-from kvstore.cluster.protocol.weak_write import Outrun, Stuck, Taken, WeakWrite, is_surely_without
+from kvstore.cluster.protocol.weak_write import (
+    RestartAbove,
+    WeakWrite,
+    WriteAcknowledged,
+    WriteBlocked,
+    is_certainly_not_accepted,
+)
 from kvstore.cluster.replica.replica import Replica
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
@@ -92,7 +98,7 @@ class WeakWriter:
             batch, place = write
             key = batch.changes[place][0]
             if there < batch.needed and not batch.is_hintable:
-                tell(write, Unavailable(batch.needed, there, topology.names(alive)))
+                tell(write, ReplicasUnavailable(batch.needed, there, topology.names(alive)))
                 continue
             # A record that lies here may be stamped far ahead, by a clock that was wrong before this node last started.
             state = self._replica.peek(key)
@@ -105,10 +111,10 @@ class WeakWriter:
                 accepts.append(Accept(key, record, NONE, yielding=True))
                 accepted.append(write)
             else:
-                safely(_WeakWriting(self, write, record, topology).start, bool(there))
+                call_safely(_WeakWriting(self, write, record, topology).start, bool(there))
         for needed, (accepts, accepted) in together.items():
             for request, some in messages_of(accepts, accepted):
-                safely(_WeakRound(self, alive, topology, needed, request, some).begin)
+                call_safely(_WeakRound(self, alive, topology, needed, request, some).begin)
 
     def _is_announced(self, write: PendingWrite, record: Record, topology: Topology) -> bool:
         """Whether the key's primary knows that there are weak writes; else it is told by this one, which then goes on
@@ -125,8 +131,8 @@ class WeakWriter:
     def record_of(self, write: PendingWrite, above: int) -> Record:
         """What is written, under a new ballot above that one."""
         key, put = write[0].changes[write[1]]
-        assert type(put) is Put, "nothing else is written weakly"
-        ballot = self.context.ballots.tick(above)
+        assert type(put) is PutChange, "nothing else is written weakly"
+        ballot = self.context.ballots.next_ballot(above)
         self.in_flight[ballot] = key
         return Record(ballot, ballot, True, put.value, put.content_type, put.expires_at_ms)
 
@@ -151,7 +157,7 @@ class _WeakRound(Round[WeakWriter]):
         """As many as were asked for have them on disk. Who is merely slow was sent them; who is gone needs a hint."""
         is_anybody_gone = self.lost or not all(map(self.context.peer_health.is_writable, self.asked))
         names = self.topology.names(node_ids)
-        told: dict[ChangeBatch, list[tuple[int, Written]]] = {}
+        told: dict[ChangeBatch, list[tuple[int, WriteOk]]] = {}
         for at in places:
             if is_anybody_gone:
                 self._conversation(at, node_ids).taken()
@@ -159,9 +165,9 @@ class _WeakRound(Round[WeakWriter]):
             version = self.request.accepts[at].record.version
             (batch, place) = self.writes[at]
             del self.owner.in_flight[version]
-            told.setdefault(batch, []).append((place, Written(version, len(node_ids), names)))
+            told.setdefault(batch, []).append((place, WriteOk(version, len(node_ids), names)))
         for batch, outcomes in told.items():
-            safely(batch.on_outcomes, outcomes)
+            call_safely(batch.on_outcomes, outcomes)
 
     def left(self, place: int) -> None:
         """See Round."""
@@ -212,12 +218,12 @@ class _WeakWriting(HasDeadline):
     def heard(self, names: tuple[str, ...], lost: list[int]) -> None:
         """What the round knows that it was in: replicas have it, and from others no answer will come."""
         self._write.may_be_applied = True
-        self._write.taken.update(names)
-        self._write.lost = list(lost)
+        self._write.acknowledged_by.update(names)
+        self._write.unreachable = list(lost)
 
     def announced(self, answer: PeerResult) -> None:
         """Begins, now that the key's primary has been asked for itself, and has answered this."""
-        if not is_surely_without(answer, self._record):
+        if not is_certainly_not_accepted(answer, self._record):
             self.heard((), [])
         self.start(is_anybody_there=True)
 
@@ -233,10 +239,10 @@ class _WeakWriting(HasDeadline):
             context, self._key, self._write.run(), node_ids, until_s, self._ended, self.fell_short, self._topology
         ).start()
 
-    def _ended(self, end: Taken | Stuck | Outrun) -> None:
-        if isinstance(end, Taken):
+    def _ended(self, end: WriteAcknowledged | WriteBlocked | RestartAbove) -> None:
+        if isinstance(end, WriteAcknowledged):
             self.taken()
-        elif isinstance(end, Outrun):
+        elif isinstance(end, RestartAbove):
             self._release()
             self._set_record(self._writer.record_of(self._of, above=end.highest))
             self.start(is_anybody_there=True)
@@ -263,8 +269,8 @@ class _WeakWriting(HasDeadline):
         return tuple(
             node_id
             for node_id in self._topology.replicas_of(self._key)
-            if (not is_writable(node_id, needs_room) or node_id in write.lost)
-            and by_node_id[node_id].name not in write.taken
+            if (not is_writable(node_id, needs_room) or node_id in write.unreachable)
+            and by_node_id[node_id].name not in write.acknowledged_by
         )
 
     def _hinted(self) -> None:
@@ -273,8 +279,8 @@ class _WeakWriting(HasDeadline):
             self._acknowledge(hinted=True)
 
     def _acknowledge(self, hinted: bool = False) -> None:
-        names = tuple(sorted(self._write.taken))
-        self._tell(Written(self._write.version, len(names), names, hinted))
+        names = tuple(sorted(self._write.acknowledged_by))
+        self._tell(WriteOk(self._write.version, len(names), names, hinted))
 
     # -- too few have it, and there is no time or no way to go on ----------------------------------------------------
 
@@ -282,17 +288,17 @@ class _WeakWriting(HasDeadline):
         """What comes of it depends on what was asked for, and on what stood in its way."""
         writer = self._writer
         write = self._write
-        if write.met_wrong_clock:
+        if write.saw_future_version:
             self._is_hintable = False  # what stands in its way may win over it in the end, and it was never read
-        if write.must_be_kept and writer.hints.has_capacity(self._key, self._record):
+        if write.is_displaced and writer.hints.has_capacity(self._key, self._record):
             self._is_kept = True
             self._wait(then=self._admit)
             writer.keep_aside(self._key, self._record, self._kept_aside)
-        elif self._is_hintable and not write.must_be_kept:
+        elif self._is_hintable and not write.is_displaced:
             self._keep_sole()
         else:
             self._release()
-            self._admit(FULL if write.must_be_kept else "")
+            self._admit(FULL if write.is_displaced else "")
 
     def _kept_aside(self) -> None:
         self._release()
@@ -328,7 +334,7 @@ class _WeakWriting(HasDeadline):
         if not self._is_over:
             self._writer.context.deadlines.discard(self)
             if self._writer.may_keep_alone:
-                self._tell(Written(self._record.version, 1, self._topology.names([self._writer.own_id]), hinted=True))
+                self._tell(WriteOk(self._record.version, 1, self._topology.names([self._writer.own_id]), hinted=True))
             else:
                 self._admit_hint()
 
@@ -339,12 +345,12 @@ class _WeakWriting(HasDeadline):
 
     def _admit(self, reason: str = "") -> None:
         """Tells what is known of a write that fell short."""
-        names = tuple(sorted(self._write.taken))
+        names = tuple(sorted(self._write.acknowledged_by))
         needed = self._batch.needed
         if self._write.may_be_applied or self._is_kept:
             self._tell(Unknown(needed, len(names), names, self._record.version))
         else:
-            self._tell(Unavailable(needed, len(names), names, reason))
+            self._tell(ReplicasUnavailable(needed, len(names), names, reason))
 
     def _tell(self, outcome: WriteOutcome) -> None:
         """The first word counts: what comes of it later is nobody's news."""

@@ -13,39 +13,39 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvstore.cluster.model.locks.lease_tracker import LeaseWatch
+from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.register import MayBeChanged, Register
 from kvstore.cluster.model.locks.state import (
-    Grant,
-    Identity,
+    GrantId,
+    LockGrant,
+    LockRequest,
     LockState,
-    Wish,
-    acquired,
+    after_acquire,
+    after_expiry,
+    after_release,
+    after_renew,
     decode,
     encode,
-    expired,
-    released,
-    renewed,
 )
 
-PAUSE_S = 0.02
+RETRY_DELAY_S = 0.02
 """Between two tries of a step, after one of which nobody knows what became."""
-TRY_S_MIN = 0.001
+ATTEMPT_S_MIN = 0.001
 
-Step = Callable[[LockState, int], LockState | None]
+StateTransition = Callable[[LockState, int], LockState | None]
 
 
 class _Found:
     """The grant that a token gives back, as the last look found it; a try in doubt may have given it back already."""
 
-    def __init__(self, token: bytes, only: Identity | None) -> None:
+    def __init__(self, token: bytes, only: GrantId | None) -> None:
         self._token = token
         self._only = only
-        self._latest: Grant | None = None
-        self._before: Grant | None = None
+        self._latest: LockGrant | None = None
+        self._before: LockGrant | None = None
 
     def look(self, state: LockState) -> None:
-        grant = state.of_token(self._token)
+        grant = state.grant_for_token(self._token)
         self._latest = grant if grant is not None and self._only in (None, grant.identity) else None
 
     def doubt(self) -> None:
@@ -53,14 +53,14 @@ class _Found:
         self._before = self._latest or self._before
 
     @property
-    def grant(self) -> Grant | None:
+    def grant(self) -> LockGrant | None:
         return self._latest or self._before
 
 
-class Lock:
+class RegisterLock:
     """One lock, as one process sees it."""
 
-    def __init__(self, key: bytes, register: Register, watch: LeaseWatch) -> None:
+    def __init__(self, key: bytes, register: Register, watch: LeaseTracker) -> None:
         """key: what the watch knows the lock by."""
         self.key = key
         self._register = register
@@ -68,56 +68,58 @@ class Lock:
         self.state: LockState | None = None
         """As it was when it was last read or changed here; None before the first time."""
 
-    async def acquire(self, wish: Wish, timeout_s: float) -> Grant | None:
+    async def acquire(self, wish: LockRequest, timeout_s: float) -> LockGrant | None:
         """Takes the lock if it is free, or over; None while others hold it. Raises RegisterError.
 
         After MayBeChanged the wish may be granted, now or later: acquire() again, or release().
         """
-        over = self._watch.over(self.key)
-        state = await self._step(lambda state, now_ms: acquired(state, wish, over, now_ms), timeout_s)
-        return state.of_token(wish.token)
+        over = self._watch.expired_grants(self.key)
+        state = await self._step(lambda state, now_ms: after_acquire(state, wish, over, now_ms), timeout_s)
+        return state.grant_for_token(wish.token)
 
-    async def renew(self, token: bytes, timeout_s: float) -> Grant | None:
+    async def renew(self, token: bytes, timeout_s: float) -> LockGrant | None:
         """Begins the token's lease anew; None if it holds nothing any more. Raises RegisterError."""
-        state = await self._step(lambda state, _: renewed(state, token), timeout_s)
-        return state.of_token(token)
+        state = await self._step(lambda state, _: after_renew(state, token), timeout_s)
+        return state.grant_for_token(token)
 
-    async def release(self, token: bytes, timeout_s: float, only: Identity | None = None) -> Grant | None:
+    async def release(self, token: bytes, timeout_s: float, only: GrantId | None = None) -> LockGrant | None:
         """Gives the token's grant back, and tells which it was; None if it held nothing any more.
 
         only: this very grant, not renewed since, or none. Raises RegisterError.
         """
-        given_back, _ = await self.hand_on(token, None, timeout_s, only)
+        given_back, _ = await self.release_to_next(token, None, timeout_s, only)
         return given_back
 
-    async def hand_on(
-        self, token: bytes, heir: Wish | None, timeout_s: float, only: Identity | None = None
-    ) -> tuple[Grant | None, Grant | None]:
+    async def release_to_next(
+        self, token: bytes, heir: LockRequest | None, timeout_s: float, only: GrantId | None = None
+    ) -> tuple[LockGrant | None, LockGrant | None]:
         """Releases and grants to who is next in one change: what the token gave back, and what the heir was granted.
 
         heir: None where nobody is next. only: as in release(). Raises RegisterError.
         """
-        over = self._watch.over(self.key)
+        over = self._watch.expired_grants(self.key)
         found = _Found(token, only)
 
         def step(state: LockState, now_ms: int) -> LockState | None:
             found.look(state)
-            left = released(state, token, only)
-            return left if left is None or heir is None else acquired(left, heir, over, now_ms) or left
+            left = after_release(state, token, only)
+            return left if left is None or heir is None else after_acquire(left, heir, over, now_ms) or left
 
         state = await self._step(step, timeout_s, found.doubt)
-        return found.grant, None if heir is None else state.of_token(heir.token)
+        return found.grant, None if heir is None else state.grant_for_token(heir.token)
 
     async def expire(self, timeout_s: float) -> LockState:
         """Takes away the grants that are over, if there are any; the state then. Raises RegisterError."""
-        over = self._watch.over(self.key)
-        return await self._step(lambda state, _: expired(state, over), timeout_s)
+        over = self._watch.expired_grants(self.key)
+        return await self._step(lambda state, _: after_expiry(state, over), timeout_s)
 
-    async def look(self, timeout_s: float) -> LockState:
+    async def read_state(self, timeout_s: float) -> LockState:
         """The state now. Raises NotChanged."""
         return self._saw(decode(await self._register.read(timeout_s)))
 
-    async def _step(self, step: Step, timeout_s: float, on_doubt: Callable[[], None] | None = None) -> LockState:
+    async def _step(
+        self, step: StateTransition, timeout_s: float, on_doubt: Callable[[], None] | None = None
+    ) -> LockState:
         """The state after the step. Each of them may be tried again when nobody knows whether it was done: on_doubt."""
 
         def function(value: bytes | None, now_ms: int) -> bytes | None:
@@ -128,17 +130,17 @@ class Lock:
         ends_s = self._watch.now_s + timeout_s
         while True:
             try:
-                changed = await self._register.change(function, max(ends_s - self._watch.now_s, TRY_S_MIN))
+                changed = await self._register.change(function, max(ends_s - self._watch.now_s, ATTEMPT_S_MIN))
             except MayBeChanged:
-                if self._watch.now_s + PAUSE_S >= ends_s:
+                if self._watch.now_s + RETRY_DELAY_S >= ends_s:
                     raise
                 if on_doubt is not None:
                     on_doubt()
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
             else:
                 return self._saw(decode(changed.value))
 
     def _saw(self, state: LockState) -> LockState:
         self.state = state
-        self._watch.saw(self.key, state)
+        self._watch.observe(self.key, state)
         return state

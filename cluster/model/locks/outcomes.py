@@ -4,7 +4,7 @@ LockOutcome                     changed?
 ├── LockGranted                 yes: taken, or renewed
 ├── LockReleased                yes
 ├── LockBusy                    no: others hold it, and the wait is over
-├── LockLost                    no: the token holds nothing any more
+├── LockNotHeld                    no: the token holds nothing any more
 ├── Unavailable, Overloaded,
 │   NoDiskSpace                      no
 └── Unknown                     may be, now or later; a grant that nobody was told of is given back
@@ -17,7 +17,7 @@ from typing import Protocol
 
 import msgspec
 
-from kvstore.cluster.model.requests import NoDiskSpace, Overloaded, TimedOut, Unavailable, Unknown
+from kvstore.cluster.model.requests import NodeOverloaded, NoDiskSpace, ReplicasUnavailable, TimedOut, Unknown
 
 
 class LockGranted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
@@ -47,18 +47,18 @@ class LockBusy(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
     """How many may hold it, as those who hold it now have it."""
 
 
-class LockLost(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
+class LockNotHeld(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
     """The token holds nothing: it never did, was released, or its lease ran out and somebody noticed."""
 
 
 class LockQueued(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
     """It waits in the line of the lock's primary. Between nodes only."""
 
-    stamp: int
+    ticket: int
     """Its place: whoever has a lower one is before it, with this primary and with the next."""
 
 
-class HolderShown(msgspec.Struct, frozen=True, gc=False):
+class HolderStatus(msgspec.Struct, frozen=True, gc=False):
     """One holder, without its token."""
 
     owner: str
@@ -69,7 +69,7 @@ class HolderShown(msgspec.Struct, frozen=True, gc=False):
     renewals: int = 0
 
 
-class WaiterShown(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class WaiterStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Somebody in the line."""
 
     owner: str
@@ -79,41 +79,41 @@ class WaiterShown(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Unix time."""
 
 
-class LockShown(msgspec.Struct, frozen=True, gc=False):
+class LockStatus(msgspec.Struct, frozen=True, gc=False):
     """A lock as it stands."""
 
     name: str
     fence: int
     """The highest that was ever granted."""
     permits: int
-    holders: tuple[HolderShown, ...]
+    holders: tuple[HolderStatus, ...]
     """Empty where nobody holds it."""
     waiters: int
-    waiting: tuple[WaiterShown, ...] = ()
+    waiting: tuple[WaiterStatus, ...] = ()
     """The first of them, in their order, as far as the keeper has named them."""
 
 
-class LocksListed(msgspec.Struct, frozen=True, gc=False):
+class LockList(msgspec.Struct, frozen=True, gc=False):
     """The locks that are held, by name in byte order."""
 
-    locks: list[LockShown]
+    locks: list[LockStatus]
     next_after: str | None
     """What `after` takes for those that follow; None when these are all."""
 
 
-class Client(Protocol):
+class WaiterConnection(Protocol):
     """Whoever waits for a lock at the other end of a connection."""
 
     @property
-    def is_here(self) -> bool:
+    def is_connected(self) -> bool:
         """Whether the connection lives, as far as this node can tell."""
 
-    def when_gone(self, callback: Callable[[], None]) -> None:
+    def on_disconnect(self, callback: Callable[[], None]) -> None:
         """Calls back once when the connection ends; at once if it has."""
 
 
-LockFailure = Unavailable | Overloaded | NoDiskSpace | Unknown
+LockFailure = ReplicasUnavailable | NodeOverloaded | NoDiskSpace | Unknown
 AcquireOutcome = LockGranted | LockBusy | LockFailure
-RenewOutcome = LockGranted | LockLost | LockFailure
-ReleaseOutcome = LockReleased | LockLost | LockFailure
-LookFailure = Unavailable | Overloaded | TimedOut
+RenewOutcome = LockGranted | LockNotHeld | LockFailure
+ReleaseOutcome = LockReleased | LockNotHeld | LockFailure
+LockReadFailure = ReplicasUnavailable | NodeOverloaded | TimedOut

@@ -14,12 +14,12 @@ from typing import Protocol
 
 import msgspec
 
-Function = Callable[[bytes | None, int], bytes | None]
+RegisterFunction = Callable[[bytes | None, int], bytes | None]
 """(value or None where there is none yet, the moment of this change in Unix milliseconds) -> the new value, or None to
 leave the register as it is. Pure: it may be called more than once, on different values, for one change."""
 
 
-class Changed(msgspec.Struct, frozen=True, gc=False):
+class RegisterResult(msgspec.Struct, frozen=True, gc=False):
     """How a change ended."""
 
     value: bytes | None
@@ -38,7 +38,7 @@ class RegisterError(Exception):
 
     def __init__(self, why: object) -> None:
         super().__init__(str(why))
-        self.why = why
+        self.reason = why
         """What the medium says of it: for the replicated register an outcome of cluster/model/requests.py."""
 
 
@@ -56,5 +56,5 @@ class Register(Protocol):
     async def read(self, timeout_s: float) -> bytes | None:
         """The value, settled; None where there is none. Raises NotChanged when it can't be had in time."""
 
-    async def change(self, function: Function, timeout_s: float) -> Changed:
+    async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
         """Reads, applies the function and writes, as one atomic step. Raises NotChanged and MayBeChanged."""

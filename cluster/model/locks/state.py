@@ -36,11 +36,11 @@ RECENT_MAX = 32
 _KEY_PREFIX = b"\0lock/"
 """A key of applications has no NUL, so none of theirs is one of these, and all of these stand before theirs."""
 
-Identity = tuple[int, int]
+GrantId = tuple[int, int]
 """(fence, renewals) of a grant."""
 
 
-class Wish(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class LockRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What somebody asks for."""
 
     owner: str
@@ -52,7 +52,7 @@ class Wish(msgspec.Struct, frozen=True, array_like=True, gc=False):
     permits: Annotated[int, msgspec.Meta(ge=1, le=PERMITS_MAX)] = 1
 
 
-class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class LockGrant(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One holder's right."""
 
     owner: str
@@ -62,7 +62,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
     renewals: int = 0
 
     @property
-    def identity(self) -> Identity:
+    def identity(self) -> GrantId:
         """What changes with every grant and every renewal."""
         return self.fence, self.renewals
 
@@ -74,11 +74,11 @@ class LockState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The highest that was ever granted."""
     permits: int = 1
     """How many may hold it, as the first of those that hold it now has asked for."""
-    grants: tuple[Grant, ...] = ()
+    grants: tuple[LockGrant, ...] = ()
     recent: tuple[NonNegativeInt64, ...] = ()
     """The fences granted last, the oldest first: RECENT_MAX of them, or all."""
 
-    def of_token(self, token: bytes) -> Grant | None:
+    def grant_for_token(self, token: bytes) -> LockGrant | None:
         """The grant that this token proves."""
         return next((grant for grant in self.grants if grant.token == token), None)
 
@@ -103,7 +103,7 @@ def lock_key(name: str) -> bytes:
     return _KEY_PREFIX + name.encode()
 
 
-def name_of_lock(key: bytes) -> str:
+def lock_name_of(key: bytes) -> str:
     """The name of the lock whose register has this key."""
     return key[len(_KEY_PREFIX) :].decode()
 
@@ -123,50 +123,50 @@ def encode(state: LockState) -> bytes:
     return _encoder.encode(state)
 
 
-def acquired(state: LockState, wish: Wish, over: Collection[Identity], now_ms: int) -> LockState | None:
+def after_acquire(state: LockState, wish: LockRequest, over: Collection[GrantId], now_ms: int) -> LockState | None:
     """The state once the wish is granted; None while others hold all there is, or hold it with other permits.
 
     over: the grants whose lease is known to be over; those of them that still stand are taken away, the wish's own too.
     A wish that was granted before, and not lost since, keeps its grant: asking twice takes no second permit. Its lease
     begins anew, for whoever asks again counts from then, and others may have watched the grant for a while.
     """
-    own = state.of_token(wish.token)
+    own = state.grant_for_token(wish.token)
     if own is not None and own.identity not in over:
-        return renewed(state, wish.token)
+        return after_renew(state, wish.token)
     grants = tuple(grant for grant in state.grants if grant.identity not in over)
     permits = state.permits if grants else wish.permits
     if len(grants) >= permits or permits != wish.permits:
         return None
     fence = max(state.fence + 1, now_ms)
-    grant = Grant(wish.owner, wish.token, fence, wish.ttl_ms)
+    grant = LockGrant(wish.owner, wish.token, fence, wish.ttl_ms)
     return LockState(fence, permits, (*grants, grant), (*state.recent, fence)[-RECENT_MAX:])
 
 
-def renewed(state: LockState, token: bytes) -> LockState | None:
+def after_renew(state: LockState, token: bytes) -> LockState | None:
     """The state once the token's grant is renewed; None if it holds nothing."""
-    grant = state.of_token(token)
+    grant = state.grant_for_token(token)
     if grant is None:
         return None
     anew = msgspec.structs.replace(grant, renewals=grant.renewals + 1)
-    return _holding(state, tuple(anew if one is grant else one for one in state.grants))
+    return _with_grants(state, tuple(anew if one is grant else one for one in state.grants))
 
 
-def released(state: LockState, token: bytes, only: Identity | None = None) -> LockState | None:
+def after_release(state: LockState, token: bytes, only: GrantId | None = None) -> LockState | None:
     """The state once the token's grant is given back; None if it holds nothing. The fence stays.
 
     only: give it back if it is this very grant, not renewed since.
     """
-    grant = state.of_token(token)
+    grant = state.grant_for_token(token)
     if grant is None or only not in (None, grant.identity):
         return None
-    return _holding(state, tuple(one for one in state.grants if one is not grant))
+    return _with_grants(state, tuple(one for one in state.grants if one is not grant))
 
 
-def expired(state: LockState, over: Collection[Identity]) -> LockState | None:
+def after_expiry(state: LockState, over: Collection[GrantId]) -> LockState | None:
     """The state without those of its grants whose lease is known to be over; None if it has none of them."""
     grants = tuple(grant for grant in state.grants if grant.identity not in over)
-    return _holding(state, grants) if len(grants) < len(state.grants) else None
+    return _with_grants(state, grants) if len(grants) < len(state.grants) else None
 
 
-def _holding(state: LockState, grants: tuple[Grant, ...]) -> LockState:
+def _with_grants(state: LockState, grants: tuple[LockGrant, ...]) -> LockState:
     return LockState(state.fence, state.permits, grants, state.recent)

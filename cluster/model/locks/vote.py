@@ -23,7 +23,7 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """JSON."""
 
 
-class Decision(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class VoteDecision(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What was decided."""
 
     winner: Proposal
@@ -31,16 +31,16 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """When, in Unix milliseconds, by the clock of the node that carried the change through."""
 
 
-class Voted(msgspec.Struct, frozen=True, gc=False):
+class VoteOutcome(msgspec.Struct, frozen=True, gc=False):
     """The answer to a proposal."""
 
-    decision: Decision
+    decision: VoteDecision
     is_new: bool
     """Whether this very proposal decided the vote; False where it was decided before."""
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Decision)
+_decoder = msgspec.msgpack.Decoder(VoteDecision)
 
 
 def vote_key(name: str) -> bytes:
@@ -54,17 +54,17 @@ class Vote:
     def __init__(self, register: Register) -> None:
         self._register = register
 
-    async def propose(self, proposal: Proposal, timeout_s: float) -> Voted:
+    async def propose(self, proposal: Proposal, timeout_s: float) -> VoteOutcome:
         """Decides the vote, if nobody has. Raises RegisterError; proposing again after MayBeChanged does no harm."""
 
         def decide(value: bytes | None, now_ms: int) -> bytes | None:
-            return _encoder.encode(Decision(proposal, now_ms)) if value is None else None
+            return _encoder.encode(VoteDecision(proposal, now_ms)) if value is None else None
 
         changed = await self._register.change(decide, timeout_s)
         assert changed.value is not None, "a register that was left alone held a decision"
-        return Voted(_decoder.decode(changed.value), changed.is_new)
+        return VoteOutcome(_decoder.decode(changed.value), changed.is_new)
 
-    async def decision(self, timeout_s: float) -> Decision | None:
+    async def decision(self, timeout_s: float) -> VoteDecision | None:
         """What was decided; None while nothing is. Raises NotChanged."""
         value = await self._register.read(timeout_s)
         return None if value is None else _decoder.decode(value)

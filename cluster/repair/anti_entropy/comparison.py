@@ -39,7 +39,7 @@ from kvstore.cluster.repair.anti_entropy.differences import (
 from kvstore.cluster.repair.anti_entropy.peer_session import Asking, Compare
 from kvstore.cluster.repair.anti_entropy.stats import Ledger
 from kvstore.cluster.replica.hash_trees import LEAVES, MASK, pack, row_pages, unpack
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary, StorageError
 
@@ -92,7 +92,7 @@ class Comparing:
         differing = [partition for partition in told.differing if partition in set(partitions)]
         self._parts.context.random.shuffle(differing)  # whoever else compares with that peer begins elsewhere
         found = Found(left_out=set(differing))
-        floors = dict(told.floors)
+        floors = dict(told.watermarks)
         while differing and not asking.is_vain and len(found.differences) < KEYS_PER_BATCH:
             some = differing[:PARTITIONS_TOGETHER]
             differing = differing[PARTITIONS_TOGETHER:]
@@ -118,7 +118,7 @@ class Comparing:
         answer = await asking.compare(request)
         if not isinstance(answer, RootsCompared):
             return None
-        for partition, floor in answer.floors:
+        for partition, floor in answer.watermarks:
             if partition in partitions and floor > floors.get(partition, NONE):
                 self._on_higher_floor(partition, floor)
         return answer
@@ -162,7 +162,7 @@ class Comparing:
             is_complete = is_complete and is_all
             found.extend(one for one in differing if not is_covered(one, floor, now_ms))
 
-        await work_on_all(runs(leaves), compare, RUNS_AT_ONCE)
+        await for_each_concurrently(runs(leaves), compare, RUNS_AT_ONCE)
         return is_complete
 
     async def _compare_run(self, asking: Asking, first: int, count: int) -> tuple[list[Difference], bool]:
@@ -225,7 +225,7 @@ class Comparing:
             self._ledger.compared(request.node_id, set(request.differed), now_s)
         trees = self._parts.trees
         floors = self._parts.watermarks.gc_watermarks
-        told = dict(request.floors)
+        told = dict(request.watermarks)
         asked = [partition for partition, _ in request.roots]
         for partition in asked:
             if told.get(partition, NONE) > floors.get(partition, NONE):

@@ -20,7 +20,7 @@ from kvstore.cluster.repair.anti_entropy.comparison import Comparing, Found, OnH
 from kvstore.cluster.repair.anti_entropy.peer_session import Asking, Compare
 from kvstore.cluster.repair.anti_entropy.reconciler import SECOND_LOOK_S, Mending
 from kvstore.cluster.repair.anti_entropy.stats import Ledger, Tally
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.runtime.tasks import call_safely
 
 INTERVAL_S = 5.0
 """Between two comparisons with a peer, unless it is set."""
@@ -71,7 +71,7 @@ class AntiEntropy:
             await asyncio.sleep(self._interval_s * (0.75 + self._random.random() / 2))
             for member in self._parts.topology().members:
                 if member.node_id != self._parts.node_id:
-                    safely(self._take_turn, member.node_id)
+                    call_safely(self._take_turn, member.node_id)
 
     def _take_turn(self, node_id: int) -> None:
         if (

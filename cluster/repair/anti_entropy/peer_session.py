@@ -6,7 +6,7 @@ import msgspec
 
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import send_request
-from kvstore.cluster.protocol.messages import Accept, Held, NoReply, PeerResult, Read, Request
+from kvstore.cluster.protocol.messages import Accept, NoReply, PeerRequest, PeerResult, ReadRecord, RecordReply
 from kvstore.cluster.protocol.repair_messages import CompareEntries, CompareLeaves, CompareRoots
 from kvstore.cluster.repair.anti_entropy.stats import Tally
 
@@ -46,7 +46,7 @@ class Asking:
         )
         return answer
 
-    async def there(self, request: Read | Accept) -> PeerResult:
+    async def there(self, request: ReadRecord | Accept) -> PeerResult:
         """Asks the peer's replica."""
         answer = await self._ask(request)
         self.tally.record_bytes += (
@@ -54,13 +54,13 @@ class Asking:
         )
         return answer
 
-    async def here(self, request: Read | Accept) -> PeerResult:
+    async def here(self, request: ReadRecord | Accept) -> PeerResult:
         """Asks this node's own replica, as anybody would."""
         return await send_request(
             self._context.transport, self._own_id, self._context.for_epoch(self._epoch, request), ANSWER_S
         )
 
-    async def _ask(self, request: Request) -> PeerResult:
+    async def _ask(self, request: PeerRequest) -> PeerResult:
         answer = await send_request(
             self._context.transport, self.node_id, self._context.for_epoch(self._epoch, request), ANSWER_S
         )
@@ -68,6 +68,6 @@ class Asking:
         return answer
 
 
-def _value_bytes(message: Request | PeerResult) -> int:
-    record = message.record if isinstance(message, Accept | Held) else None
+def _value_bytes(message: PeerRequest | PeerResult) -> int:
+    record = message.record if isinstance(message, Accept | RecordReply) else None
     return len(record.value or b"") if record is not None else 0

@@ -17,10 +17,18 @@ from enum import Enum, auto
 
 from kvstore.cluster.coordination.reading.read_repair import clear_promise
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.protocol.messages import Accept, Accepted, Held, Outcome, Read, Refused, Settled
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    Accepted,
+    ChangeOutcome,
+    ReadBackResult,
+    ReadRecord,
+    RecordReply,
+    Refused,
+)
 from kvstore.cluster.repair.anti_entropy.differences import Difference, ballot_of
 from kvstore.cluster.repair.anti_entropy.peer_session import Asking
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.fences import fences_digest
@@ -93,13 +101,13 @@ class Mending:
         async def clear(key: bytes) -> None:
             if clock.monotonic_s() >= until_s:
                 return
-            ended: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+            ended: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
             clear_promise(self._parts.context, topology, key, stuck[key], ended.set_result)
-            if isinstance(await ended, Settled):
+            if isinstance(await ended, ReadBackResult):
                 asking.tally.keys_cleared += 1
                 left.discard(key)
 
-        await work_on_all(stuck, clear, CLEARINGS_AT_ONCE)
+        await for_each_concurrently(stuck, clear, CLEARINGS_AT_ONCE)
         return left
 
 
@@ -128,12 +136,12 @@ class _Mended:
             self.end = _End.LEFT
             return
         is_value_here = is_newer_here or difference.is_of_fences
-        here = await asking.here(Read(self.key, value=is_value_here))
-        if isinstance(here, Held) and not _is_still(here, difference.here):
+        here = await asking.here(ReadRecord(self.key, value=is_value_here))
+        if isinstance(here, RecordReply) and not _is_still(here, difference.here):
             self.end = _End.VANISHED
             return
-        there = await asking.there(Read(self.key, value=not is_value_here))
-        if not isinstance(here, Held) or not isinstance(there, Held):
+        there = await asking.there(ReadRecord(self.key, value=not is_value_here))
+        if not isinstance(here, RecordReply) or not isinstance(there, RecordReply):
             self.end = _End.LEFT
         elif not _is_still(there, difference.there):
             self.end = _End.VANISHED
@@ -184,7 +192,7 @@ class _Mended:
             self.end = _End.VANISHED if any(isinstance(answer, Refused) for answer in answers) else _End.LEFT
 
 
-def _is_still(held: Held, row: RowSummary | None) -> bool:
+def _is_still(held: RecordReply, row: RowSummary | None) -> bool:
     """Whether the replica holds what the row said."""
     record = held.record
     here = (NONE, 0) if record is None else (record.ballot, fences_digest(record.fences))

@@ -15,8 +15,8 @@ import structlog
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.monitors.disk import SpaceReclaimer
-from kvstore.cluster.protocol.messages import PeerReply, PeerResult, Request, Respond, Unhealthy
-from kvstore.cluster.protocol.repair_messages import Confirm, Gate, Gated, Purge, Purged
+from kvstore.cluster.protocol.messages import PeerReply, PeerRequest, PeerResult, Respond, Unhealthy
+from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
 from kvstore.cluster.repair.anti_entropy.comparison import Comparing
 from kvstore.cluster.repair.anti_entropy.peer_session import Asking
 from kvstore.cluster.repair.anti_entropy.stats import Tally
@@ -105,7 +105,7 @@ class Floors:
         A restart forgets the seals, but the other replicas may still purge up to such a floor.
         """
         context = self._parts.context
-        return context.ballots.since(int((context.clock.monotonic_s() - self._purgeable_at_start_s) * 1000))
+        return context.ballots.ballot_at_age(int((context.clock.monotonic_s() - self._purgeable_at_start_s) * 1000))
 
     def _floor(self) -> int | None:
         """The ballot to raise a floor to: no two nodes ever take the same."""
@@ -129,12 +129,12 @@ class Floors:
             raise _HeldBack(CHANGING)
         members = list(topology.by_node_id)
         self._refuse_without(members)
-        if not await self._gate(members, Gate(partition, floor)):
+        if not await self._gate(members, RaiseBarrier(partition, floor)):
             return 0
         for node_id in node_ids:
             if node_id != parts.node_id:
                 await self._compare(node_id, partition, floor)
-        await self._gate(members, Confirm(partition, floor))
+        await self._gate(members, ConfirmBarrier(partition, floor))
         if parts.topology() is not topology:
             raise _HeldBack(CHANGING)
         return await self._purge(node_ids, Purge(partition, floor))
@@ -145,11 +145,11 @@ class Floors:
         if away:
             raise _HeldBack(f"{', '.join(away)} can't be asked: away, or unfit")
 
-    async def _gate(self, members: list[int], request: Gate | Confirm) -> int:
+    async def _gate(self, members: list[int], request: RaiseBarrier | ConfirmBarrier) -> int:
         """Puts the gate up everywhere, or asks whether it has held; how many rows would go."""
         purgeable = 0
         for node_id, answer in (await self._ask(members, request, ANSWER_S)).items():
-            if not isinstance(answer, Gated):
+            if not isinstance(answer, BarrierReply):
                 raise _HeldBack(f"{self._name(node_id)} {_words(answer)}")
             if not answer.is_clear:
                 raise _HeldBack(f"{self._name(node_id)}: {answer.reason}")
@@ -181,7 +181,7 @@ class Floors:
                 rows = answer.rows
         return rows
 
-    async def _ask(self, node_ids: Iterable[int], request: Request, timeout_s: float) -> dict[int, PeerResult]:
+    async def _ask(self, node_ids: Iterable[int], request: PeerRequest, timeout_s: float) -> dict[int, PeerResult]:
         """Sends one request to all of them at once; what has not come in time is lost."""
         return await broadcast(self._parts.context.transport, dict.fromkeys(node_ids, request), timeout_s)
 
@@ -210,17 +210,17 @@ class FloorMember:
         self.purged = 0
         """Rows that went for good since this node started."""
 
-    def handle(self, request: Gate | Confirm | Purge, respond: Respond, token: int) -> None:
+    def handle(self, request: RaiseBarrier | ConfirmBarrier | Purge, respond: Respond, token: int) -> None:
         """Answers one step; respond(token, reply) follows."""
         reason = self._why_not(request)
         if reason is not None:
             respond(token, Unhealthy(reason))
-        elif isinstance(request, Gate):
+        elif isinstance(request, RaiseBarrier):
             self._gate(request, respond, token)
-        elif isinstance(request, Confirm):
+        elif isinstance(request, ConfirmBarrier):
             commits = self._parts.commits  # what is being kept aside is noted once it is on disk
             commits.on_durable(commits.ticket, lambda: respond(token, self._confirm(request)))
-        elif not self._may_purge(request.partition, request.floor):
+        elif not self._may_purge(request.partition, request.watermark):
             respond(token, Unhealthy("it can't say any more that it holds what it was compared with"))
         else:
             self._parts.tasks.spawn(self._purge(request, respond, token), "purge")
@@ -245,11 +245,11 @@ class FloorMember:
         if self._gates.is_active:
             self._gates.note_write(partition, version, "a write as old as the floor is being kept")
 
-    def _why_not(self, request: Gate | Confirm | Purge) -> str | None:
+    def _why_not(self, request: RaiseBarrier | ConfirmBarrier | Purge) -> str | None:
         parts = self._parts
         if not 0 <= request.partition < parts.topology().partitions:
             return f"there is no partition {request.partition}"
-        if unix_ms_of(request.floor) >= parts.context.ballots.now_ms():
+        if unix_ms_of(request.watermark) >= parts.context.ballots.now_ms():
             return "the floor lies ahead of this node's clock"
         if parts.topology().change is not None and not isinstance(request, Purge):
             return CHANGING
@@ -257,20 +257,20 @@ class FloorMember:
 
     # -- the gate ----------------------------------------------------------------------------------------------------
 
-    def _gate(self, gate: Gate, respond: Respond, token: int) -> None:
+    def _gate(self, gate: RaiseBarrier, respond: Respond, token: int) -> None:
         parts = self._parts
         now_s = parts.context.clock.monotonic_s()
-        parts.context.ballots.absorb(gate.floor)
+        parts.context.ballots.absorb(gate.watermark)
         self._gates.expire(now_s)
-        self._gates.open(gate.partition, gate.floor, now_s)
+        self._gates.open(gate.partition, gate.watermark, now_s)
         parts.tasks.spawn(self._answer_gate(gate, respond, token), "answer at a gate")
 
-    async def _answer_gate(self, gate: Gate, respond: Respond, token: int) -> None:
+    async def _answer_gate(self, gate: RaiseBarrier, respond: Respond, token: int) -> None:
         # What is being kept aside at this moment is known of only once it is on disk.
         await self._parts.commits.wait(self._parts.commits.ticket)
         await self._parts.ballots_durable()
         partition = gate.partition
-        floor = gate.floor
+        floor = gate.watermark
         reason = self._why_not_clear(partition, floor)
         purgeable = 0
         if reason is None and self._parts.holds_partition(partition):
@@ -279,19 +279,19 @@ class FloorMember:
                 purgeable = len(await self._parts.engine.purgeable(*places, floor, unix_ms_of(floor)))
             except StorageError as error:
                 reason = str(error)
-        respond(token, Gated(reason is None, reason or "", purgeable))
+        respond(token, BarrierReply(reason is None, reason or "", purgeable))
 
-    def _confirm(self, confirm: Confirm) -> PeerReply:
+    def _confirm(self, confirm: ConfirmBarrier) -> PeerReply:
         partition = confirm.partition
-        floor = confirm.floor
+        floor = confirm.watermark
         reason = self._why_not_clear(partition, floor)
         if reason is not None:
-            return Gated(False, reason)
+            return BarrierReply(False, reason)
         if self._parts.holds_partition(partition):
             self._gates.commit(partition, floor)
         else:
             self._gates.cancel(partition)
-        return Gated(True)
+        return BarrierReply(True)
 
     def _why_not_clear(self, partition: int, floor: int) -> str | None:
         """Why this member can't say that the gate has held and nothing as old is owed to anybody."""
@@ -315,7 +315,7 @@ class FloorMember:
 
     async def _purge(self, purge: Purge, respond: Respond, token: int) -> None:
         partition = purge.partition
-        floor = purge.floor
+        floor = purge.watermark
         self._purging.add(partition)
         try:
             rows, _ = await self._parts.replica.partitions.purge(partition, floor, unix_ms_of(floor))

@@ -19,7 +19,7 @@ from msgspec import UNSET, msgpack
 from kvstore import values
 from kvstore.api.idempotency import legacy
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
-from kvstore.cluster.model.operations import Add, Append, Edit, Get, Set, Touch
+from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, SetAction, TouchAction
 from kvstore.cluster.model.requests import ConditionKind
 from kvstore.errors import BadRequest, OutcomeUnknown
 
@@ -40,7 +40,7 @@ def fingerprint(kind: str, *parts: object) -> bytes:
 
 
 def atomic_write_fingerprint(
-    edits: Iterable[tuple[bytes, Edit]], preconditions: legacy.Preconditions | None = None
+    edits: Iterable[tuple[bytes, AtomicOperation]], preconditions: legacy.Preconditions | None = None
 ) -> bytes:
     """Fingerprint an atomic write. A single-key write equals the transaction that contains only that operation."""
     headers = preconditions and [sorted(one) if isinstance(one, frozenset) else one for one in preconditions]
@@ -63,27 +63,27 @@ def http_request_fingerprint(request: legacy.HttpRequest) -> bytes:
     return fingerprint("http", method, ascii(path), ascii(lock_token), page, body)
 
 
-def _edit_fields(key: bytes, edit: Edit) -> tuple[object, ...]:
+def _edit_fields(key: bytes, edit: AtomicOperation) -> tuple[object, ...]:
     condition = _CONDITIONS[edit.condition.kind], edit.condition.version
     fence = None if edit.fence is None else (edit.fence.lock, edit.fence.number)
     return key, _action_fields(edit), condition, edit.equals, fence, edit.ttl_ms
 
 
-def _action_fields(edit: Edit) -> tuple[object, ...]:
+def _action_fields(edit: AtomicOperation) -> tuple[object, ...]:
     match action := edit.action:
         case None:
             return ("compare",)
-        case Get():
+        case GetAction():
             return ("get",)
-        case Set(value=None):
+        case SetAction(value=None):
             return ("delete",)
-        case Set():
-            return "getset" if action.tells_old else "put", action.value, action.content_type, action.keeps_ttl
-        case Add():
-            return "incr", action.by, action.least, action.most
-        case Append():
+        case SetAction():
+            return "getset" if action.returns_old else "put", action.value, action.content_type, action.keeps_ttl
+        case AddAction():
+            return "incr", action.by, action.minimum, action.maximum
+        case AppendAction():
             return "append", action.value, action.content_type
-        case Touch():
+        case TouchAction():
             return ("touch",)
 
 

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from msgspec import msgpack
 
-from kvstore.cluster.model.operations import Add, Append, Edit, Get, Set, Touch
-from kvstore.cluster.model.requests import Condition, ConditionKind, Fence, ReadRequest, WriteRequest
+from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, SetAction, TouchAction
+from kvstore.cluster.model.requests import Condition, ConditionKind, FencingToken, ReadRequest, WriteRequest
 from kvstore.errors import BadFence, KvstoreError, NeedsStrong, TooLarge
 
 LEVELS = ("strong", "weak", "eventual")
@@ -40,7 +40,7 @@ _ERROR_NAMES: dict[type, str] = {TooLarge: "TooLarge", BadFence: "BadFence", Nee
 
 Preconditions = tuple[frozenset[int] | str | None, int | None, frozenset[int] | str | None]
 """If-Match, If-Unmodified-Since and If-None-Match, for a request whose headers are more than one simple condition."""
-Step = tuple[bytes, Edit, Mapping[str, Any]]
+Step = tuple[bytes, AtomicOperation, Mapping[str, Any]]
 """A key, its edit, and the fields that locate the step in an error."""
 
 
@@ -58,7 +58,7 @@ class HttpRequest(NamedTuple):
 # -- the cluster -------------------------------------------------------------------------------------------------------
 
 
-def cluster_write(key: bytes, edit: Edit, preconditions: Preconditions | None, value_limit: int) -> bytes:
+def cluster_write(key: bytes, edit: AtomicOperation, preconditions: Preconditions | None, value_limit: int) -> bytes:
     """Fingerprint a single-key write as a node with this value limit did."""
     text = "None"
     if preconditions is not None:
@@ -67,14 +67,14 @@ def cluster_write(key: bytes, edit: Edit, preconditions: Preconditions | None, v
     return _hash_msgpack((key, _edit_array(edit, value_limit), text))
 
 
-def cluster_transaction(edits: Sequence[tuple[bytes, Edit]], value_limit: int) -> bytes:
+def cluster_transaction(edits: Sequence[tuple[bytes, AtomicOperation]], value_limit: int) -> bytes:
     """Fingerprint a transaction as a node with this value limit did."""
     return _hash_msgpack([(key, _edit_array(edit, value_limit)) for key, edit in edits])
 
 
-def value_limits(edits: Sequence[tuple[bytes, Edit]]) -> Sequence[int]:
+def value_limits(edits: Sequence[tuple[bytes, AtomicOperation]]) -> Sequence[int]:
     """Return the value limits to try. The list is empty if there is no append, because only appends hashed it."""
-    if not any(isinstance(edit.action, Append) for _, edit in edits):
+    if not any(isinstance(edit.action, AppendAction) for _, edit in edits):
         return ()
     size = sum(1024 + len(key) + len(edit.equals or getattr(edit.action, "value", None) or b"") for key, edit in edits)
     return _USUAL_VALUE_LIMITS[: max(1, _HASHED_BYTES_MAX // size)]
@@ -139,7 +139,7 @@ def _step_array(step: Step) -> tuple[object, ...]:
     return key, _edit_array(edit, DEFAULT_VALUE_LIMIT), location
 
 
-def _edit_array(edit: Edit, value_limit: int) -> tuple[object, ...]:
+def _edit_array(edit: AtomicOperation, value_limit: int) -> tuple[object, ...]:
     action = None
     if edit.action is not None:
         _, tag, fields = _action(edit.action, value_limit)
@@ -149,19 +149,21 @@ def _edit_array(edit: Edit, value_limit: int) -> tuple[object, ...]:
     return 4, action, condition, edit.equals, fence, edit.ttl_ms, 0, 0
 
 
-def _action(action: Get | Set | Add | Append | Touch, value_limit: int) -> tuple[str, int, dict[str, object]]:
+def _action(
+    action: GetAction | SetAction | AddAction | AppendAction | TouchAction, value_limit: int
+) -> tuple[str, int, dict[str, object]]:
     """Return the class name, the msgpack tag and the fields that the action had."""
     match action:
-        case Get():
+        case GetAction():
             return "Get", 1, {}
-        case Set():
-            flags = {"keeps_ttl": action.keeps_ttl, "tells_old": action.tells_old}
+        case SetAction():
+            flags = {"keeps_ttl": action.keeps_ttl, "tells_old": action.returns_old}
             return "Set", 2, {"value": action.value, "content_type": action.content_type, **flags}
-        case Add():
-            return "Add", 3, {"by": action.by, "least": action.least, "most": action.most}
-        case Append():
+        case AddAction():
+            return "Add", 3, {"by": action.by, "least": action.minimum, "most": action.maximum}
+        case AppendAction():
             return "Append", 4, {"value": action.value, "content_type": action.content_type, "bytes_max": value_limit}
-        case Touch():
+        case TouchAction():
             return "Touch", 5, {}
 
 
@@ -218,7 +220,7 @@ def _condition_text(condition: Condition) -> str:
     return f"Condition(kind=<ConditionKind.{name}: {number}>, version={condition.version})"
 
 
-def _fence_text(fence: Fence | None) -> str:
+def _fence_text(fence: FencingToken | None) -> str:
     return "None" if fence is None else f"Fence(lock={fence.lock!a}, number={fence.number!a})"
 
 

@@ -14,7 +14,7 @@ from kvstore.backends.engines.transactions import OptimisticTransaction
 from kvstore.backends.local_ops import ValidatedOp
 from kvstore.backends.store import BatchResults
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import Set
+from kvstore.cluster.model.operations import SetAction
 from kvstore.errors import KvstoreError, OutcomeUnknown, TooLarge, Unavailable
 
 Chunk = tuple[int, ...]
@@ -108,7 +108,7 @@ class EngineBatch:
 
 def _cost(step: ValidatedOp) -> tuple[int, int]:
     """How many keys of the engine it touches, and about how many bytes it sends."""
-    action = step.edit.action if isinstance(step.edit.action, Set) else Set(None)
+    action = step.edit.action if isinstance(step.edit.action, SetAction) else SetAction(None)
     has_metadata = action.content_type != DEFAULT_CONTENT_TYPE or step.edit.ttl_ms > 0
     keys = 1 + has_metadata + (step.edit.fence is not None)
     return keys, keys * len(step.key) + len(action.value or b"")

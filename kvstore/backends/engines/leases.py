@@ -11,7 +11,7 @@ from functools import partial
 from kvstore.api.limits import TTL_S_MIN
 from kvstore.backends.engines.calls import EngineCall, map_concurrently
 from kvstore.backends.engines.server_clock import wall_ms
-from kvstore.cluster.model.intents import VERDICT_KEPT_MS
+from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
 from kvstore.errors import Unsupported
 
 RECORD_LEASE_REUSE_S = 10.0
@@ -60,7 +60,7 @@ class LeaseCache:
         self._shared_uses += 1
         if (now_s := time.monotonic()) >= self._shared_until_s or self._shared_uses > LEASE_KEYS_MAX:
             self._shared_uses = 1  # Concurrent writes keep using a full lease until the new one is granted.
-            lease = await call.retry(call.engine.lease, VERDICT_KEPT_MS / 1000 + RECORD_LEASE_REUSE_S)
+            lease = await call.retry(call.engine.lease, OUTCOME_RETENTION_MS / 1000 + RECORD_LEASE_REUSE_S)
             self._shared = lease.id
             self._shared_until_s = now_s + RECORD_LEASE_REUSE_S
         return self._shared

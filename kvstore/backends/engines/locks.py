@@ -20,7 +20,7 @@ from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import PAUSE_S_MAX, RETRYABLE_ERRORS, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, Write
 from kvstore.backends.engines.reads import scan_all, wall_ms
-from kvstore.cluster.model.locks.state import Grant, LockState, Wish, acquired
+from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, after_acquire
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable
 from kvstore.values import Holder, LockInfo
 
@@ -76,7 +76,7 @@ async def list_held_locks(call: EngineCall, prefix: bytes) -> list[LockInfo]:
 class EngineLockWaiter:
     """One wish for a lock, until it is granted or given up."""
 
-    def __init__(self, call: EngineCall, name: str, request: Wish, wait_s: float, *, was_reached: bool) -> None:
+    def __init__(self, call: EngineCall, name: str, request: LockRequest, wait_s: float, *, was_reached: bool) -> None:
         self.was_reached = was_reached
         """Whether the engine is known to exist at its address. Only then does the wait go on through an outage."""
         self._call = call
@@ -92,7 +92,7 @@ class EngineLockWaiter:
         self._changed_keys: asyncio.Queue[bytes] = asyncio.Queue()
         self._watch_task: asyncio.Task[None] | None = None
 
-    async def acquire(self) -> Grant:
+    async def acquire(self) -> LockGrant:
         """Raises LockHeld when the wait is over, and other KvstoreErrors. give_up() is to follow any of them."""
         try:
             with self._call.writing():
@@ -124,7 +124,7 @@ class EngineLockWaiter:
     def _remaining_s(self) -> float:
         return self._deadline_s - time.monotonic()
 
-    async def _step(self) -> Grant | LockHeld | None:
+    async def _step(self) -> LockGrant | LockHeld | None:
         """Looks at the lock, and does what is next."""
         found = await self._call.retry(scan_all, self._engine, *layout.key_range(self._state_key))
         lock = LockSnapshot(self._name, found.cells)
@@ -133,7 +133,7 @@ class EngineLockWaiter:
         if self._claim_key in lock.held:  # by a commit whose answer was lost
             return lock.held[self._claim_key]
         ahead = [*takewhile(self._claim_key.__ne__, lock.queue)]
-        if not ahead and (state := acquired(lock.state, self._request, lock.ended_grants, wall_ms())):
+        if not ahead and (state := after_acquire(lock.state, self._request, lock.ended_grants, wall_ms())):
             return state.grants[-1] if await self._commit(lock, self._request.ttl_ms / 1000, state) else None
         if self._remaining_s <= 0:
             return await self._lock_held_error(lock)

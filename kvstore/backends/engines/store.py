@@ -37,7 +37,7 @@ from kvstore.backends.version_filter import VersionFilter, record_in_session
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import vote
-from kvstore.cluster.model.locks.state import Wish, token_digest
+from kvstore.cluster.model.locks.state import LockRequest, token_digest
 from kvstore.errors import BadRequest, KvstoreError, LockHeld, OutcomeUnknown, TooLarge, Unsupported
 
 REVISION_MAX = 1 << 48
@@ -246,7 +246,9 @@ class EngineStore:
             return None
         for step in planned:
             match step.edit.action:
-                case edits.Get() | edits.Set(tells_old=True):  # values are not stored a second time unasked
+                case (
+                    edits.GetAction() | edits.SetAction(returns_old=True)
+                ):  # values are not stored a second time unasked
                     return IdempotencyRecord()
         return IdempotencyRecord(secrets.token_hex(16), _fingerprints_of(planned), is_generated=True)
 
@@ -279,7 +281,7 @@ class EngineStore:
         token = secrets.token_hex(24)
         call = self._call(timeout_s)
         ttl_ms = validation.lease_ms(ttl_s * 1000)
-        wish = Wish(validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits))
+        wish = LockRequest(validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits))
         name = validation.lock_name(name.encode())
         wait_s = validation.total_wait_s(wait_s)
         wait = locks.EngineLockWaiter(call, name, wish, wait_s, was_reached=self._has_locked)
@@ -327,18 +329,18 @@ class EngineStore:
         proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
         key = _vote_key(name)
         call = self._call(timeout_s)
-        ours = vote.Decision(proposal, wall_ms())
+        ours = vote.VoteDecision(proposal, wall_ms())
         with call.writing():
             while (found := await call.read_cell(key)) is None:
                 if await call.commit({key: 0}, [Write(key, msgspec.json.encode(ours))]):
                     return local_ops.vote_result(name, ours, True)
-        decided = layout.decode(found, vote.Decision)
+        decided = layout.decode(found, vote.VoteDecision)
         return local_ops.vote_result(name, decided, call.is_outcome_unknown and decided == ours)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """What the vote decided; None while nothing is."""
         found = await self._call(timeout_s, is_read=True).read_cell(_vote_key(name))
-        return None if found is None else local_ops.vote_result(name, layout.decode(found, vote.Decision), False)
+        return None if found is None else local_ops.vote_result(name, layout.decode(found, vote.VoteDecision), False)
 
     # ---------------------------------------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ from kvstore.backends.engines.reads import build_records
 from kvstore.backends.local_ops import ValidatedOp
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import LockState
-from kvstore.cluster.model.operations import Edit, Set
+from kvstore.cluster.model.operations import AtomicOperation, SetAction
 from kvstore.cluster.model.requests import ALWAYS, ConditionKind
 from kvstore.storage.ballot import BALLOT_MAX, NONE, version_text
 from kvstore.storage.record import Record
@@ -36,22 +36,22 @@ _PENDING_TEXT = version_text(PENDING)
 _ABSENT = Record(NONE, NONE, False, None)
 
 
-def may_change(edit: Edit) -> bool:
+def may_change(edit: AtomicOperation) -> bool:
     """Whether it is more than a read: a change, or one under a fence that is to be remembered."""
     return edit.writes or edit.fence is not None
 
 
-def is_blind(edit: Edit) -> bool:
+def is_blind(edit: AtomicOperation) -> bool:
     """Whether it does the same whatever the key holds."""
     match edit:
-        case Edit(Set(keeps_ttl=False, tells_old=False), fence=None):
+        case AtomicOperation(SetAction(keeps_ttl=False, returns_old=False), fence=None):
             return edit.condition == ALWAYS
     return False
 
 
-def _creates(edit: Edit) -> bool:
+def _creates(edit: AtomicOperation) -> bool:
     match edit:
-        case Edit(Set(value=bytes()), fence=None):
+        case AtomicOperation(SetAction(value=bytes()), fence=None):
             return edit.condition.kind == ConditionKind.IF_ABSENT
     return False
 

@@ -20,10 +20,10 @@ from kvstore.api.error_mapping import expires_in_s, refusal_of
 from kvstore.backends import local_ops
 from kvstore.backends.arguments import bytes_of
 from kvstore.backends.store import BatchResults, CallOptions
-from kvstore.cluster.model.changes import OLDEST, Put, Settle
+from kvstore.cluster.model.changes import LOWEST_BALLOT, PutChange, ReadBack
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import LockState, decode, lock_key
-from kvstore.cluster.model.requests import Fence, ReadRequest, WriteRequest
+from kvstore.cluster.model.requests import FencingToken, ReadRequest, WriteRequest
 from kvstore.errors import KvstoreError, TooLarge
 from kvstore.storage.ballot import unix_ms_of, version_text
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageError
@@ -136,7 +136,7 @@ def _write(file: WriteTransaction, change: WriteRequest, now_ms: int) -> values.
         base = base.as_tombstone()
         file.put(change.key, base)  # for good, whatever becomes of the change
     expires_at_ms = change.expires_at_ms(now_ms)
-    put = Put(change.value, change.content_type, change.condition, expires_at_ms, now_ms, change.fence)
+    put = PutChange(change.value, change.content_type, change.condition, expires_at_ms, now_ms, change.fence)
     version = file.next_version(now_ms)
     record = put.apply(base, version)
     if record is None:
@@ -157,9 +157,9 @@ def _read(file: ReadTransaction, look: ReadRequest, now_ms: int) -> values.Value
         raise NeedsWriteTransaction
     if look.fence is not None:
         assert isinstance(file, WriteTransaction), "the key is to remember the fence"
-        change = Settle(fence=look.fence)
+        change = ReadBack(fence=look.fence)
         base = record
-        record = change.marked(base, OLDEST, OLDEST)
+        record = change.with_reader_fence(base, LOWEST_BALLOT, LOWEST_BALLOT)
         if record is not None and record is not base:
             file.put(look.key, record)
         if (conflict := change.conflict(record, ())) is not None:
@@ -198,7 +198,7 @@ def _lock(file: ReadTransaction, name: str) -> LockState:
     return decode(file.register(lock_key(name)).value)
 
 
-def never_granted(file: ReadTransaction, key: bytes, fence: Fence, done: str) -> KvstoreError | None:
+def never_granted(file: ReadTransaction, key: bytes, fence: FencingToken, done: str) -> KvstoreError | None:
     """Why the fence is none, if it is none."""
     return local_ops.never_granted(_lock(file, fence.lock), file.header(key), fence, done)
 

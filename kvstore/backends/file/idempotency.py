@@ -19,8 +19,8 @@ from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends import local_ops
 from kvstore.backends.file.entries import SWEEP_MAX, Step
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.intents import VERDICT_KEPT_MS
-from kvstore.cluster.model.keys import REGISTER
+from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
+from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.errors import KvstoreError
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
@@ -28,8 +28,8 @@ from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransa
 Work = Callable[[WriteTransaction, int], list[Any]]
 """(file, now_ms) -> results, refusals among them."""
 _DIGEST_BYTES = 16
-_RECORD_PREFIX = REGISTER + b"answer/"
-_EXPIRY_PREFIX = REGISTER + b"answer-until/"
+_RECORD_PREFIX = REGISTER_PREFIX + b"answer/"
+_EXPIRY_PREFIX = REGISTER_PREFIX + b"answer-until/"
 
 
 def run_once(idempotency_key: str, request: Fingerprints, work: Work, file: WriteTransaction, now_ms: int) -> list[Any]:
@@ -43,7 +43,7 @@ def run_once(idempotency_key: str, request: Fingerprints, work: Work, file: Writ
     contents = msgspec.json.encode([*map(local_ops.pack_result, results)]), request.versioned
     for name, content in zip(_register_names(idempotency_key), contents, strict=True):
         file.put_register(_RECORD_PREFIX + name, RegisterRow(content, request.legacy))
-        file.put_register(_expiry_key(now_ms + VERDICT_KEPT_MS) + name, RegisterRow())
+        file.put_register(_expiry_key(now_ms + OUTCOME_RETENTION_MS) + name, RegisterRow())
     return results
 
 

@@ -30,10 +30,10 @@ import msgspec
 from kvstore.api.error_mapping import lock_held
 from kvstore.backends.file.boot_id import boot_id
 from kvstore.backends.file.transaction_runner import TransactionRunner
-from kvstore.cluster.model.locks.lease_tracker import LeaseWatch
-from kvstore.cluster.model.locks.lock import Lock
-from kvstore.cluster.model.locks.register import Changed, Function, MayBeChanged, NotChanged
-from kvstore.cluster.model.locks.state import Grant, Identity, LockState, Wish, acquired
+from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
+from kvstore.cluster.model.locks.lock import RegisterLock
+from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged, RegisterFunction, RegisterResult
+from kvstore.cluster.model.locks.state import GrantId, LockGrant, LockRequest, LockState, after_acquire
 from kvstore.cluster.model.locks.state import decode as state_of
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.storage.engine import CommitFailed, StorageError
@@ -87,7 +87,7 @@ class LockMetadata(msgspec.Struct, frozen=True, array_like=True):
     """(fence, renewals, since when in milliseconds of the era) of each grant."""
     queue: tuple[QueuedWaiter, ...] = ()
 
-    def lease_starts_ms(self) -> Mapping[Identity, int]:
+    def lease_starts_ms(self) -> Mapping[GrantId, int]:
         """Since when the grants stand, by their identity."""
         return {(fence, renewals): since_ms for fence, renewals, since_ms in self.lease_starts}
 
@@ -151,22 +151,22 @@ QUEUED_PAUSE_S_MAX = 0.1
 # -- registers ---------------------------------------------------------------------------------------------------------
 
 
-class FileLeaseTracker(LeaseWatch):
+class FileLeaseTracker(LeaseTracker):
     """Since when each grant stands: as this process has seen it, or as the file says, whichever is earlier.
 
     Who writes a grant or a renewal notes the moment in the same transaction. The holder counts from before it asked,
-    so its lease is over before anybody's count that begins with that moment; the argument of LeaseWatch holds.
+    so its lease is over before anybody's count that begins with that moment; the argument of LeaseTracker holds.
     """
 
-    _recorded: tuple[bytes, Mapping[Identity, float]] = (b"", {})
+    _recorded: tuple[bytes, Mapping[GrantId, float]] = (b"", {})
 
-    def learn(self, key: bytes, since_s: Mapping[Identity, float]) -> None:
+    def learn(self, key: bytes, since_s: Mapping[GrantId, float]) -> None:
         """The file's word, by this host's monotonic clock; to be told right before saw() of the same lock."""
         self._recorded = key, since_s
 
-    def saw(self, key: bytes, state: LockState) -> None:
-        """See LeaseWatch."""
-        super().saw(key, state)
+    def observe(self, key: bytes, state: LockState) -> None:
+        """See LeaseTracker."""
+        super().observe(key, state)
         recorded_key, recorded = self._recorded
         seen = self._seen.get(key)
         if seen is None or recorded_key != key:
@@ -187,7 +187,7 @@ class FileRegister:
         """See Register."""
         return (await self._read_cell(timeout_s)).value
 
-    async def change(self, function: Function, timeout_s: float) -> Changed:
+    async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
         """See Register."""
         try:
             return await self._runner.write(lambda file: self._apply(file, function), timeout_s)
@@ -202,13 +202,13 @@ class FileRegister:
         except StorageError as error:
             raise NotChanged(error) from error
 
-    def _apply(self, file: WriteTransaction, function: Function) -> Changed:
+    def _apply(self, file: WriteTransaction, function: RegisterFunction) -> RegisterResult:
         before = file.register(self.key).value
         value = function(before, self._clock.wall_ms())
         if value is None:
-            return Changed(before, False)
+            return RegisterResult(before, False)
         file.put_register(self.key, RegisterRow(value))
-        return Changed(value, True)
+        return RegisterResult(value, True)
 
 
 class Contender(msgspec.Struct, frozen=True):
@@ -252,7 +252,7 @@ class LockRegister(FileRegister):
         """The file holds this."""
         self._learn(decode_metadata(cell.metadata, self._clock_id, self.now_ms()))
 
-    async def change(self, function: Function, timeout_s: float) -> Changed:
+    async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
         """See Register."""
         changed = await super().change(function, timeout_s)
         self._learn(self._committed_metadata)
@@ -264,7 +264,7 @@ class LockRegister(FileRegister):
             self.key, {identity: since_ms / 1000 for identity, since_ms in metadata.lease_starts_ms().items()}
         )
 
-    def _apply(self, file: WriteTransaction, function: Function) -> Changed:
+    def _apply(self, file: WriteTransaction, function: RegisterFunction) -> RegisterResult:
         cell = file.register(self.key)
         now_ms = self.now_ms()
         before = decode_metadata(cell.metadata, self._clock_id, now_ms)
@@ -275,7 +275,7 @@ class LockRegister(FileRegister):
         if value is not None or after != before:
             file.put_register(self.key, RegisterRow(stored, encode_metadata(after)))
         self._committed_metadata = after
-        return Changed(stored, value is not None)
+        return RegisterResult(stored, value is not None)
 
     def _updated_metadata(self, before: LockMetadata, value: bytes | None, now_ms: int) -> LockMetadata:
         state = state_of(value)
@@ -285,7 +285,7 @@ class LockRegister(FileRegister):
         contender = self.contender
         if contender is None:
             return after
-        if contender.is_waiting and state.of_token(contender.token) is None:
+        if contender.is_waiting and state.grant_for_token(contender.token) is None:
             return after.with_heartbeat(contender.token, contender.owner, now_ms)
         return after.without(contender.token)
 
@@ -298,10 +298,10 @@ class FileLockWaiter:
 
     def __init__(
         self,
-        lock: Lock,
+        lock: RegisterLock,
         register: LockRegister,
-        leases: LeaseWatch,
-        request: Wish,
+        leases: LeaseTracker,
+        request: LockRequest,
         wait_s: float,
         randomness: random.Random,
     ) -> None:
@@ -314,7 +314,7 @@ class FileLockWaiter:
         self._started_s = leases.now_s
         register.contender = Contender(request.token, request.owner, wait_s > 0)
 
-    async def acquire(self, timeout_s: float) -> Grant:
+    async def acquire(self, timeout_s: float) -> LockGrant:
         """The grant. Raises LockHeld, RegisterError. timeout_s: for each step."""
         may_try_at_once = True
         while True:
@@ -335,11 +335,11 @@ class FileLockWaiter:
         self._register.leaving_token = self._request.token
         await self._lock.release(self._request.token, timeout_s)
 
-    async def _try_acquire(self, timeout_s: float) -> Grant | None:
+    async def _try_acquire(self, timeout_s: float) -> LockGrant | None:
         try:
             return await self._lock.acquire(self._request, timeout_s)
         except NotChanged as error:
-            if isinstance(error.why, FileBusy) and self._remaining_s() > 0:
+            if isinstance(error.reason, FileBusy) and self._remaining_s() > 0:
                 return None
             raise
 
@@ -347,9 +347,9 @@ class FileLockWaiter:
         while not self._is_ready() and (remaining_s := self._remaining_s()) > 0:
             await asyncio.sleep(min(self._pause_s(), remaining_s))
             try:
-                await self._lock.look(timeout_s)
+                await self._lock.read_state(timeout_s)
             except NotChanged as error:
-                if not isinstance(error.why, FileBusy):
+                if not isinstance(error.reason, FileBusy):
                     raise
             if self._register.metadata.is_heartbeat_due(self._request.token, self._register.now_ms()):
                 return
@@ -359,7 +359,7 @@ class FileLockWaiter:
         state = self._lock.state
         if state is None or self._register.metadata.position(self._request.token) > 0:
             return False
-        return acquired(state, self._request, self._leases.over(self._lock.key), 0) is not None
+        return after_acquire(state, self._request, self._leases.expired_grants(self._lock.key), 0) is not None
 
     def _pause_s(self) -> float:
         position = self._register.metadata.position(self._request.token)
@@ -377,4 +377,4 @@ class FileLockWaiter:
             (waiter.owner for waiter in queue if waiter.token != self._request.token), None
         )
         permits = state.permits if state is not None and state.grants else self._request.permits
-        return lock_held(owner, permits, self._request.permits, self._leases.next_end_s(self._lock.key) or 0.0)
+        return lock_held(owner, permits, self._request.permits, self._leases.next_expiry_s(self._lock.key) or 0.0)

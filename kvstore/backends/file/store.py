@@ -36,9 +36,9 @@ from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, PageCou
 from kvstore.backends.version_filter import VersionFilter, record_in_session
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import state as lock_state
-from kvstore.cluster.model.locks.lock import Lock
+from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.register import MayBeChanged, RegisterError
-from kvstore.cluster.model.locks.state import LockState, Wish, lock_key, name_of_lock, token_digest
+from kvstore.cluster.model.locks.state import LockRequest, LockState, lock_key, lock_name_of, token_digest
 from kvstore.cluster.model.locks.vote import Vote, vote_key
 from kvstore.cluster.model.requests import WriteRequest
 from kvstore.cluster.runtime.clock import Clock, SystemClock
@@ -257,7 +257,7 @@ class FileStore:
         token = secrets.token_hex(TOKEN_BYTES)
         ttl_ms = validation.lease_ms(ttl_s * 1000)
         wait_s = validation.total_wait_s(wait_s)
-        wish = Wish(validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits))
+        wish = LockRequest(validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits))
         lock, register = self._lock(name)
         wait = FileLockWaiter(lock, register, self._times, wish, wait_s, self._random)
         try:
@@ -272,15 +272,15 @@ class FileStore:
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Begins the lease anew."""
-        await self._by_token(Lock.renew, name, token, timeout_s)
+        await self._by_token(RegisterLock.renew, name, token, timeout_s)
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Gives the lock back."""
-        await self._by_token(Lock.release, name, token, timeout_s)
+        await self._by_token(RegisterLock.release, name, token, timeout_s)
 
     async def _by_token(
         self,
-        step: Callable[[Lock, bytes, float], Coroutine[Any, Any, T]],
+        step: Callable[[RegisterLock, bytes, float], Coroutine[Any, Any, T]],
         name: str,
         token: str,
         timeout_s: float | None,
@@ -352,10 +352,10 @@ class FileStore:
         except RegisterError as error:
             raise _register_error(error, is_read) from error
 
-    def _lock(self, name: str) -> tuple[Lock, LockRegister]:
+    def _lock(self, name: str) -> tuple[RegisterLock, LockRegister]:
         key = lock_key(validation.lock_name(name.encode()))
         register = LockRegister(key, self._runner, self._clock, self._era, self._times)
-        return Lock(key, register, self._times), register
+        return RegisterLock(key, register, self._times), register
 
     def _vote(self, name: str) -> Vote:
         return Vote(FileRegister(vote_key(validation.lock_name(name.encode())), self._runner, self._clock))
@@ -365,10 +365,12 @@ class FileStore:
         register = LockRegister(key, self._runner, self._clock, self._era, self._times)
         register.observe(cell)
         state: LockState = lock_state.decode(cell.value)
-        self._times.saw(key, state)
-        over = self._times.over(key)
+        self._times.observe(key, state)
+        over = self._times.expired_grants(key)
         holders = tuple(
-            values.Holder(grant.owner, grant.fence, grant.ttl_ms / 1000, int(self._times.left_s(key, grant) * 10) / 10)
+            values.Holder(
+                grant.owner, grant.fence, grant.ttl_ms / 1000, int(self._times.remaining_s(key, grant) * 10) / 10
+            )
             for grant in state.grants
             if grant.identity not in over
         )
@@ -377,7 +379,7 @@ class FileStore:
         first = holders[0]
         waiters = len(register.metadata.queue)
         return values.LockInfo(
-            name_of_lock(key), first.owner, state.fence, first.ttl, first.expires_in, waiters, state.permits, holders
+            lock_name_of(key), first.owner, state.fence, first.ttl, first.expires_in, waiters, state.permits, holders
         )
 
     def _clean(self, work: Coroutine[Any, Any, None]) -> None:
@@ -390,7 +392,7 @@ class FileStore:
 
 
 def _register_error(error: RegisterError, is_read: bool) -> KvstoreError:
-    why = getattr(error, "why", error)
+    why = getattr(error, "reason", error)
     if isinstance(error, MayBeChanged):
         return OutcomeUnknown(f"{why}")
     return storage_error(why if isinstance(why, StorageError) else StorageError(str(why)), is_read)

@@ -16,7 +16,7 @@ import structlog
 
 from kvstore.api.text_files import read_token
 from kvstore.cluster.model.locks.register import NotChanged, Register
-from kvstore.cluster.runtime.tasks import settle
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.server.auth import tokens
 from kvstore.server.auth.rights import ALL, Rights
 
@@ -92,7 +92,7 @@ class Keyring:
             self._read_root()
             has_read = await self._read_table()
             for one in waiting:
-                settle(one, has_read)
+                set_result_once(one, has_read)
             await asyncio.sleep(PAUSE_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(READ_EVERY_S if has_read else RETRY_S):

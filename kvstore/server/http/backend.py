@@ -22,7 +22,7 @@ from kvstore.cluster.model.locks.register import Register
 from kvstore.cluster.model.requests import ListOutcome, ListRequest, ReadRequest, WriteOutcomes, WriteRequest
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.rebalancing.admin import Admin
-from kvstore.cluster.runtime.tasks import settle
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.snapshots.restore import Restoring
 from kvstore.cluster.snapshots.service import Snapshots
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
@@ -133,7 +133,7 @@ class NodeBackend(Protocol):
 async def await_outcome(begin: Callable[[T, Callable[[Any], None]], None], request: T) -> Any:
     """Awaits what a Backend begins."""
     outcome: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    begin(request, partial(settle, outcome))
+    begin(request, partial(set_result_once, outcome))
     return await outcome
 
 

@@ -22,7 +22,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY
-from kvstore.cluster.protocol.trace_messages import Cause, Span
+from kvstore.cluster.protocol.trace_messages import DelayCause, TraceSpan
 from kvstore.cluster.tracing.attribution import shift_span, slowest_node, time_shares
 from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.errors import KvstoreError
@@ -165,10 +165,14 @@ class RequestTracer:
         began_s = min(to_s, visit.started_s + visit.at_door_s) if visit.at_door_s >= NOTICED_S else visit.started_s
         door = {"unread in the socket": (from_s, visit.started_s), "body or token awaited": (visit.started_s, began_s)}
         spans = (
-            *(Span(what, self._node, Cause.DOOR, 1000 * a, 1000 * b) for what, (a, b) in door.items() if a < b),
+            *(
+                TraceSpan(what, self._node, DelayCause.DOOR, 1000 * a, 1000 * b)
+                for what, (a, b) in door.items()
+                if a < b
+            ),
             *await self._tracer.spans(_keys_of(visit), began_s, to_s),
         )
-        whole = Span(head.method, self._node, _role(visit, spans), 1000 * from_s, 1000 * to_s, spans=spans)
+        whole = TraceSpan(head.method, self._node, _role(visit, spans), 1000 * from_s, 1000 * to_s, spans=spans)
         whole = shift_span(whole, -whole.start_ms)
         return Story(visit.request_id, str(visit.level), status, whole.end_ms, time_shares(whole), whole)
 
@@ -232,10 +236,10 @@ def _keys_of(visit: RequestContext) -> TracedKeys:
     return frozenset(keys) or None
 
 
-def _role(visit: RequestContext, spans: tuple[Span, ...]) -> Cause:
+def _role(visit: RequestContext, spans: tuple[TraceSpan, ...]) -> DelayCause:
     is_strong_write = _key_of(visit) and visit.level == Level.STRONG and visit.request.method not in ("GET", "HEAD")
     is_forwarded = any(span.what.startswith(FORWARD) for span in spans)
-    return Cause.PRIMARY if is_strong_write and not is_forwarded else Cause.COORDINATOR
+    return DelayCause.PRIMARY if is_strong_write and not is_forwarded else DelayCause.COORDINATOR
 
 
 def _quiet_s(client: ClientInfo) -> float:

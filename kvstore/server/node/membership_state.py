@@ -10,9 +10,9 @@ from kvstore.cluster.link.handshake import PROTOCOL_VERSION, NodeIdentity
 from kvstore.cluster.link.tls import TlsProvider
 from kvstore.cluster.membership.membership import FORMING, Membership
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
-from kvstore.cluster.protocol.versions import MOVING_PROTOCOL
+from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, facts_of, facts_of_admission
-from kvstore.cluster.runtime.tasks import Tasks, settle
+from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.node.cluster_identity import CLUSTER, MEMBER, known_topology
 from kvstore.server.node.joining import Joining
@@ -112,7 +112,7 @@ class Standing:
         config = self._config
         topology = topology or self.topology()
         return NodeIdentity(
-            MOVING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION,
+            REBALANCING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION,
             topology.cluster_id,
             config.name,
             f"{self._engine.incarnation}.{self._run}",
@@ -151,7 +151,7 @@ class Standing:
         if self.topology().is_changed or topology.name_of(self.node_id) == name:
             return True
         if topology.is_changed and name in topology.by_name:
-            settle(self.admission, topology)
+            set_result_once(self.admission, topology)
         return False
 
     def enter(self, topology: Topology) -> None:
@@ -170,4 +170,4 @@ class Standing:
             self._waiting = self._tasks.spawn(self._wait(), "wait to be admitted")
 
     async def _wait(self) -> None:
-        settle(self.admission, await self._joining.admitted(None if self.is_joining else self.topology()))
+        set_result_once(self.admission, await self._joining.admitted(None if self.is_joining else self.topology()))

@@ -108,7 +108,7 @@ class Measures:
 
     def _refused(self) -> Labelled:
         cluster = self._cluster
-        return {("key",): cluster.primary.rejected, ("deadline",): cluster.forward_handler.admission.refused}
+        return {("key",): cluster.primary.rejected, ("deadline",): cluster.forward_handler.admission.rejected}
 
     def _round_age_s(self) -> float:
         last_s = self._cluster.anti_entropy.ledger.last_round_s

@@ -32,19 +32,19 @@ from kvstore.cluster.model.requests import (
     ListOutcome,
     ListRequest,
     ReadRequest,
-    Unavailable,
+    ReplicasUnavailable,
     WriteOutcomes,
     WriteRequest,
 )
 from kvstore.cluster.node import ClusterNode, version_of
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import Request, Respond, Unhealthy
+from kvstore.cluster.protocol.messages import PeerRequest, Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.recovery.quarantine import condemn
 from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.cluster.runtime.clock import Clock, SystemClock
-from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK, BentClock
-from kvstore.cluster.runtime.tasks import Tasks, settle, until
+from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK, SkewedClock
+from kvstore.cluster.runtime.tasks import Tasks, poll_until, set_result_once
 from kvstore.cluster.snapshots.errors import TooFew
 from kvstore.cluster.snapshots.restore import Restoring
 from kvstore.cluster.snapshots.service import Snapshots
@@ -172,13 +172,13 @@ class Node:
         listen = config.peer_listen or config.peer
         await self._transport.start(self._addresses.peer, listen.port, self.node_id)
         if standing.is_founding and len(topology.members) == 1:  # has it founded one before, which has grown since?
-            await until(lambda: standing.topology().is_changed, 3 * FOUNDER_RETRY_S_MAX)
+            await poll_until(lambda: standing.topology().is_changed, 3 * FOUNDER_RETRY_S_MAX)
         if not standing.is_joining:
             await self._cluster.start()
             self._tasks.spawn(self._cluster.restorer.follow_mark(), "follow the restore mark")
         self._view.has_started()
         if standing.is_member and not standing.is_founding:
-            await until(lambda: not self._view.not_ready_reasons(), SHUT_S, SHUT_STEP_S)
+            await poll_until(lambda: not self._view.not_ready_reasons(), SHUT_S, SHUT_STEP_S)
         await self._http.start(tls.get(HTTP), self._addresses.http)
         self._http_address = self._http.address
         log.info("serving", http=str(config.http), peer=str(config.peer), epoch=topology.epoch, data=str(config.data))
@@ -255,7 +255,7 @@ class Node:
 
     # -- what peers ask ----------------------------------------------------------------------------------------
 
-    def _on_request(self, request: Request, age_ms: int, respond: Respond, token: int) -> None:
+    def _on_request(self, request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:
         if self._membership.is_formed or isinstance(request, Heartbeat):
             self._cluster.on_request(request, age_ms, respond, token)
         else:
@@ -273,8 +273,8 @@ class Node:
 
     # -- Backend -----------------------------------------------------------------------------------------------
 
-    def _unavailable(self, needed: int) -> Unavailable:
-        return Unavailable(needed, 0, (), self.standing.why_outside() or "")
+    def _unavailable(self, needed: int) -> ReplicasUnavailable:
+        return ReplicasUnavailable(needed, 0, (), self.standing.why_outside() or "")
 
     @property
     def snapshots(self) -> Snapshots:
@@ -404,7 +404,7 @@ async def _told(work: Coroutine[Any, Any, Any], on_outcome: Callable[[Any], None
 def _clock() -> Clock:
     """The machine's clock, or for tests one that is bent by the file that the environment names."""
     file = os.environ.get(TEST_CLOCK)
-    return BentClock(Path(file)) if file else SystemClock()
+    return SkewedClock(Path(file)) if file else SystemClock()
 
 
 def _wake_politely() -> None:
@@ -423,7 +423,7 @@ async def serve(config: NodeConfig) -> int:
     loop = asyncio.get_running_loop()
     stop: asyncio.Future[Any] = loop.create_future()
     for sign in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(sign, settle, stop, None)
+        loop.add_signal_handler(sign, set_result_once, stop, None)
     waiting = Tasks().spawn(wait_for_prerequisites(config), "wait for the clock and DNS")
     await asyncio.wait([stop, waiting], return_when=asyncio.FIRST_COMPLETED)
     if waiting.cancel():

@@ -8,10 +8,10 @@ from kvstore.api.stats_report import MemberStats, Report, State
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Member
-from kvstore.cluster.model.stats import Figures
+from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages import NoReply, PeerResult
-from kvstore.cluster.protocol.stats_messages import AskStats, Stats
-from kvstore.cluster.protocol.versions import INSPECTING_PROTOCOL
+from kvstore.cluster.protocol.stats_messages import StatsReply, StatsRequest
+from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
 from kvstore.server.stats.slow_node import judge
 
 ANSWER_S = 1.5
@@ -21,12 +21,12 @@ ANSWER_S = 1.5
 async def survey(node: str, members: Sequence[Member], context: ProtocolContext) -> Report:
     """What this node finds within ANSWER_S."""
     protocols = context.peer_health.protocols
-    requests: dict[int, AskStats] = {}
-    states: dict[int, tuple[State, Figures | None]] = {}
+    requests: dict[int, StatsRequest] = {}
+    states: dict[int, tuple[State, StatsSample | None]] = {}
     for member in members:
         protocol = protocols.get(member.node_id, 0)
-        if protocol >= INSPECTING_PROTOCOL:
-            requests[member.node_id] = AskStats()
+        if protocol >= SNAPSHOT_PROTOCOL:
+            requests[member.node_id] = StatsRequest()
         else:
             states[member.node_id] = (
                 "older" if protocol and context.transport.is_alive(member.node_id) else "down",
@@ -38,10 +38,10 @@ async def survey(node: str, members: Sequence[Member], context: ProtocolContext)
     return Report(node, found, judge(found))
 
 
-def _state_of(result: PeerResult) -> tuple[State, Figures | None]:
+def _state_of(result: PeerResult) -> tuple[State, StatsSample | None]:
     """Return the state of a member, and its statistics if it sent any, from the result of the request to it."""
     match result:
-        case Stats(figures):
+        case StatsReply(figures):
             return "ok", figures
         case NoReply(sent):
             return "silent" if sent else "down", None

@@ -11,7 +11,7 @@ from itertools import cycle
 from typing import NamedTuple
 
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.stats import Figures, Times
+from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.cluster.node import ClusterNode
 from kvstore.server.metrics import Metrics, Series, SeriesKey
 from kvstore.server.stats.windows import NOW_S, WINDOW_S, Samples, in_ms, traffic
@@ -92,19 +92,19 @@ class Vitals:
         """A peer has answered a heartbeat."""
         self._round_trips[node_id].add(round_trip_s)
 
-    def round_trips(self) -> dict[str, Times]:
+    def round_trips(self) -> dict[str, LatencyStats]:
         """By name, of the peers that have answered lately."""
         members = self._topology().members
         return {member.name: times for member in members if (times := self._round_trips[member.node_id].times())}
 
-    async def figures(self) -> Figures:
+    async def figures(self) -> StatsSample:
         """As they are now; takes PROBING_S at most."""
         await self._probe_disk()
         first = self._counts[0]
         last = self._count()
         window_s = last.at_s - first.at_s
         total, requests = traffic(first.requests, last.requests, window_s)
-        return Figures(
+        return StatsSample(
             window_s=round(window_s, 1),
             total=total,
             requests=requests,
@@ -126,15 +126,15 @@ class Vitals:
                 while len(self._commit_times.within(NOW_S / 2)) < PROBES:
                     await self._commits.wait(self._commits.set_metadata(PROBED, b"%d" % self._commits.open_batch))
 
-    def _commit(self) -> Times | None:
+    def _commit(self) -> LatencyStats | None:
         """A commit that hangs counts with what it has taken so far."""
         times = self._commit_times.times()
         since_s = self.commit_timer.since_s
         if since_s is None or self._commit_times.within(NOW_S / 2):
             return times
         so_far_ms = in_ms(self._now_s() - since_s)
-        times = times or Times(so_far_ms, so_far_ms, so_far_ms)
-        return Times(times.p50_ms, max(times.p99_ms, so_far_ms), max(times.now_ms, so_far_ms))
+        times = times or LatencyStats(so_far_ms, so_far_ms, so_far_ms)
+        return LatencyStats(times.p50_ms, max(times.p99_ms, so_far_ms), max(times.now_ms, so_far_ms))
 
     def _count(self) -> _Counts:
         return _Counts(self._now_s(), time.process_time(), self._metrics.requests())

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import median_low
 
 from kvstore.api.stats_report import Cause, MemberStats, Slow
-from kvstore.cluster.model.stats import Figures, Times
+from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.server.stats.windows import NOW_S
 
 FACTOR = 3
@@ -48,7 +48,7 @@ def judge(members: Sequence[MemberStats]) -> list[Slow]:
     return [*processes, *_disks(running), *_links(running, zones), *silent]
 
 
-def _processes(told: Mapping[str, Figures]) -> Iterator[Slow]:
+def _processes(told: Mapping[str, StatsSample]) -> Iterator[Slow]:
     for name, figures in told.items():
         if (lag := figures.loop_lag) is None:
             continue
@@ -61,7 +61,7 @@ def _processes(told: Mapping[str, Figures]) -> Iterator[Slow]:
             yield _slow(name, "busy", f"has too much to do: all that comes waits {lag.now_ms:.0f} ms for its turn")
 
 
-def _disks(told: Mapping[str, Figures]) -> Iterator[Slow]:
+def _disks(told: Mapping[str, StatsSample]) -> Iterator[Slow]:
     commits = {name: figures.commit.now_ms for name, figures in told.items() if figures.commit}
     for name, ms in commits.items():
         others = [other_ms for other, other_ms in commits.items() if other != name]
@@ -69,7 +69,7 @@ def _disks(told: Mapping[str, Figures]) -> Iterator[Slow]:
             yield _slow(name, "disk", f"has a slow disk: a commit takes {_beside(ms, others)}")
 
 
-def _links(told: Mapping[str, Figures], zones: Mapping[str, str]) -> Iterator[Slow]:
+def _links(told: Mapping[str, StatsSample], zones: Mapping[str, str]) -> Iterator[Slow]:
     """A member all of whose links are slow; else single links, but not those between zones, which are far by design."""
     links = _round_trips(told)
 
@@ -91,7 +91,7 @@ def _links(told: Mapping[str, Figures], zones: Mapping[str, str]) -> Iterator[Sl
             yield _slow(one, "link", f"has a slow link to {other}: a round trip takes {_beside(ms, others)}")
 
 
-def _round_trips(told: Mapping[str, Figures]) -> dict[tuple[str, str], float]:
+def _round_trips(told: Mapping[str, StatsSample]) -> dict[tuple[str, str], float]:
     """Of each two members the slower of their two connections."""
     links: dict[tuple[str, str], float] = {}
     for name, figures in told.items():
@@ -102,7 +102,7 @@ def _round_trips(told: Mapping[str, Figures]) -> dict[tuple[str, str], float]:
     return links
 
 
-def _turns_ms(lag: Times | None) -> float:
+def _turns_ms(lag: LatencyStats | None) -> float:
     """What a busy loop adds to all that it times: a turn to send it off, and one to hear of its end."""
     return 2 * lag.now_ms if lag else 0
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from statistics import median_low
 
-from kvstore.cluster.model.stats import Times, Traffic
+from kvstore.cluster.model.stats import LatencyStats, TrafficStats
 from kvstore.server.metrics import Series, SeriesKey
 
 WINDOW_S = 10
@@ -33,17 +33,17 @@ class Samples:
         since_s = self._now_s() - last_s
         return [seconds for at_s, seconds in self._samples if at_s >= since_s]
 
-    def times(self) -> Times | None:
+    def times(self) -> LatencyStats | None:
         """Of the window; None if it is empty."""
         if not (taken := sorted(self.within(WINDOW_S))):
             return None
         now = self.within(NOW_S) or taken
-        return Times(in_ms(median_low(taken)), in_ms(taken[len(taken) * 99 // 100]), in_ms(median_low(now)))
+        return LatencyStats(in_ms(median_low(taken)), in_ms(taken[len(taken) * 99 // 100]), in_ms(median_low(now)))
 
 
 def traffic(
     before: Mapping[SeriesKey, Series], after: Mapping[SeriesKey, Series], seconds: float
-) -> tuple[Traffic, list[Traffic]]:
+) -> tuple[TrafficStats, list[TrafficStats]]:
     """What was answered between two copies of the counts: in all, and by operation and level."""
     total = ("all", "")
     answered: defaultdict[tuple[str, str], Series] = defaultdict(Series)
@@ -58,10 +58,10 @@ def traffic(
                 answered[row] += new
                 errors[row] += new.count if is_error else 0
 
-    def told(row: tuple[str, str]) -> Traffic:
+    def told(row: tuple[str, str]) -> TrafficStats:
         one = answered[row]
         p50, p99 = (in_ms(one.quantile_s(share)) if any(one.buckets) else None for share in (0.5, 0.99))
-        return Traffic(*row, one.count, round(one.count / seconds, 1), errors[row], p50, p99)
+        return TrafficStats(*row, one.count, round(one.count / seconds, 1), errors[row], p50, p99)
 
     return told(total), [told(row) for row in sorted(answered.keys() - {total})]
 

@@ -21,8 +21,8 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from kvstore.cluster.protocol.trace_messages import Span
-from kvstore.cluster.runtime.tasks import until
+from kvstore.cluster.protocol.trace_messages import TraceSpan
+from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.server.metrics import VERSION
 
 TRACES = "/v1/traces"
@@ -70,7 +70,7 @@ class Exporter:
         """Sends what is left, if the collector takes it soon."""
         closing = threading.Thread(target=self._provider.shutdown, name="last spans", daemon=True)
         closing.start()
-        await until(lambda: not closing.is_alive(), LAST_SPANS_S)
+        await poll_until(lambda: not closing.is_alive(), LAST_SPANS_S)
 
 
 class Exported:
@@ -81,7 +81,7 @@ class Exported:
         self._span = span
         self._zero_ns = zero_ns
 
-    def add(self, spans: tuple[Span, ...]) -> None:
+    def add(self, spans: tuple[TraceSpan, ...]) -> None:
         """Sends these as its children."""
         parent = trace.set_span_in_context(self._span)
         for one in spans:

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.cluster.protocol.trace_messages import Cause, Span
+from kvstore.cluster.protocol.trace_messages import DelayCause, TraceSpan
 from kvstore.cluster.tracing.attribution import TimeShare
 
 HEADER = "KV-Trace"
 """With `true`, a request for a key is answered with its story."""
 _IN_WORDS = {
-    Cause.DOOR: "waiting at the door of {}",
-    Cause.STALL: "{} was paused or busy",
-    Cause.DISK: "the disk of {}",
-    Cause.NETWORK: "the network between {1} and {0}",
-    Cause.SILENCE: "no answer from {}",
-    Cause.PRIMARY: "at the primary {}",
-    Cause.REPLICA: "at the replica {}",
-    Cause.COORDINATOR: "at the coordinator {}",
+    DelayCause.DOOR: "waiting at the door of {}",
+    DelayCause.STALL: "{} was paused or busy",
+    DelayCause.DISK: "the disk of {}",
+    DelayCause.NETWORK: "the network between {1} and {0}",
+    DelayCause.SILENCE: "no answer from {}",
+    DelayCause.PRIMARY: "at the primary {}",
+    DelayCause.REPLICA: "at the replica {}",
+    DelayCause.COORDINATOR: "at the coordinator {}",
 }
 
 
@@ -30,7 +30,7 @@ class Story(msgspec.Struct, frozen=True):
     took_ms: float
     spent: list[TimeShare]
     """All of took_ms, the largest part first."""
-    span: Span
+    span: TraceSpan
 
 
 def in_words(share: TimeShare) -> str:

@@ -14,7 +14,7 @@ from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 
-from kvstore.cluster.model.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.tools.backup.file import PARTIAL, SUFFIX, Backup, BackupError
 
 LENGTH_MAX = 100
@@ -75,25 +75,27 @@ def backups_among(paths: Iterable[Path]) -> list[Backup]:
     return sorted(found, key=lambda one: one.head.moment_ms)
 
 
-def entries_of(chain: Sequence[Backup]) -> Iterator[Entry]:
+def entries_of(chain: Sequence[Backup]) -> Iterator[SnapshotEntry]:
     """All that was there at the moment of its last, in the order of keys. Raises BackupError, OSError."""
     for _, same in groupby(heapq.merge(*(one.entries() for one in reversed(chain)), key=_KEY), _KEY):
-        if not (newest := next(same)).is_nothing:
+        if not (newest := next(same)).is_empty:
             yield newest
 
 
-async def differences(before: Iterator[Entry], now: AsyncIterator[Entry]) -> AsyncIterator[Entry]:
+async def differences(
+    before: Iterator[SnapshotEntry], now: AsyncIterator[SnapshotEntry]
+) -> AsyncIterator[SnapshotEntry]:
     """What makes the second of the first; all are in the order of keys."""
     old = next(before, None)
     async for entry in now:
         is_same = False
         while old is not None and old.key <= entry.key:
             if old.key < entry.key:
-                yield Entry(old.key)
+                yield SnapshotEntry(old.key)
             is_same = old == entry
             old = next(before, None)
         if not is_same:
             yield entry
     while old is not None:
-        yield Entry(old.key)
+        yield SnapshotEntry(old.key)
         old = next(before, None)

@@ -21,7 +21,7 @@ from msgspec import DecodeError, Struct, msgpack
 
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cluster.model.locks import state
-from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Entry, Mark
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.storage.fsync import sync_parent_directories
 from kvstore.tools.backup import file_locks
 
@@ -72,27 +72,27 @@ class Tail(Struct, tag="tail"):
     lacks: tuple[str, ...] = ()
     """What was left out, in words."""
 
-    def count(self, entry: Entry) -> None:
+    def count(self, entry: SnapshotEntry) -> None:
         """One more."""
         self.version = max(self.version, entry.version)
         if entry.fences:
             self.fence = max(self.fence, *entry.fences.values())
-        if entry.is_value:
+        if entry.is_user_value:
             self.keys += 1
             self.value_bytes = max(self.value_bytes, len(entry.value or b""))
         elif entry.key.startswith(_LOCKS):
             self.fence = max(self.fence, state.decode(entry.value).fence)
         elif entry.key == RESTORE_KEY:
-            self.fence = max(self.fence, Mark.decode(entry.value).fence)
+            self.fence = max(self.fence, RestoreMarker.decode(entry.value).fence)
         else:
             self.deleted += entry.value is None
 
 
-Frame = Head | list[Entry] | Tail
+Frame = Head | list[SnapshotEntry] | Tail
 _decode = msgpack.Decoder(Frame).decode
 
 
-def size_of(entry: Entry) -> int:
+def size_of(entry: SnapshotEntry) -> int:
     """About how many bytes it takes."""
     return ENTRY_BYTES + len(entry.key) + len(entry.value or b"") + sum(map(len, entry.fences or ()))
 
@@ -138,7 +138,7 @@ class Writer:
         self._digest = sha256()
         self._bytes = 0
         self.tail = Tail()
-        self._entries: list[Entry] = []
+        self._entries: list[SnapshotEntry] = []
         self._file.write(MAGIC)
         self._write(head)
         self._file.flush()  # an empty one would never be cleared away
@@ -151,7 +151,7 @@ class Writer:
             self._file.close()
         self._partial.unlink(missing_ok=True)
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: SnapshotEntry) -> None:
         """Its key comes behind all others, in byte order."""
         self._entries.append(entry)
         self.tail.count(entry)
@@ -200,7 +200,7 @@ class Backup:
         for _ in self.entries(on_progress):
             pass
 
-    def entries(self, on_progress: OnProgress = lambda share: None) -> Iterator[Entry]:
+    def entries(self, on_progress: OnProgress = lambda share: None) -> Iterator[SnapshotEntry]:
         """In the order of their keys."""
         last = b""
         for frame, end in self._frames():

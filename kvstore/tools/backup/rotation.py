@@ -65,5 +65,5 @@ def rotate(folder: Path, newest: Backup, keep: int) -> list[Path]:
 
 def _is_empty(backup: Backup) -> bool:
     with suppress(BackupError):
-        return not backup.head.base and not any(entry.is_value for entry in backup.entries())
+        return not backup.head.base and not any(entry.is_user_value for entry in backup.entries())
     return False

@@ -14,8 +14,8 @@ from kvstore.api.snapshot_pages import Page, Settling
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import ask_past_older
 from kvstore.backends.cluster.responses import read
-from kvstore.cluster.model.snapshot_entries import Entry
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.cluster.snapshots.restore import ENTRIES_MAX, Part
 from kvstore.cluster.snapshots.service import Snapshot
 from kvstore.errors import KvstoreError
@@ -49,7 +49,7 @@ class Reading:
         with suppress(KvstoreError):
             await self._nodes.ask(Request("DELETE", self._path, query, may_repeat=True, is_timed=False), DROP_S)
 
-    async def entries(self, on_progress: OnProgress) -> AsyncIterator[Entry]:
+    async def entries(self, on_progress: OnProgress) -> AsyncIterator[SnapshotEntry]:
         """In the order of their keys. The share is an estimate."""
         settling = Settling(self.snapshot.moment_ms)
         passed = 0
@@ -64,7 +64,7 @@ class Reading:
             on_progress(1 if after is None else min(0.99, passed / max(self.snapshot.values, 1)))
 
 
-async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[Sequence[Entry]], None]) -> None:
+async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[Sequence[SnapshotEntry]], None]) -> None:
     """Of a chain that was checked. on_written is first told of nothing, once the cluster has agreed.
 
     Raises KvstoreError, BackupError, OSError.
@@ -73,12 +73,12 @@ async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[S
     version, fence, value_bytes = map(max, zip(*tails, strict=True))
     part = Part(chain[-1].head.name, version, fence, value_bytes)
 
-    async def send(entries: tuple[Entry, ...], timeout_s: float = STEP_S) -> None:
+    async def send(entries: tuple[SnapshotEntry, ...], timeout_s: float = STEP_S) -> None:
         await _post(nodes, RESTORE, replace(part, entries=entries), dict, timeout_s)
         on_written(entries)
 
     await send((), BEGIN_S)
-    await work_on_all(_parts(entries_of(chain)), send, PARTS_AT_ONCE)
+    await for_each_concurrently(_parts(entries_of(chain)), send, PARTS_AT_ONCE)
     await _post(nodes, RESTORE, replace(part, is_last=True), dict, STEP_S)
 
 
@@ -87,7 +87,7 @@ async def accept_partial(nodes: Nodes) -> bool:
     return (await _post(nodes, ACCEPT_PARTIAL, {}, dict[str, bool], BEGIN_S))["accepted"]
 
 
-def _parts(entries: Iterable[Entry]) -> Iterator[tuple[Entry, ...]]:
+def _parts(entries: Iterable[SnapshotEntry]) -> Iterator[tuple[SnapshotEntry, ...]]:
     some = []
     size = 0
     for entry in entries:

@@ -10,7 +10,7 @@ from pathlib import Path
 from time import monotonic
 
 from kvstore.api import validation
-from kvstore.cluster.model.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import BadRequest
 from kvstore.storage.ballot import ballot_of
@@ -35,7 +35,7 @@ class Saved:
         zero_s = _zero_s()
         for entry in self.entries():
             expires_s = entry.expires_at_ms / 1000 - zero_s if entry.expires_at_ms else inf
-            if entry.is_value and expires_s > monotonic():
+            if entry.is_user_value and expires_s > monotonic():
                 page.append(Item(entry.key.decode(), entry.value or b"", entry.content_type, expires_s))
                 size += size_of(entry)
             if size > FRAME_BYTES:
@@ -53,7 +53,7 @@ class Saved:
             await asyncio.sleep(0)
         return total
 
-    def entries(self) -> Iterator[Entry]:
+    def entries(self) -> Iterator[SnapshotEntry]:
         """Without a prefix, votes and tokens are among them."""
         prefix = self.prefix.encode()
         return (entry for entry in entries_of(self.chain) if entry.key.startswith(prefix))
@@ -80,7 +80,9 @@ async def save(source: Side, path: Path, report: Report) -> Backup:
                 expires_at_ms = 0 if item.expires_s == inf else int((zero_s + item.expires_s) * 1000)
                 try:
                     writer.add(
-                        Entry(validation.key(item.key.encode()), version, item.value, item.content_type, expires_at_ms)
+                        SnapshotEntry(
+                            validation.key(item.key.encode()), version, item.value, item.content_type, expires_at_ms
+                        )
                     )
                 except BadRequest as refusal:
                     report.refuse(item.key, refusal)

@@ -12,7 +12,7 @@ from contextlib import aclosing, suppress
 from math import inf
 
 from kvstore.backends.events import EventBatch
-from kvstore.cluster.runtime.tasks import Tasks, until
+from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.errors import ReadTimedOut
 from kvstore.tools.copy.endpoint import MAY_PASS, NO_PROBE, PAUSE_S, Side, is_probe
 
@@ -79,7 +79,7 @@ class Changed:
             self.has_gap = True
 
     async def _until(self, is_true: Callable[[], bool]) -> None:
-        await until(lambda: is_true() or self.has_gap or self._failure is not None, inf)
+        await poll_until(lambda: is_true() or self.has_gap or self._failure is not None, inf)
 
     async def _watch(self) -> None:
         stream = self._source.store.changes(self._source.prefix, self._id or None, with_values=False)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from kvstore.cluster.runtime.tasks import Tasks
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError
 from kvstore.tools.copy.checkpoint import Ledger
 from kvstore.tools.copy.endpoint import Side
@@ -96,7 +96,7 @@ class Copier:
                 found.add(pairs)
                 await self.write(pairs)
 
-        await work_on_all(range(BATCHES_AT_ONCE), work, BATCHES_AT_ONCE)
+        await for_each_concurrently(range(BATCHES_AT_ONCE), work, BATCHES_AT_ONCE)
         return found.count
 
     async def differing(self, doing: str) -> AsyncIterator[list[Pair]]:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from math import inf
 from time import monotonic
 
-from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.tools.copy.change_tracker import Changed
 from kvstore.tools.copy.copier import BATCHES_AT_ONCE, Copier
 from kvstore.tools.copy.endpoint import Side
@@ -92,7 +92,7 @@ class Follower:
             keys.update(set(some) - await self._bring_some(some))
 
         while keys:
-            await work_on_all(parts(), bring, BATCHES_AT_ONCE)
+            await for_each_concurrently(parts(), bring, BATCHES_AT_ONCE)
 
     async def _bring_some(self, keys: list[str]) -> set[str]:
         """Those that it had room for."""

@@ -10,7 +10,7 @@ from msgspec import json, msgpack
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends.engines.idempotency import _StoredRecord
 from kvstore.backends.file import idempotency
-from kvstore.cluster.model.keys import REGISTER
+from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.server.http.idempotency.batches import _Note
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.shared_file.file import SharedFile
@@ -37,10 +37,14 @@ def test_a_file_stores_the_versioned_fingerprint_in_a_second_register(tmp_path: 
         file.write(
             lambda writing: idempotency.run_once("order-7", Fingerprints(b"v", b"l"), lambda *_: [7], writing, 0)
         )
-        stored = dict(file.read(lambda reading: reading.registers(REGISTER + b"answer/", REGISTER + b"answer0", 10)))
+        stored = dict(
+            file.read(lambda reading: reading.registers(REGISTER_PREFIX + b"answer/", REGISTER_PREFIX + b"answer0", 10))
+        )
     finally:
         file.close()
-    assert stored[REGISTER + b"answer/" + bytes.fromhex("bb8768db1adeef494af15a07366b8496")] == RegisterRow(b"v", b"l")
+    assert stored[REGISTER_PREFIX + b"answer/" + bytes.fromhex("bb8768db1adeef494af15a07366b8496")] == RegisterRow(
+        b"v", b"l"
+    )
 
 
 def test_a_node_reads_from_its_data_directory_that_a_restore_is_unfinished(tmp_path: Path) -> None:

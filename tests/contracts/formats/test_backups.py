@@ -7,23 +7,35 @@ from pathlib import Path
 import pytest
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
-from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Entry, Mark
-from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Noted, Pause, ReadCut, Resume
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
+from kvstore.cluster.protocol.snapshot_messages import (
+    DropSnapshot,
+    PauseCommits,
+    ReadSnapshot,
+    ReadSnapshotReply,
+    ResumeCommits,
+    SnapshotAck,
+)
 from kvstore.storage.record import Record
 from kvstore.tools.backup.file import Backup, Damaged, Head, Tail
 
 SAMPLE = Path(__file__).with_name("format-1.kvbackup")
 HEAD = Head("name", 1, "cluster", "base", b"base.kvbackup")
-ENTRIES = [Entry(b"gone"), Entry(b"key", 2, b"value", "text/plain", 3, {"lock": 4})]
-REQUESTS = RequestFrame(7, 8, 9, [*enumerate([Pause("s", 1), Resume("s"), ReadCut("s", 1, b"k"), DropCut("s", True)])])
-REPLIES = ReplyFrame(7, [*enumerate([Noted(1), CutPage({b"k": Record(2, 1, False, b"v")}, b"l")])])
+ENTRIES = [SnapshotEntry(b"gone"), SnapshotEntry(b"key", 2, b"value", "text/plain", 3, {"lock": 4})]
+REQUESTS = RequestFrame(
+    7,
+    8,
+    9,
+    [*enumerate([PauseCommits("s", 1), ResumeCommits("s"), ReadSnapshot("s", 1, b"k"), DropSnapshot("s", True)])],
+)
+REPLIES = ReplyFrame(7, [*enumerate([SnapshotAck(1), ReadSnapshotReply({b"k": Record(2, 1, False, b"v")}, b"l")])])
 
 
 def test_a_backup_is_read_as_it_was_written() -> None:
     backup = Backup(SAMPLE)
     mark, *entries = backup.entries()
     assert (backup.head, entries, backup.tail) == (HEAD, ENTRIES, Tail(1, 1, 2, 5, 5))
-    assert (mark.key, Mark.decode(mark.value)) == (RESTORE_KEY, Mark("older", 5, 6, False))
+    assert (mark.key, RestoreMarker.decode(mark.value)) == (RESTORE_KEY, RestoreMarker("older", 5, 6, False))
 
 
 def test_no_byte_can_change_or_be_lost_or_added_unnoticed(tmp_path: Path) -> None:

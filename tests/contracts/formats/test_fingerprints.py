@@ -11,10 +11,10 @@ from msgspec import msgpack
 from kvstore import Delete, Fence, Get, Put
 from kvstore.api.idempotency import fingerprints
 from kvstore.api.idempotency.legacy import HttpRequest
-from kvstore.cluster.model.intents import Applied, TxnOutcome
-from kvstore.cluster.model.operations import Add, Append, Edit, Set, Touch
+from kvstore.cluster.model.intents import TxnApplied, TxnOutcome
+from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, SetAction, TouchAction
 from kvstore.cluster.model.requests import Condition, ConditionKind
-from kvstore.cluster.model.requests import Fence as KeyFence
+from kvstore.cluster.model.requests import FencingToken as KeyFence
 from tests.contracts.formats.keyed_requests import STORES
 
 RELEASED = json.loads(Path(__file__).with_name("fingerprints.json").read_text())
@@ -27,9 +27,23 @@ def test_records_have_the_names_and_legacy_fingerprints_of_the_release(store, tm
 
 
 def test_version_1_fingerprints_do_not_change():
-    actions = [None, Set(None), Set(b"v", "t", True), Set(b"v", "t", tells_old=True), Add("2", "0"), Touch()]
-    edits = [(b"k", Edit(action)) for action in actions]
-    edits.append((b"k", Edit(Append(b"v", "t", 9), Condition(ConditionKind.IF_VERSION, 7), b"e", KeyFence("l", 1), 5)))
+    actions = [
+        None,
+        SetAction(None),
+        SetAction(b"v", "t", True),
+        SetAction(b"v", "t", returns_old=True),
+        AddAction("2", "0"),
+        TouchAction(),
+    ]
+    edits = [(b"k", AtomicOperation(action)) for action in actions]
+    edits.append(
+        (
+            b"k",
+            AtomicOperation(
+                AppendAction(b"v", "t", 9), Condition(ConditionKind.IF_VERSION, 7), b"e", KeyFence("l", 1), 5
+            ),
+        )
+    )
     found = [
         fingerprints.atomic_write_fingerprint(edits, (frozenset({9, 1}), 3, "*")),
         fingerprints.batch_fingerprint([Put("k", b"v", None, ttl=1.5), Get("k", Fence("l", 1)), Delete("k")]),
@@ -46,4 +60,4 @@ def test_version_1_fingerprints_do_not_change():
 
 def test_a_verdict_with_both_fingerprints_is_read_as_it_was_written():
     written = bytes.fromhex("950180c40166920190c40176")
-    assert msgpack.decode(written, type=TxnOutcome) == TxnOutcome(1, {}, b"f", Applied([]), b"v")
+    assert msgpack.decode(written, type=TxnOutcome) == TxnOutcome(1, {}, b"f", TxnApplied([]), b"v")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec import msgpack
 
-from kvstore.cluster.model.changes import Put
+from kvstore.cluster.model.changes import PutChange
 from kvstore.storage.engine import CorruptState, StorageBatch
 from kvstore.storage.record import Lineage, Record, ReplicaState
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
@@ -56,4 +56,4 @@ async def test_a_pinned_request_log_and_request_id_are_read_as_they_were_written
     state = await load_with_column(tmp_path, PLAIN, bytes.fromhex("9309c09391929501020302040801c347499a2b"))
     assert state == ReplicaState(9, Record(9, 8, False, b"value", requests=log))
     sent = bytes.fromhex("9a01c40176a1749200000000c000c2950102030204")
-    assert msgpack.decode(sent, type=Put) == Put(b"v", "t", request=request)
+    assert msgpack.decode(sent, type=PutChange) == PutChange(b"v", "t", request_id=request)

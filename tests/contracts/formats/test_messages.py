@@ -6,30 +6,40 @@ import msgspec
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.link.handshake import HandshakeRejected, Proof, decode_handshake
-from kvstore.cluster.model.changes import SETTLE
+from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.protocol import rebalancing_messages as moving
-from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat
-from kvstore.cluster.protocol.messages import Forward, OnTopology, Prepare, PrepareMany, PromisedMany, Read, UnderEpoch
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply
+from kvstore.cluster.protocol.messages import (
+    Forward,
+    Prepare,
+    PrepareMany,
+    PromisedMany,
+    ReadRecord,
+    TopologyRequest,
+    UnderEpoch,
+)
 from kvstore.storage.engine import RowSummary
 
 REQUESTS = [
     Heartbeat(1, 2, 3, 4, "folder", 6, protocol=5),
-    UnderEpoch(epoch=6, request=Read(b"k", True)),
-    OnTopology(Prepare(b"7", 8)),
-    moving.HandOver(node_id=1),
-    moving.Survey(partition=1, after=(2, b"k"), limit=3),
-    moving.Fetch(partition=1, keys=[b"k"], bytes_max=2),
-    moving.RaiseMarks(partition=1, floor=2, promise=3),
-    moving.Weigh(partition=1),
-    moving.Report(is_streamed=True),
+    UnderEpoch(epoch=6, request=ReadRecord(b"k", True)),
+    TopologyRequest(Prepare(b"7", 8)),
+    moving.PrimaryHandoffRequest(node_id=1),
+    moving.ListPartition(partition=1, after=(2, b"k"), limit=3),
+    moving.FetchStates(partition=1, keys=[b"k"], bytes_max=2),
+    moving.RaiseWatermarks(partition=1, watermark=2, promise=3),
+    moving.MeasurePartition(partition=1),
+    moving.ProgressRequest(is_streamed=True),
 ]
 REPLIES = [
-    Alive(1, 2, protocol=5),
-    moving.Done(),
-    moving.Surveyed(rows=[RowSummary(b"k", 3, 2, 1, False, 0)], complete=True, floor=1, promise=2),
-    moving.Fetched(states=b"s", checksum=1),
-    moving.Weighed(keys=1, bytes=2),
-    moving.Reported(1, True, False, True, unreached=[2], owes=3, shares={4: 0.5}, keys=5, bytes=6, waits="n1"),
+    HeartbeatReply(1, 2, protocol=5),
+    moving.RebalancingAck(),
+    moving.ListPartitionReply(rows=[RowSummary(b"k", 3, 2, 1, False, 0)], complete=True, watermark=1, promise=2),
+    moving.FetchStatesReply(states=b"s", checksum=1),
+    moving.MeasurePartitionReply(keys=1, bytes=2),
+    moving.ProgressReply(
+        1, True, False, True, unreachable=[2], pending_writes=3, progress={4: 0.5}, keys=5, bytes=6, wait_reason="n1"
+    ),
 ]
 
 
@@ -50,15 +60,15 @@ def test_protocol_5_is_read_as_it_was_written() -> None:
 
 def test_a_forwarded_change_is_read_with_and_without_its_passes() -> None:
     for passes, sample in enumerate(["9504c4016b9403c200c00209", "9604c4016b9403c200c0020901"]):
-        assert msgspec.msgpack.decode(bytes.fromhex(sample), type=Forward) == Forward(b"k", SETTLE, 2, 9, passes)
+        assert msgspec.msgpack.decode(bytes.fromhex(sample), type=Forward) == Forward(b"k", READ_BACK, 2, 9, passes)
 
 
 def test_heartbeats_are_read_with_and_without_the_restore_state() -> None:
     for sample, message in {
         "980a01020304a1660608": Heartbeat(1, 2, 3, 4, "f", 6, 8),
         "990a01020304a166060809": Heartbeat(1, 2, 3, 4, "f", 6, 8, restore_state=9),
-        "991d010200c000c30008": Alive(1, 2, protocol=8),
-        "9a1d010200c000c3000809": Alive(1, 2, protocol=8, restore_state=9),
+        "991d010200c000c30008": HeartbeatReply(1, 2, protocol=8),
+        "9a1d010200c000c3000809": HeartbeatReply(1, 2, protocol=8, restore_state=9),
     }.items():
         assert msgspec.msgpack.decode(bytes.fromhex(sample), type=type(message)) == message
 

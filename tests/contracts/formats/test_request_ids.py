@@ -6,8 +6,8 @@ import pytest
 from msgspec import msgpack
 
 from kvstore.api import request_ids
-from kvstore.cluster.model.changes import Merge, Put
-from kvstore.cluster.model.operations import Edit, Edited, Set
+from kvstore.cluster.model.changes import Merge, PutChange
+from kvstore.cluster.model.operations import AtomicOperation, OperationResult, SetAction
 from kvstore.cluster.model.requests import Unknown
 from kvstore.cluster.protocol.retries import logged_outcome
 from kvstore.storage.engine import RowSummary
@@ -29,16 +29,19 @@ def test_the_text_of_a_request_id_is_written_and_read_as_before() -> None:
     [
         # These were written by commit 4ccdb3c.
         ("9202970909c3c40176a000c0", Merge(WEAK)),
-        ("9801c40176a1749200000000c000", Put(b"v", "t")),
+        ("9801c40176a1749200000000c000", PutChange(b"v", "t")),
         ("97c4016b090807c20000", RowSummary(b"k", 9, 8, 7, False, 0)),
         ("9505020090c0", Unknown(2, 0, (), None)),
-        ("98049502c40176a0c2c3920000c0c0000000", Edit(Set(b"v", tells_old=True))),
+        ("98049502c40176a0c2c3920000c0c0000000", AtomicOperation(SetAction(b"v", returns_old=True))),
         # The same messages with the new fields.
         ("9302990909c3c40176a000c0c0c0c3", Merge(WEAK, is_pending=True)),
-        ("9a01c40176a1749200000000c000c3c0", Put(b"v", "t", keeps_value=True)),
+        ("9a01c40176a1749200000000c000c3c0", PutChange(b"v", "t", keeps_value=True)),
         ("98c4016b090807c2000005", RowSummary(b"k", 9, 8, 7, False, 0, requests=5)),
         ("9605020090c0c3", Unknown(2, 0, (), None, is_id_reused=True)),
-        ("99049502c40176a0c2c3920000c0c0000000950102030204", Edit(Set(b"v", tells_old=True), request=REQUEST)),
+        (
+            "99049502c40176a0c2c3920000c0c0000000950102030204",
+            AtomicOperation(SetAction(b"v", returns_old=True), request_id=REQUEST),
+        ),
     ],
 )
 def test_a_message_is_read_with_and_without_its_new_field(sample: str, message: object) -> None:
@@ -48,4 +51,4 @@ def test_a_message_is_read_with_and_without_its_new_field(sample: str, message: 
 def test_the_logged_result_of_a_getset_is_read_as_it_was_written() -> None:
     log = RequestLog((LoggedRequest(REQUEST, bytes.fromhex("9607090300990505c2c4036f6c64a17400c0c0c090")),))
     outcome = logged_outcome(Record(9, 9, False, b"new", requests=log), REQUEST, ("n1",))
-    assert outcome == Edited(9, 3, 0, Record(5, 5, False, b"old", "t"), ("n1",))
+    assert outcome == OperationResult(9, 3, 0, Record(5, 5, False, b"old", "t"), ("n1",))

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
-from kvstore.cluster.model.stats import Figures, Times, Traffic
-from kvstore.cluster.protocol.stats_messages import AskStats, Stats
+from kvstore.cluster.model.stats import LatencyStats, StatsSample, TrafficStats
+from kvstore.cluster.protocol.stats_messages import StatsReply, StatsRequest
 
-TOTAL = Traffic("all", "", count=1, per_s=2, errors=3, p50_ms=4, p99_ms=None)
-FIGURES = Figures(10, TOTAL, [], {"n2": Times(1, 2, 3)}, None, None, stalled=0.5, cpu=1, disk_free_bytes=9, unfit=["u"])
+TOTAL = TrafficStats("all", "", count=1, per_s=2, errors=3, p50_ms=4, p99_ms=None)
+FIGURES = StatsSample(
+    10, TOTAL, [], {"n2": LatencyStats(1, 2, 3)}, None, None, stalled=0.5, cpu=1, disk_free_bytes=9, unfit=["u"]
+)
 
 
 def test_figures_are_read_as_they_were_written() -> None:
@@ -18,5 +20,5 @@ def test_figures_are_read_as_they_were_written() -> None:
         "6e3283a67035305f6d7301a67039395f6d7302a66e6f775f6d7303a6636f6d6d6974c0a86c6f6f705f6c6167c0a77374616c6c6564cb"
         "3fe0000000000000a363707501af6469736b5f667265655f627974657309a5756e66697491a1750000"
     )
-    assert decode_requests(requests) == RequestFrame(7, 8, 9, [(0, AskStats())])
-    assert decode_replies(replies) == ReplyFrame(7, [(0, Stats(FIGURES))])
+    assert decode_requests(requests) == RequestFrame(7, 8, 9, [(0, StatsRequest())])
+    assert decode_replies(replies) == ReplyFrame(7, [(0, StatsReply(FIGURES))])

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
-from kvstore.cluster.protocol.trace_messages import Cause, Recount, Recounted, Span
+from kvstore.cluster.protocol.trace_messages import DelayCause, FetchSpans, FetchSpansReply, TraceSpan
 
-ASKED = RequestFrame(7, 8, 9, [(1, Recount("n1", 2, b"k", as_primary=True, replied_s=3.0, took_s=4.0, budget_s=5.0))])
-TOLD = ReplyFrame(7, [(1, Recounted(Span("as replica", "n2", Cause.REPLICA, 0.0, 2.0)))], sent_s=3.0)
+ASKED = RequestFrame(
+    7, 8, 9, [(1, FetchSpans("n1", 2, b"k", as_primary=True, replied_s=3.0, took_s=4.0, budget_s=5.0))]
+)
+TOLD = ReplyFrame(7, [(1, FetchSpansReply(TraceSpan("as replica", "n2", DelayCause.REPLICA, 0.0, 2.0)))], sent_s=3.0)
 
 
 def test_a_recount_is_read_as_it_was_written() -> None:

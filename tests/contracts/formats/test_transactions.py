@@ -11,9 +11,9 @@ from kvstore.backends.file.store import FileStore
 from kvstore.client.sync_client import Client
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.model import intents, operations
-from kvstore.cluster.model.requests import Fence
+from kvstore.cluster.model.requests import FencingToken
 from kvstore.cluster.protocol import watch_messages as watch
-from kvstore.cluster.protocol.messages import AskRunning, Forward, Forwarded, Running
+from kvstore.cluster.protocol.messages import Forward, ForwardReply, IsTxnRunning, TxnRunningReply
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.transactions.priority_lock import PRECEDENCE
 from kvstore.storage.ballot import unix_ms_of
@@ -21,34 +21,43 @@ from kvstore.storage.record import Record
 
 OLD = Record(2, 1, False, b"old", "t")
 NEW = Record(3, 3, False, b"new", "t")
-ATTEMPT = intents.Attempt(register=b"r", number=1, node_id=2, began_ms=3)
-EDITED = operations.Edited(version=1, size=2, expires_at_ms=3, returned_value=OLD, replicas=("n1",))
+ATTEMPT = intents.TxnAttempt(record_key=b"r", number=1, node_id=2, began_ms=3)
+EDITED = operations.OperationResult(version=1, size=2, expires_at_ms=3, returned_value=OLD, replicas=("n1",))
 UNSUITABLE = operations.InvalidValue(reason="out-of-range", version=1, number="2")
-VERDICT = intents.TxnOutcome(number=1, versions={b"k": 3}, fingerprint=b"f", answer=intents.Applied([EDITED]))
+VERDICT = intents.TxnOutcome(number=1, versions={b"k": 3}, fingerprint=b"f", result=intents.TxnApplied([EDITED]))
 ACTIONS = (
-    operations.Get(),
-    operations.Set(b"v", "t", keeps_ttl=True),
-    operations.Add(by="1", most="2"),
-    operations.Append(b"v", "t", 9),
+    operations.GetAction(),
+    operations.SetAction(b"v", "t", keeps_ttl=True),
+    operations.AddAction(by="1", maximum="2"),
+    operations.AppendAction(b"v", "t", 9),
 )
 CHANGES = [
-    operations.Edit(operations.Touch(), equals=b"v", fence=Fence("l", 1), ttl_ms=2, turn=3, now_ms=4),
-    intents.WriteIntent(ATTEMPT, tuple(map(operations.Edit, ACTIONS)), waits=True, now_ms=1),
+    operations.AtomicOperation(
+        operations.TouchAction(), equals=b"v", fence=FencingToken("l", 1), ttl_ms=2, queue_ticket=3, now_ms=4
+    ),
+    intents.WriteIntent(ATTEMPT, tuple(map(operations.AtomicOperation, ACTIONS)), waits=True, now_ms=1),
     intents.ResolveIntent(ATTEMPT, committed=3),
-    intents.CommitOrAbort(ATTEMPT, intents.TxnOutcome(1, {}, b"", operations.Failed(place=2, why=UNSUITABLE))),
+    intents.CommitOrAbort(
+        ATTEMPT, intents.TxnOutcome(1, {}, b"", operations.OperationFailed(index=2, reason=UNSUITABLE))
+    ),
     intents.AllowExpiry(number=1),
 ]
 REQUESTS = [
     *(Forward(b"k", change, 2, 9) for change in CHANGES),
-    AskRunning(number=1),
-    watch.Follow(prefixes=(b"p",), boot=1, position=2, waiter=3, back=4),
-    watch.AskExpiring(prefix=b"p", after=b"k", from_ms=1, until_ms=2),
+    IsTxnRunning(number=1),
+    watch.ReadChangeLog(prefixes=(b"p",), boot_id=1, position=2, long_poll_node_id=3, lookback=4),
+    watch.ListExpiringKeys(prefix=b"p", after=b"k", from_ms=1, until_ms=2),
 ]
 REPLIES = [
-    Forwarded(EDITED),
-    Running(True),
-    watch.Notes(boot=1, position=2, notes=[watch.Note(1, b"k", NEW, True, rank=6, was=2)], is_unbroken=False),
-    watch.Expiring(moments=[(b"k", 1)], complete=True),
+    ForwardReply(EDITED),
+    TxnRunningReply(True),
+    watch.ChangeLogPage(
+        boot_id=1,
+        position=2,
+        entries=[watch.ChangeLogEntry(1, b"k", NEW, True, rank=6, previous_rank=2)],
+        is_contiguous=False,
+    ),
+    watch.ExpiringKeys(expiries=[(b"k", 1)], complete=True),
 ]
 
 
@@ -73,12 +82,12 @@ def test_intents_and_decisions_are_read_as_they_were_written() -> None:
     decision = bytes.fromhex("94940181c4016b03c401669201919607010203970201c2c4036f6c64a17400c091a26e31910405c3")
     found = intents.intent_of(Record(3, 1, False, intent, "\0intent"))
     assert found == intents.Intent(ATTEMPT, version=3, before=OLD, after=NEW)
-    found = intents.decision_of(Record(3, 3, False, decision))
-    assert found == intents.TxnRecord(VERDICT, aborted=(4,), kept_until_ms=5, is_needed=True)
+    found = intents.txn_record_of(Record(3, 3, False, decision))
+    assert found == intents.TxnRecord(VERDICT, aborted=(4,), kept_until_ms=5, has_open_intents=True)
 
 
 def test_precedence_and_random_keys_are_known_by_what_they_always_were() -> None:
-    numbers = [intents.Attempt(b"r", number, 0, 0).has_precedence for number in (6, 7)]
+    numbers = [intents.TxnAttempt(b"r", number, 0, 0).has_priority for number in (6, 7)]
     assert (numbers, PRECEDENCE, RANDOM_KEY) == ([False, True], b"\0precedence", "kv-auto-")
 
 

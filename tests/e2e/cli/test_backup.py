@@ -16,7 +16,7 @@ from kvstore import Incr, Put
 from kvstore.api.paths import RESTORE
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.cluster.model.locks.state import RECENT_MAX
-from kvstore.cluster.model.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.ballot import ballot_of, unix_ms_of, version_text
 from kvstore.tools.backup.chain import chain_of, entries_of
 from kvstore.tools.backup.file import Backup, Head, Writer
@@ -34,7 +34,7 @@ def lone(tmp_path: Path) -> Iterator[ClusterHarness]:
 
 
 async def values_of(reading: Reading) -> dict[str, bytes]:
-    return {one.key.decode(): one.value async for one in reading.entries(lambda _: None) if one.is_value}
+    return {one.key.decode(): one.value async for one in reading.entries(lambda _: None) if one.is_user_value}
 
 
 async def test_a_snapshot_has_all_that_was_acknowledged_nothing_later_and_no_half_transaction(
@@ -146,7 +146,9 @@ async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahea
     ahead_ms = unix_ms_of(int(cli("delete", "k").json()["version"], 16)) + 3_600_000
     with Writer(path, Head("ahead", ahead_ms)) as writer:
         for number in range(4_500):
-            writer.add(Entry(b"%05d" % number, ballot_of(ahead_ms, 0, 0), b"v", "text/plain", 0, {"job": ahead_ms}))
+            writer.add(
+                SnapshotEntry(b"%05d" % number, ballot_of(ahead_ms, 0, 0), b"v", "text/plain", 0, {"job": ahead_ms})
+            )
         backup = writer.finish()
     (tmp_path / "cut").write_bytes(path.read_bytes()[:-1])
     assert [cli(*words, str(tmp_path / "cut")).code for words in (["restore"], ["backup", "check"])] == [9, 9]
@@ -188,8 +190,8 @@ def test_a_restore_refuses_a_cluster_whose_locks_were_used(lone: ClusterHarness,
 
 def test_a_restore_that_fails_midway_never_says_that_nothing_was_written(lone: ClusterHarness, tmp_path: Path) -> None:
     with Writer(tmp_path / "backup", Head("odd", 1)) as writer:
-        writer.add(Entry(b"large", 1, bytes(1 << 20), "text/plain"))
-        writer.add(Entry(b"no key \xff", 1, b"", "text/plain"))
+        writer.add(SnapshotEntry(b"large", 1, bytes(1 << 20), "text/plain"))
+        writer.add(SnapshotEntry(b"no key \xff", 1, b"", "text/plain"))
         writer.finish()
     ended = Cli(lone.endpoints)("restore", str(tmp_path / "backup"))
     assert (ended.code, "may have only a part" in ended.err) == (6, True), ended.err
@@ -242,7 +244,7 @@ def test_a_folder_ends_its_chains_outlasts_an_emptied_cluster_and_hides_no_damag
 def test_a_writer_clears_away_what_a_killed_one_left_but_not_what_another_writes(tmp_path: Path) -> None:
     path = tmp_path / "backup[1]"
     with Writer(path, Head("first", 1)) as first:
-        first.add(Entry(b"k", 1, os.urandom(1 << 20)))
+        first.add(SnapshotEntry(b"k", 1, os.urandom(1 << 20)))
         (partial,) = tmp_path.iterdir()
         partial.with_suffix(".killed.partial").write_bytes(partial.read_bytes())
         with Writer(path, Head("second", 2)):

@@ -8,7 +8,7 @@ from base64 import b64encode
 from contextlib import closing
 from pathlib import Path
 
-from kvstore.cluster.model.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.tools.backup.file import Head, Writer
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
@@ -31,7 +31,7 @@ def call(cluster: ClusterHarness, name: str, method: str, path: str, **body: obj
 def backup_of_two_keys(path: Path) -> str:
     with Writer(path, Head(path.name, 1)) as writer:
         for key in (b"a", b"b"):
-            writer.add(Entry(key, 1, b"saved", "text/plain"))
+            writer.add(SnapshotEntry(key, 1, b"saved", "text/plain"))
         writer.finish()
     return str(path)
 

@@ -27,7 +27,7 @@ from kvstore.cluster.link.handshake import (
     decode_handshake,
     encode_handshake,
 )
-from kvstore.cluster.protocol.versions import MOVING_PROTOCOL
+from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client
 
@@ -217,7 +217,7 @@ def test_the_nodes_own_proof_opens_nothing(n1: Client, stranger: Stranger) -> No
     ("other", "reason"),
     [
         ({"cluster_id": "0" * 32}, "another cluster"),
-        ({"protocol": MOVING_PROTOCOL + 1}, f"protocol {MOVING_PROTOCOL + 1}"),
+        ({"protocol": REBALANCING_PROTOCOL + 1}, f"protocol {REBALANCING_PROTOCOL + 1}"),
         ({"name": "n1"}, "own name"),
     ],
     ids=["cluster", "version", "name"],

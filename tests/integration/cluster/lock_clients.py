@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from kvstore.cluster.model.locks.outcomes import AcquireOutcome
-from kvstore.cluster.model.locks.state import Wish, lock_key, token_digest
+from kvstore.cluster.model.locks.state import LockRequest, lock_key, token_digest
 from tests.support.in_process_cluster import Cluster
 
 
@@ -15,17 +15,17 @@ class Connection:
     """A client's connection, which a test can end."""
 
     def __init__(self) -> None:
-        self.is_here = True
+        self.is_connected = True
         self._callbacks: list[Callable[[], None]] = []
 
-    def when_gone(self, callback: Callable[[], None]) -> None:
-        if self.is_here:
+    def on_disconnect(self, callback: Callable[[], None]) -> None:
+        if self.is_connected:
             self._callbacks.append(callback)
         else:
             callback()
 
     def end(self) -> None:
-        self.is_here = False
+        self.is_connected = False
         for callback in self._callbacks:
             callback()
 
@@ -45,7 +45,7 @@ class Locker:
 
     async def acquire(self, at: int, lock: str, wait_s: float = 0.0, timeout_s: float = 5.0) -> AcquireOutcome:
         self.token = token_digest(f"{self.name}/{next(_numbers)}")
-        wish = Wish(self.name, self.token, int(self.ttl_s * 1000))
+        wish = LockRequest(self.name, self.token, int(self.ttl_s * 1000))
         return await self.cluster.nodes[at].locks.acquire(lock, wish, wait_s, timeout_s, self.connection)
 
 

@@ -10,14 +10,14 @@ import asyncio
 from collections import defaultdict
 from random import Random
 
-from kvstore.cluster.model.locks.outcomes import LockGranted, LockLost
+from kvstore.cluster.model.locks.outcomes import LockGranted, LockNotHeld
 from kvstore.cluster.protocol.lock_messages import (
+    CollectWaiters,
     LockAcquire,
     LockConfirm,
-    LockMuster,
     LockOffer,
     LockStep,
-    LockWaiting,
+    RegisterWaiters,
 )
 from kvstore.cluster.protocol.messages import Accept, Prepare
 from tests.integration.cluster.lock_clients import Locker
@@ -81,14 +81,14 @@ async def run_schedule(seed: int) -> None:
                         raise Violation(f"{name} could renew what {holds.get(lock)} has by now (seed {seed})")
                     until_s = sent_s + locker.ttl_s
                     holds[lock] = name, until_s
-                elif isinstance(renewed, LockLost) and loop.time() < until_s:
+                elif isinstance(renewed, LockNotHeld) and loop.time() < until_s:
                     raise Violation(f"{name} lost {lock} before its lease was over (seed {seed})")
             if holds.get(lock) == (name, until_s):
                 del holds[lock]
                 await cluster.nodes[chance.randrange(3)].locks.release(lock, locker.token, 2.0)
 
     async def trouble() -> None:
-        kinds = (LockAcquire, LockStep, LockWaiting, LockConfirm, LockOffer, LockMuster, Prepare, Accept)
+        kinds = (LockAcquire, LockStep, RegisterWaiters, LockConfirm, LockOffer, CollectWaiters, Prepare, Accept)
         while loop.time() < ends_s:
             await asyncio.sleep(chance.random() * 4)
             node_id = chance.randrange(3)

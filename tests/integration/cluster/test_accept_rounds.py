@@ -14,18 +14,26 @@ from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
 from kvstore.cluster.link.frames import RequestFrame, decode_requests, encode
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.model.changes import Compute, Computed, Put
+from kvstore.cluster.model.changes import Compute, ComputeResult, PutChange
 from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
-    Found,
-    Overloaded,
-    Unavailable,
+    NodeOverloaded,
+    ReadOk,
+    ReplicasUnavailable,
     Unknown,
+    WriteOk,
     WriteOutcome,
-    Written,
 )
-from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, Outcome, Prepare, PrepareMany, Read
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    AcceptedMany,
+    AcceptMany,
+    ChangeOutcome,
+    Prepare,
+    PrepareMany,
+    ReadRecord,
+)
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState
 from kvstore.storage.record import Record, ReplicaState
@@ -62,13 +70,13 @@ def kinds(said: Said) -> list[tuple[int, type]]:
 def versions(outcomes: Iterable[WriteOutcome]) -> list[int]:
     """All of them are written; under which origins."""
     found = list(outcomes)
-    assert all(isinstance(outcome, Written) for outcome in found), found
-    return [outcome.version for outcome in found if isinstance(outcome, Written)]
+    assert all(isinstance(outcome, WriteOk) for outcome in found), found
+    return [outcome.version for outcome in found if isinstance(outcome, WriteOk)]
 
 
 async def values(cluster: Cluster, at: int, keys: Iterable[bytes]) -> list[bytes | None]:
     outcomes = await asyncio.gather(*(cluster.get(at, key) for key in keys))
-    return [outcome.record.value for outcome in outcomes if isinstance(outcome, Found) and outcome.record is not None]
+    return [outcome.record.value for outcome in outcomes if isinstance(outcome, ReadOk) and outcome.record is not None]
 
 
 async def timed(work: Awaitable[Answer]) -> tuple[float, Answer]:
@@ -90,7 +98,7 @@ async def test_writes_of_one_turn_are_one_message_to_each_replica() -> None:
     sent = {accept.key: accept.record.version for accept in accepts(said)}
     assert versions(outcomes) == [sent[key] for key in keys]
     assert len(set(sent.values())) == 20
-    assert all(isinstance(outcome, Written) and outcome.acks == 2 for outcome in outcomes)
+    assert all(isinstance(outcome, WriteOk) and outcome.acks == 2 for outcome in outcomes)
     assert all(sum(value == b"after" for value in cluster.values_on_disk(key)) >= 2 for key in keys)
     assert await values(cluster, 1, keys) == [b"after"] * 20
 
@@ -136,7 +144,7 @@ async def test_a_write_to_all_replicas_spreads_after_the_round() -> None:
     outcomes = await put_all(cluster, keys, b"after", needed=3)
     assert {accept.key for accept in accepts(said)} == set(keys)
     versions(outcomes)
-    assert [outcome.replicas for outcome in outcomes if isinstance(outcome, Written)] == [("n0", "n1", "n2")] * 3
+    assert [outcome.replicas for outcome in outcomes if isinstance(outcome, WriteOk)] == [("n0", "n1", "n2")] * 3
     assert all(cluster.values_on_disk(key) == [b"after"] * 3 for key in keys)
 
 
@@ -147,7 +155,7 @@ async def test_a_write_to_all_replicas_says_how_many_have_it_when_one_is_silent(
     all_of_them, two_of_them = await asyncio.gather(
         cluster.put(0, keys[0], b"after", needed=3, timeout_s=1), cluster.put(0, keys[1], b"after", timeout_s=1)
     )
-    assert isinstance(two_of_them, Written)
+    assert isinstance(two_of_them, WriteOk)
     version = next(accept.record.version for accept in accepts(said) if accept.key == keys[0])
     assert all_of_them == Unknown(3, 2, ("n0", "n1"), version)
 
@@ -165,12 +173,12 @@ async def test_what_a_replica_says_of_a_round() -> None:
     promised = b"promised"
     again = b"again"
     for key in (plain, promised, again):
-        await cluster.ask(1, Read(key, value=True))  # which brings it into memory
+        await cluster.ask(1, ReadRecord(key, value=True))  # which brings it into memory
     sent = []
     for key in (plain, cold, promised, again):
-        ballot = node.ballots.tick()
-        sent.append(Accept(key, Record(ballot, ballot, False, b"value"), node.ballots.tick()))
-    higher = other.ballots.tick(sent[-1].next_ballot)
+        ballot = node.ballots.next_ballot()
+        sent.append(Accept(key, Record(ballot, ballot, False, b"value"), node.ballots.next_ballot()))
+    higher = other.ballots.next_ballot(sent[-1].next_ballot)
     await cluster.ask(1, Prepare(promised, higher))
     await cluster.ask(1, Accept(again, sent[3].record, NONE))
     await cluster.ask(1, Prepare(again, higher))
@@ -186,7 +194,7 @@ async def test_what_leaves_memory_before_a_round_is_decided_gets_to_disk_all_the
     node.replica.states.cache._bytes_max = 1
     node.replica.states.cache.key_filter.is_complete = False  # so that keys are looked for on disk
     keys = MANY_KEYS[:10]
-    ballots = [node.ballots.tick() for _ in keys]
+    ballots = [node.ballots.next_ballot() for _ in keys]
     records = [Record(ballot, ballot, False, b"value") for ballot in ballots]
     sent = [Accept(key, record, NONE) for key, record in zip(keys, records, strict=True)]
     load = node.engine.load
@@ -196,11 +204,11 @@ async def test_what_leaves_memory_before_a_round_is_decided_gets_to_disk_all_the
         return await load(wanted)
 
     node.engine.load = load_slowly  # type: ignore[method-assign]
-    early = asyncio.create_task(cluster.ask(1, Read(keys[3], value=True)))
+    early = asyncio.create_task(cluster.ask(1, ReadRecord(keys[3], value=True)))
     await asyncio.sleep(TURN_S / 2)  # it is being read, and will be gone when the others are there
     taken = await cluster.ask(1, AcceptMany(sent))  # type: ignore[arg-type]
     assert isinstance(taken, AcceptedMany)
-    assert taken.left == [3]
+    assert taken.skipped == [3]
     await early
     await asyncio.sleep(3 * TURN_S)
     assert {cluster.values_on_disk(key)[1] for key in keys} == {b"value"}
@@ -224,7 +232,7 @@ async def test_a_majority_without_this_node_is_one() -> None:
     cluster.nodes[0].disk.clear()
     outcomes = await put_all(cluster, keys, b"after", timeout_s=1)
     versions(outcomes)
-    assert {outcome.replicas for outcome in outcomes if isinstance(outcome, Written)} == {("n1", "n2")}
+    assert {outcome.replicas for outcome in outcomes if isinstance(outcome, WriteOk)} == {("n1", "n2")}
     cluster.nodes[0].disk.set()
 
 
@@ -236,7 +244,7 @@ async def test_what_one_replica_has_not_in_memory_waits_for_the_others() -> None
     outcomes = await put_all(cluster, keys, b"after")
     versions(outcomes)
     assert kinds(said) == [(1, AcceptMany), (2, AcceptMany)]
-    assert isinstance(outcomes[3], Written)
+    assert isinstance(outcomes[3], WriteOk)
     assert outcomes[3].replicas == ("n0", "n2")
     await asyncio.sleep(TURN_S)
     assert all(cluster.values_on_disk(key) == [b"after"] * 3 for key in keys)
@@ -278,7 +286,7 @@ async def test_each_write_of_a_round_has_its_own_deadline() -> None:
     assert isinstance(hasty[1], Unknown)
     assert (hasty[1].needed, hasty[1].got) == (2, 1)
     assert 1 <= hasty[0] < 1.1
-    assert isinstance(patient[1], Written)
+    assert isinstance(patient[1], WriteOk)
     assert 1.9 < patient[0] < 2.1
     cluster.network.heal()
     versions(await put_all(cluster, keys, b"next"))
@@ -348,7 +356,7 @@ async def test_too_few_replicas_when_its_turn_comes_is_not_applied() -> None:
     for node_id in (1, 2):
         cluster.network.cut_off(node_id)
     assert isinstance(await first, Unknown)
-    assert await second == Unavailable(2, 1, ("n0",))
+    assert await second == ReplicasUnavailable(2, 1, ("n0",))
     for node_id in (1, 2):
         cluster.network.rejoin(node_id)
     cluster.network.heal()
@@ -377,7 +385,7 @@ async def test_a_function_that_fails_does_not_hold_up_the_others() -> None:
     cluster, keys = await prepared(5)
     primary = cluster.nodes[0].primary
     loop = asyncio.get_running_loop()
-    ended: list[Computed | Unavailable | Overloaded | Unknown] = []
+    ended: list[ComputeResult | ReplicasUnavailable | NodeOverloaded | Unknown] = []
 
     def fail(value: bytes | None, now_ms: int) -> bytes | None:
         raise RuntimeError("this function fails")
@@ -390,7 +398,7 @@ async def test_a_function_that_fails_does_not_hold_up_the_others() -> None:
     versions(outcomes)
     assert elapsed_s < 0.1
     await until(lambda: ended, 2)
-    assert isinstance(ended[0], Unavailable), "nothing was sent"
+    assert isinstance(ended[0], ReplicasUnavailable), "nothing was sent"
     versions([await cluster.put(0, keys[2], b"after")])
     assert await values(cluster, 1, keys) == [b"after"] * 5
 
@@ -398,13 +406,13 @@ async def test_a_function_that_fails_does_not_hold_up_the_others() -> None:
 async def test_a_function_that_does_not_fail_goes_with_the_others() -> None:
     cluster, keys = await prepared(3)
     said = watch(cluster)
-    ended: list[Computed | Unavailable | Overloaded | Unknown] = []
+    ended: list[ComputeResult | ReplicasUnavailable | NodeOverloaded | Unknown] = []
     deadline_s = asyncio.get_running_loop().time() + 1
     compute = Compute(lambda value, now_ms: (value or b"") + b"+", 0, "")
     cluster.nodes[0].primary.submit(batch_of_one(keys[0], compute, 2, deadline_s, ended.append))
     versions(await put_all(cluster, keys[1:], b"after"))
     await until(lambda: ended, 2)
-    assert isinstance(ended[0], Computed)
+    assert isinstance(ended[0], ComputeResult)
     assert ended[0].is_new
     assert ended[0].record is not None
     assert ended[0].record.value == b"before+"
@@ -416,10 +424,10 @@ async def test_a_callback_that_fails_does_not_hold_up_the_others() -> None:
     cluster, keys = await prepared(4)
     deadline_s = asyncio.get_running_loop().time() + 5
 
-    def fail(outcome: Outcome) -> None:
+    def fail(outcome: ChangeOutcome) -> None:
         raise RuntimeError("this callback fails")
 
-    cluster.nodes[0].primary.submit(batch_of_one(keys[0], Put(b"after", ""), 2, deadline_s, fail))
+    cluster.nodes[0].primary.submit(batch_of_one(keys[0], PutChange(b"after", ""), 2, deadline_s, fail))
     elapsed_s, outcomes = await timed(put_all(cluster, keys, b"after"))
     versions(outcomes)
     assert elapsed_s < 0.1
@@ -436,7 +444,7 @@ async def test_a_write_whose_next_step_fails_does_not_hold_up_the_others(monkeyp
     monkeypatch.setattr(Primary, "run_full_paxos", fail)
     primary = cluster.nodes[0].primary
     deadline_s = asyncio.get_running_loop().time() + 1
-    primary.submit(batch_of_one(keys[0], Put(b"after", ""), 2, deadline_s, lambda outcome: None))
+    primary.submit(batch_of_one(keys[0], PutChange(b"after", ""), 2, deadline_s, lambda outcome: None))
     versions(await put_all(cluster, keys[1:], b"after", timeout_s=1))
     assert all(cluster.values_on_disk(key)[:2] == [b"after"] * 2 for key in keys[1:])
 
@@ -460,11 +468,11 @@ async def test_what_is_no_value_counts_as_well(monkeypatch: pytest.MonkeyPatch) 
     primary = cluster.nodes[0].primary
     deadline_s = asyncio.get_running_loop().time() + 5
     said = watch(cluster)
-    ended = list[Outcome]()
+    ended = list[ChangeOutcome]()
     for key in keys:
-        primary.submit(batch_of_one(key, Put(b"", "x" * 1_000), 2, deadline_s, ended.append))
+        primary.submit(batch_of_one(key, PutChange(b"", "x" * 1_000), 2, deadline_s, ended.append))
     await until(lambda: len(ended) == 40, 2)
-    assert all(isinstance(outcome, Written) for outcome in ended)
+    assert all(isinstance(outcome, WriteOk) for outcome in ended)
     rounds_sent = [request for target, request in said if isinstance(request, AcceptMany) and target == 1]
     assert len(rounds_sent) > 3
     for request in rounds_sent:

@@ -12,10 +12,19 @@ from random import Random
 import pytest
 
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.model.changes import RENEW, Merge
+from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Written
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, Forward, PeerReply, Prepare, Read, Request, Unhealthy
+from kvstore.cluster.model.requests import WriteOk
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    AcceptMany,
+    Forward,
+    PeerReply,
+    PeerRequest,
+    Prepare,
+    ReadRecord,
+    Unhealthy,
+)
 from kvstore.cluster.protocol.repair_messages import (
     CompareEntries,
     CompareLeaves,
@@ -47,7 +56,7 @@ async def form(count: int = 3, *, partitions: int = 8) -> Cluster:
 def new_record(cluster: Cluster, value: bytes | None = b"new", *, weak: bool = False) -> Record:
     """A record that is newer than all there is."""
     highest = max(node.ballots.highest for node in cluster.nodes)
-    ballot = cluster.nodes[0].ballots.tick(highest)
+    ballot = cluster.nodes[0].ballots.next_ballot(highest)
     return Record(ballot, ballot, weak, value)
 
 
@@ -78,12 +87,12 @@ def are_equal(cluster: Cluster) -> bool:
     return all(len(set(held(cluster, key))) == 1 for node in cluster.nodes for key in node.engine.folder.states)
 
 
-def watch(cluster: Cluster) -> list[tuple[int, int, Request]]:
+def watch(cluster: Cluster) -> list[tuple[int, int, PeerRequest]]:
     """All that nodes say to one another from now on: (source, target, request)."""
-    said: list[tuple[int, int, Request]] = []
+    said: list[tuple[int, int, PeerRequest]] = []
     rule_for = cluster.network.rule_for
 
-    def noting(source: int, target: int, request: Request) -> Rule:
+    def noting(source: int, target: int, request: PeerRequest) -> Rule:
         said.append((source, target, request))
         return rule_for(source, target, request)
 
@@ -91,7 +100,7 @@ def watch(cluster: Cluster) -> list[tuple[int, int, Request]]:
     return said
 
 
-def kinds(said: Iterable[tuple[int, int, Request]], *wanted: type) -> Counter[str]:
+def kinds(said: Iterable[tuple[int, int, PeerRequest]], *wanted: type) -> Counter[str]:
     return Counter(type(request).__name__ for _, _, request in said if not wanted or isinstance(request, wanted))
 
 
@@ -99,7 +108,7 @@ def totals(cluster: Cluster, name: str) -> int:
     return sum(getattr(node.anti_entropy.ledger.totals, name) for node in cluster.nodes)
 
 
-async def answer_of(node: Node, request: Request) -> PeerReply:
+async def answer_of(node: Node, request: PeerRequest) -> PeerReply:
     answered: asyncio.Future[PeerReply] = asyncio.get_running_loop().create_future()
     node.on_request(request, 0, lambda _, reply: answered.set_result(reply), 0)
     return await answered
@@ -111,7 +120,7 @@ async def answer_of(node: Node, request: Request) -> PeerReply:
 async def test_equal_replicas_exchange_only_roots_and_one_of_two_asks() -> None:
     cluster = await form()
     for number in range(30):
-        assert isinstance(await cluster.put(number % 3, b"key-%d" % number, b"value"), Written)
+        assert isinstance(await cluster.put(number % 3, b"key-%d" % number, b"value"), WriteOk)
     said = watch(cluster)
     await asyncio.sleep(10 * INTERVAL_S)
     compared = [(source, target, type(request)) for source, target, request in said if isinstance(request, COMPARING)]
@@ -276,7 +285,7 @@ async def test_a_weak_record_behind_a_promise_is_merged_before_the_key_is_settle
     said = watch(cluster)
     await until(partial(all_hold, cluster, {key: record}), 20)
     changes = [request.change for source, _, request in said if isinstance(request, Forward) and source == 0]
-    assert changes[:2] == [Merge(record), RENEW]
+    assert changes[:2] == [Merge(record), FORCED_READ_BACK]
 
 
 async def test_five_nodes_of_which_three_hold_each_key() -> None:
@@ -340,8 +349,8 @@ async def test_messages_are_lost() -> None:
     fates = [Fate.UNSENT, Fate.LOST, Fate.ANSWER_LOST]
     rule_for = cluster.network.rule_for
 
-    def losing(source: int, target: int, request: Request) -> Rule:
-        if chance.random() < 0.2 and isinstance(request, (*COMPARING, Read, Accept, AcceptMany)):
+    def losing(source: int, target: int, request: PeerRequest) -> Rule:
+        if chance.random() < 0.2 and isinstance(request, (*COMPARING, ReadRecord, Accept, AcceptMany)):
             return Rule(chance.choice(fates), (), None, None, 0.0)
         return rule_for(source, target, request)
 
@@ -349,7 +358,7 @@ async def test_messages_are_lost() -> None:
     await until(partial(all_hold, cluster, records), 120)
 
 
-@pytest.mark.parametrize("kind", [CompareLeaves, CompareEntries, Read, Accept])
+@pytest.mark.parametrize("kind", [CompareLeaves, CompareEntries, ReadRecord, Accept])
 @pytest.mark.parametrize("known", [True, False])
 async def test_a_peer_that_dies_in_the_middle_holds_up_nobody(kind: type, known: bool) -> None:
     cluster = await form()
@@ -378,7 +387,7 @@ async def test_a_peer_that_dies_in_the_middle_holds_up_nobody(kind: type, known:
     to_the_dead = [
         request
         for _, target, request in said
-        if target == 2 and isinstance(request, (*COMPARING, Read, Accept, AcceptMany))
+        if target == 2 and isinstance(request, (*COMPARING, ReadRecord, Accept, AcceptMany))
     ]
     assert len(to_the_dead) < 300, "most of them are not even tried"
     cluster.network.heal()
@@ -391,11 +400,11 @@ async def test_a_peer_that_becomes_unfit_in_the_middle_is_asked_no_more() -> Non
         await plant(cluster, key, new_record(cluster), [2])
     for node in cluster.nodes[:2]:
         told = partial(node.peer_health.note_flags, 2, HealthFlag.RECOVERING)
-        cluster.network.treat(Fate.DELIVERED, Read, source=node.node_id, target=2, then=told)
+        cluster.network.treat(Fate.DELIVERED, ReadRecord, source=node.node_id, target=2, then=told)
     said = watch(cluster)
-    await until(lambda: kinds(said, Read), 20)
+    await until(lambda: kinds(said, ReadRecord), 20)
     await asyncio.sleep(0.1)
-    assert 1 <= kinds(said, Read)["Read"] <= 2 * reconciler.KEYS_AT_ONCE
+    assert 1 <= kinds(said, ReadRecord)["ReadRecord"] <= 2 * reconciler.KEYS_AT_ONCE
 
 
 async def test_an_answer_that_never_comes_ends_nothing() -> None:
@@ -498,7 +507,7 @@ def slow_down(node: Node, chance: Random) -> None:
     """What others send to this node takes up to 0.2 s."""
     handle: Callable[..., None] = node.on_request
 
-    def later(request: Request, *rest: object) -> None:
+    def later(request: PeerRequest, *rest: object) -> None:
         if isinstance(request, Accept | AcceptMany | Prepare):
             asyncio.get_running_loop().call_later(0.2 * chance.random(), handle, request, *rest)
         else:
@@ -552,7 +561,7 @@ async def test_large_values_move_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch
     under_way = most = 0
     handle: Callable[..., None] = cluster.nodes[0].on_request
 
-    def counting(request: Request, age_ms: int, respond: Callable[[int, PeerReply], None], token: int) -> None:
+    def counting(request: PeerRequest, age_ms: int, respond: Callable[[int, PeerReply], None], token: int) -> None:
         nonlocal under_way, most
 
         def respond_counted(token: int, reply: PeerReply) -> None:
@@ -777,7 +786,7 @@ async def test_a_reply_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
     ids=str,
 )
-async def test_what_no_replica_would_ask_is_refused(request_: Request) -> None:
+async def test_what_no_replica_would_ask_is_refused(request_: PeerRequest) -> None:
     cluster = await form_cluster()
     assert isinstance(await answer_of(cluster.nodes[0], request_), Unhealthy)
 

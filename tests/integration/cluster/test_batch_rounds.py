@@ -11,18 +11,18 @@ from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.rounds import ROUND_BYTES_MAX
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
 from kvstore.cluster.link.connections import OnReply
-from kvstore.cluster.model.changes import Put
+from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
     ALWAYS,
     Condition,
     ConditionKind,
     Conflict,
-    Overloaded,
-    Unavailable,
+    NodeOverloaded,
+    ReplicasUnavailable,
+    WriteOk,
     WriteOutcomes,
     WriteRequest,
-    Written,
 )
 from kvstore.cluster.protocol.messages import (
     Accept,
@@ -30,10 +30,10 @@ from kvstore.cluster.protocol.messages import (
     AcceptMany,
     Forward,
     ForwardMany,
+    PeerRequest,
     Prepare,
     PrepareMany,
-    Read,
-    Request,
+    ReadRecord,
     Respond,
 )
 from kvstore.cluster.replica.hash_trees import HashTrees
@@ -50,7 +50,7 @@ async def prepared() -> tuple[Cluster, list[bytes]]:
     """Three nodes, and keys that node 0 leads and has prepared ballots for."""
     cluster = await form_cluster()
     keys = [key for key in MANY_KEYS if cluster.topology.replicas_of(key)[0] == 0][:COUNT]
-    assert all(isinstance(outcome, Written) for outcome in (await put(cluster, keys, b"before")).values())
+    assert all(isinstance(outcome, WriteOk) for outcome in (await put(cluster, keys, b"before")).values())
     return cluster, keys
 
 
@@ -80,7 +80,7 @@ async def test_they_are_one_message_to_each_replica_every_time() -> None:
         rounds_sent = [(target, len(request.accepts)) for target, request in said if isinstance(request, AcceptMany)]
         assert sorted(rounds_sent) == [(1, COUNT), (2, COUNT)]
         assert not [request for _, request in said if isinstance(request, Prepare | PrepareMany)]
-        assert len({outcome.version for outcome in outcomes.values() if isinstance(outcome, Written)}) == COUNT
+        assert len({outcome.version for outcome in outcomes.values() if isinstance(outcome, WriteOk)}) == COUNT
         assert all(cluster.values_on_disk(key).count(value) >= 2 for key in keys)
 
 
@@ -97,7 +97,7 @@ async def test_new_keys_take_two_messages_to_each_replica() -> None:
     cluster, keys = await led_by_node_0()
     said = watch(cluster)
     outcomes = await put(cluster, keys, b"first")
-    assert all(isinstance(outcome, Written) for outcome in outcomes.values())
+    assert all(isinstance(outcome, WriteOk) for outcome in outcomes.values())
     sizes = [
         (target, len(request.prepares if isinstance(request, PrepareMany) else request.accepts))
         for target, request in said
@@ -113,20 +113,20 @@ async def test_a_new_key_that_a_batch_names_twice_is_written_twice() -> None:
     outcomes = await put(cluster, [*keys, keys[3]], b"first")
     earlier = outcomes[3]
     later = outcomes[COUNT]
-    assert isinstance(earlier, Written)
-    assert isinstance(later, Written)
+    assert isinstance(earlier, WriteOk)
+    assert isinstance(later, WriteOk)
     assert earlier.version < later.version
 
 
 async def test_a_key_with_fences_goes_its_own_way_and_keeps_them() -> None:
     cluster, keys = await led_by_node_0()
-    ballot = cluster.nodes[1].ballots.tick()
+    ballot = cluster.nodes[1].ballots.next_ballot()
     fenced = Record(ballot, ballot, False, b"there", fences={"a lock": 7})
     for node_id in (1, 2):
         await cluster.ask(node_id, Accept(keys[3], fenced, NONE))
     said = watch(cluster)
     outcomes = await put(cluster, keys, b"first")
-    assert all(isinstance(outcome, Written) for outcome in outcomes.values())
+    assert all(isinstance(outcome, WriteOk) for outcome in outcomes.values())
     assert {request.key for _, request in said if isinstance(request, Prepare)} == {keys[3]}
     state = cluster.nodes[1].replica.peek(keys[3])
     assert state is not None
@@ -145,8 +145,8 @@ async def test_two_batches_of_the_same_keys_take_turns() -> None:
     for place, key in enumerate(keys):
         earlier = first[place]
         later = second[place]
-        assert isinstance(earlier, Written)
-        assert isinstance(later, Written)
+        assert isinstance(earlier, WriteOk)
+        assert isinstance(later, WriteOk)
         assert earlier.version < later.version
         assert cluster.values_on_disk(key).count(b"second") >= 2
 
@@ -155,12 +155,12 @@ async def test_a_round_is_cut_where_its_values_are_large() -> None:
     cluster, keys = await prepared()
     said = watch(cluster)
     value = bytes(ROUND_BYTES_MAX // 4)
-    puts = [(key, Put(value, "")) for key in keys]
+    puts = [(key, PutChange(value, "")) for key in keys]
     told = Told()
     node = cluster.nodes[0]
     node.primary.submit(ChangeBatch(puts, 2, node.clock.monotonic_s() + 5.0, told), range(COUNT))
     await asyncio.sleep(1.0)
-    assert all(isinstance(told[place], Written) for place in range(COUNT))
+    assert all(isinstance(told[place], WriteOk) for place in range(COUNT))
     rounds_sent = [request for target, request in said if target == 1 and isinstance(request, AcceptMany)]
     assert [len(together.accepts) for together in rounds_sent] == [4, 4, 4]
 
@@ -183,7 +183,7 @@ async def test_a_slow_replica_holds_on_to_nothing_of_a_batch_that_has_ended() ->
     rounds = []
     send = transport.send
 
-    def keep(node_id: int, request: Request, on_answer: OnReply) -> None:
+    def keep(node_id: int, request: PeerRequest, on_answer: OnReply) -> None:
         if node_id == 2 and isinstance(request, AcceptMany):
             rounds.append(on_answer.__self__)  # type: ignore[attr-defined]
         else:
@@ -209,7 +209,7 @@ async def test_a_callback_that_fails_at_once_keeps_nobody_from_hearing() -> None
     requests = [WriteRequest(key, b"new", "", Level.STRONG, 2, 1.0) for key in MANY_KEYS[:20]]
     cluster.nodes[0].begin_writes(requests, 1.0, tell)
     await asyncio.sleep(2.0)
-    assert {type(outcome) for outcome in told.values()} == {Written, Unavailable}
+    assert {type(outcome) for outcome in told.values()} == {WriteOk, ReplicasUnavailable}
     assert len(told) == 20
 
 
@@ -266,7 +266,10 @@ async def test_batches_in_trouble(seed: int) -> None:
         assert len(told) == len(requests)
         assert told.last_s <= deadline_s + GRACE_S
         for place, outcome in told.items():
-            if isinstance(outcome, Conflict | Unavailable | Overloaded) and requests[place].value is not None:
+            if (
+                isinstance(outcome, Conflict | ReplicasUnavailable | NodeOverloaded)
+                and requests[place].value is not None
+            ):
                 assert (requests[place].key, requests[place].value) not in written
     for node in nodes:
         assert node.primary.queues == {}
@@ -282,7 +285,7 @@ def overhear_writes(cluster: Cluster) -> set[tuple[bytes, bytes | None]]:
     def listen(node: Node) -> None:
         on_request = node.on_request
 
-        def listening(request: Request, age_ms: int, respond: Respond, token: int) -> None:
+        def listening(request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:
             alone = [request] if isinstance(request, Accept) else []
             for accept in request.accepts if isinstance(request, AcceptMany) else alone:
                 record = accept.record
@@ -317,11 +320,11 @@ async def test_many_at_once_are_decided_as_one_after_the_other(seed: int) -> Non
     together = cluster.nodes[1]
     alone = cluster.nodes[2]
     keys = MANY_KEYS[: 2 * BULK_KEYS_MIN]
-    ballots = [cluster.nodes[0].ballots.tick() for _ in range(200)]
+    ballots = [cluster.nodes[0].ballots.next_ballot() for _ in range(200)]
     await put(cluster, keys[:BULK_KEYS_MIN], b"there")
     for key in keys:  # in memory from here on: what has to be loaded is answered otherwise
-        await cluster.ask(1, Read(key, value=False))
-        await cluster.ask(2, Read(key, value=False))
+        await cluster.ask(1, ReadRecord(key, value=False))
+        await cluster.ask(2, ReadRecord(key, value=False))
     for _ in range(10):
         sent = []
         for _ in range(random.randrange(1, 3 * BULK_KEYS_MIN)):
@@ -334,7 +337,7 @@ async def test_many_at_once_are_decided_as_one_after_the_other(seed: int) -> Non
         for place, accept in enumerate(sent):
             reply = await cluster.ask(2, AcceptMany([accept]))  # type: ignore[arg-type]
             assert isinstance(reply, AcceptedMany)
-            left += [place] * len(reply.left)
+            left += [place] * len(reply.skipped)
             unpromised += [place] * len(reply.unpromised)
         assert await cluster.ask(1, AcceptMany(sent)) == AcceptedMany(left, unpromised)  # type: ignore[arg-type]
         assert await on_disk(together) == await on_disk(alone)
@@ -345,9 +348,9 @@ async def test_what_is_not_on_disk_yet_stays_in_memory() -> None:
     cluster = await form_cluster()
     node = cluster.nodes[1]
     keys = MANY_KEYS[: 4 * BULK_KEYS_MIN]
-    ballots = [cluster.nodes[0].ballots.tick() for _ in range(len(keys) + 1)]
+    ballots = [cluster.nodes[0].ballots.next_ballot() for _ in range(len(keys) + 1)]
     for key in keys:
-        await cluster.ask(1, Read(key, value=False))
+        await cluster.ask(1, ReadRecord(key, value=False))
     weak = Record(ballots[0], ballots[0], True, b"weak")
     await cluster.ask(1, Accept(keys[0], weak, NONE))  # will be pushed out, so all are written one by one
     node.disk.clear()

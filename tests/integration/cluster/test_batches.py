@@ -14,27 +14,27 @@ from kvstore.cluster.admission.controller import FEW, WINDOW_S
 from kvstore.cluster.coordination import coordinator
 from kvstore.cluster.coordination.writing.primary_handoff import REDIRECT_S
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.model.changes import Put
+from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
     ALWAYS,
     Condition,
     ConditionKind,
     Conflict,
-    Found,
-    Overloaded,
-    Unavailable,
+    NodeOverloaded,
+    ReadOk,
+    ReplicasUnavailable,
     Unknown,
+    WriteOk,
     WriteOutcome,
     WriteOutcomes,
     WriteRequest,
-    Written,
 )
 from kvstore.cluster.protocol.messages import (
     Accept,
     Forward,
-    ForwardedMany,
     ForwardMany,
+    ForwardManyReply,
     PeerReply,
     Prepare,
     Unhealthy,
@@ -104,13 +104,13 @@ async def test_what_has_one_primary_goes_to_it_together() -> None:
     assert sorted(handed_over(said)) == [(node_id, led_by(cluster, node_id)) for node_id in (1, 2)]
     assert not [asked for _, asked in said if isinstance(asked, Forward)]
     assert cluster.nodes[0].coordinator.forwarded == len(led_by(cluster, 1)) + len(led_by(cluster, 2))
-    versions = [outcome.version for outcome in outcomes if isinstance(outcome, Written)]
+    versions = [outcome.version for outcome in outcomes if isinstance(outcome, WriteOk)]
     assert len(set(versions)) == len(KEYS), "each has a version of its own"
     for key, outcome in zip(KEYS, outcomes, strict=True):
         found = await cluster.get(1, key)
-        assert isinstance(found, Found)
+        assert isinstance(found, ReadOk)
         assert found.record is not None
-        assert isinstance(outcome, Written)
+        assert isinstance(outcome, WriteOk)
         assert (found.record.value, found.record.version) == (b"new", outcome.version)
 
 
@@ -122,7 +122,7 @@ async def test_each_has_its_own_outcome() -> None:
     absent = dict.fromkeys(KEYS, Condition(ConditionKind.IF_ABSENT))
     outcomes = await put(cluster, 0, KEYS, conditions=absent)
     for key, outcome in zip(KEYS, outcomes, strict=True):
-        assert isinstance(outcome, Conflict if key in there else Written), key
+        assert isinstance(outcome, Conflict if key in there else WriteOk), key
         assert cluster.values_on_disk(key).count(b"old" if key in there else b"new") >= 2
 
 
@@ -130,7 +130,7 @@ async def test_a_large_value_is_handed_over_by_itself() -> None:
     cluster = await form_cluster()
     said = watch(cluster)
     value = bytes(coordinator.BATCHED_VALUE_BYTES_MAX + 1)
-    assert all(isinstance(outcome, Written) for outcome in await put(cluster, 0, KEYS, value))
+    assert all(isinstance(outcome, WriteOk) for outcome in await put(cluster, 0, KEYS, value))
     assert not handed_over(said)
     assert len([asked for _, asked in said if isinstance(asked, Forward)]) == cluster.nodes[0].coordinator.forwarded
 
@@ -143,7 +143,7 @@ async def test_what_was_not_sent_goes_on_to_others() -> None:
     cluster.network.treat(Fate.UNSENT, Forward, source=0, target=1)
     said = watch(cluster)
     outcomes = await put(cluster, 0, KEYS)
-    assert all(isinstance(outcome, Written) for outcome in outcomes)
+    assert all(isinstance(outcome, WriteOk) for outcome in outcomes)
     assert not [target for target, asked in said if isinstance(asked, Forward) and target == 1], "not asked again"
 
 
@@ -152,7 +152,7 @@ async def test_what_the_primary_refuses_goes_on_to_others(bar: HealthFlag) -> No
     cluster = await form_cluster()
     cluster.nodes[1].health.set_flag(bar, "for the test")  # nobody has heard of it yet
     outcomes = await put(cluster, 0, KEYS)
-    assert all(isinstance(outcome, Written) for outcome in outcomes)
+    assert all(isinstance(outcome, WriteOk) for outcome in outcomes)
 
 
 async def test_nobody_is_left_to_take_it() -> None:
@@ -160,7 +160,7 @@ async def test_nobody_is_left_to_take_it() -> None:
     cluster.network.treat(Fate.UNSENT, ForwardMany, Forward, Prepare, Accept, source=0)
     keys = led_by(cluster, 1)
     outcomes = await put(cluster, 0, keys, timeout_s=1.0)
-    assert all(isinstance(outcome, Unavailable) for outcome in outcomes)
+    assert all(isinstance(outcome, ReplicasUnavailable) for outcome in outcomes)
     cluster.network.heal()
     await asyncio.sleep(2.0)
     assert all(cluster.values_on_disk(key) == [None, None, None] for key in keys)
@@ -174,7 +174,7 @@ async def test_what_may_have_arrived_is_unknown_and_handed_to_nobody_else(fate: 
     outcomes = await put(cluster, 0, KEYS, timeout_s=1.0)
     for key, outcome in zip(KEYS, outcomes, strict=True):
         is_lost = cluster.topology.replicas_of(key)[0] == 1
-        assert isinstance(outcome, Unknown if is_lost else Written)
+        assert isinstance(outcome, Unknown if is_lost else WriteOk)
         assert (b"new" in cluster.values_on_disk(key)) == (is_there or not is_lost)
     assert not [asked for _, asked in said if isinstance(asked, Forward)]
     assert len(handed_over(said)) == 2
@@ -186,14 +186,14 @@ async def test_a_lost_majority_is_told_for_each_before_anything_is_sent() -> Non
     cluster.network.cut_off(2)
     said = watch(cluster)
     outcomes = await put(cluster, 0, KEYS)
-    assert [outcome for outcome in outcomes if not isinstance(outcome, Unavailable)] == []
+    assert [outcome for outcome in outcomes if not isinstance(outcome, ReplicasUnavailable)] == []
     assert not [asked for _, asked in said if isinstance(asked, Forward | ForwardMany | Prepare)]
 
 
 async def test_more_replicas_than_a_majority_may_be_asked_for() -> None:
     cluster = await form_cluster()
     outcomes = await put(cluster, 0, KEYS, needed=3)
-    assert {outcome.acks for outcome in outcomes if isinstance(outcome, Written)} == {3}
+    assert {outcome.acks for outcome in outcomes if isinstance(outcome, WriteOk)} == {3}
     assert all(cluster.values_on_disk(key) == [b"new"] * 3 for key in KEYS)
 
 
@@ -202,7 +202,7 @@ async def test_they_have_the_time_that_is_left_to_the_batch() -> None:
     cluster = await form_cluster()
     cluster.network.treat(Fate.SILENT)
     outcomes = await put(cluster, 0, KEYS, timeout_s=0.5)
-    assert all(isinstance(outcome, Unknown | Unavailable) for outcome in outcomes)
+    assert all(isinstance(outcome, Unknown | ReplicasUnavailable) for outcome in outcomes)
 
 
 async def test_a_callback_that_fails_keeps_nobody_from_hearing() -> None:
@@ -217,14 +217,14 @@ async def test_a_callback_that_fails_keeps_nobody_from_hearing() -> None:
     cluster.nodes[0].begin_writes(requests, 5.0, tell)
     await asyncio.sleep(1.0)
     assert len(told) == len(KEYS)
-    assert all(isinstance(outcome, Written) for outcome in told.values())
+    assert all(isinstance(outcome, WriteOk) for outcome in told.values())
 
 
 # -- at the primary ----------------------------------------------------------------------------------------------
 
 
 async def ask(
-    cluster: Cluster, node_id: int, puts: list[tuple[bytes, Put]], budget_ms: int, age_ms: int = 0
+    cluster: Cluster, node_id: int, puts: list[tuple[bytes, PutChange]], budget_ms: int, age_ms: int = 0
 ) -> list[PeerReply]:
     """What that node replies, until it says that there is no more."""
     replies: list[PeerReply] = []
@@ -245,7 +245,7 @@ async def test_what_comes_too_late_is_not_begun() -> None:
     """Whoever asked has told its client by now that nobody knows."""
     cluster = await form_cluster()
     keys = led_by(cluster, 1)
-    replies = await ask(cluster, 1, [(key, Put(b"new", "")) for key in keys], budget_ms=100, age_ms=100)
+    replies = await ask(cluster, 1, [(key, PutChange(b"new", "")) for key in keys], budget_ms=100, age_ms=100)
     assert all(isinstance(reply, Unhealthy) for reply in replies)
     await asyncio.sleep(1.0)
     assert all(cluster.values_on_disk(key) == [None, None, None] for key in keys)
@@ -255,15 +255,15 @@ async def test_what_can_not_make_its_deadline_is_refused_and_counted() -> None:
     cluster = await form_cluster()
     admission = cluster.nodes[1].forward_handler.admission
     now_s = asyncio.get_running_loop().time()
-    admission.look(now_s)
+    admission.advance(now_s)
     admission.begin(FEW + 1)
     admission.end(1.0, True)  # the last took a second
-    admission.look(now_s + WINDOW_S)
+    admission.advance(now_s + WINDOW_S)
     keys = led_by(cluster, 1)
     outcomes = await put(cluster, 0, keys, timeout_s=0.5)
-    assert all(isinstance(outcome, Overloaded) for outcome in outcomes)
+    assert all(isinstance(outcome, NodeOverloaded) for outcome in outcomes)
     assert all(cluster.values_on_disk(key) == [None, None, None] for key in keys)
-    assert admission.refused == len(keys)
+    assert admission.rejected == len(keys)
     assert admission.in_flight == FEW, "those that were refused are not under way"
 
 
@@ -284,7 +284,7 @@ async def test_a_node_without_a_replica_refuses_all_of_it() -> None:
     cluster = await form_cluster(5)
     key = cluster.key_without(1)
     others = led_by(cluster, 1)
-    replies = await ask(cluster, 1, [(one, Put(b"new", "")) for one in (*others, key)], budget_ms=1_000)
+    replies = await ask(cluster, 1, [(one, PutChange(b"new", "")) for one in (*others, key)], budget_ms=1_000)
     assert all(isinstance(reply, Unhealthy) for reply in replies)
     await asyncio.sleep(1.0)
     assert not any(b"new" in cluster.values_on_disk(one) for one in others)
@@ -294,15 +294,15 @@ async def test_two_puts_of_one_key_take_turns() -> None:
     """No batch sends such, but the protocol allows it."""
     cluster = await form_cluster()
     key = cluster.key_led_by(1)
-    replies = await ask(cluster, 1, [(key, Put(b"first", "")), (key, Put(b"second", ""))], budget_ms=1_000)
+    replies = await ask(cluster, 1, [(key, PutChange(b"first", "")), (key, PutChange(b"second", ""))], budget_ms=1_000)
     told = Told()
     for reply in replies:
-        assert isinstance(reply, ForwardedMany)
+        assert isinstance(reply, ForwardManyReply)
         told(reply.outcomes)
     first = told[0]
     second = told[1]
-    assert isinstance(first, Written)
-    assert isinstance(second, Written)
+    assert isinstance(first, WriteOk)
+    assert isinstance(second, WriteOk)
     assert first.version < second.version
     assert cluster.values_on_disk(key).count(b"second") >= 2
 
@@ -321,9 +321,9 @@ async def test_one_that_hangs_holds_up_none_of_the_others() -> None:
     told = begin(cluster, 0, keys, timeout_s=0.3)
     await asyncio.sleep(5 * TURN_S)
     assert sorted(told) == [place for place in range(len(keys)) if place != 3]
-    assert all(isinstance(outcome, Written) for outcome in told.values())
+    assert all(isinstance(outcome, WriteOk) for outcome in told.values())
     await asyncio.sleep(0.4)
-    assert isinstance(told[3], Unknown | Unavailable)
+    assert isinstance(told[3], Unknown | ReplicasUnavailable)
 
 
 async def test_nor_does_it_make_the_primary_seem_slow() -> None:
@@ -333,8 +333,8 @@ async def test_nor_does_it_make_the_primary_seem_slow() -> None:
     hang(cluster, keys[3])
     await put(cluster, 0, keys, timeout_s=1.0)
     admission.begin(FEW)
-    admission.look(asyncio.get_running_loop().time())
-    assert admission.can_make(0.5)
+    admission.advance(asyncio.get_running_loop().time())
+    assert admission.can_finish_within(0.5)
 
 
 ROOM = SimpleNamespace(reads=None, writes=None, is_in_time=lambda *_: True)

@@ -6,7 +6,7 @@ import asyncio
 
 from msgspec import msgpack
 
-from kvstore.cluster.protocol.messages import DigestRead, Digests
+from kvstore.cluster.protocol.messages import DigestRead, DigestReply
 from kvstore.cluster.runtime.byte_pool import BytePool
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
@@ -32,6 +32,6 @@ async def test_waiters_are_served_in_order_and_a_cancelled_one_holds_nothing() -
 
 def test_size_lookups_are_read_as_they_were_written() -> None:
     assert msgpack.decode(bytes.fromhex("930691c4016bc3"), type=DigestRead) == DigestRead([b"k"], wants_sizes=True)
-    reply = msgpack.decode(bytes.fromhex("931e909194c4016b970201c2c0a17400c005c2"), type=Digests)
-    assert reply == Digests([], (ScanEntry(b"k", Record(2, 1, False, None, "t"), 5, False),))
-    assert msgpack.decode(bytes.fromhex("921e9102"), type=Digests) == Digests([2], ())  # from an older node
+    reply = msgpack.decode(bytes.fromhex("931e909194c4016b970201c2c0a17400c005c2"), type=DigestReply)
+    assert reply == DigestReply([], (ScanEntry(b"k", Record(2, 1, False, None, "t"), 5, False),))
+    assert msgpack.decode(bytes.fromhex("921e9102"), type=DigestReply) == DigestReply([2], ())  # from an older node

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from kvstore.cluster.coordination.writing.cas_queue import CONFLICT_DELAY_S_MAX, GRACE_PERIOD_S
-from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Found, Written
+from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, ReadOk, WriteOk
 from tests.support.in_process_cluster import GRACE_S, Cluster, form_cluster
 
 COUNTERS = 16
@@ -32,7 +32,7 @@ class Counter:
     async def read(self) -> tuple[int, int]:
         await asyncio.sleep(self.distance_s)
         found = await self.cluster.get(self.at, self.key)
-        assert isinstance(found, Found)
+        assert isinstance(found, ReadOk)
         assert found.record is not None
         assert found.record.value is not None
         return int(found.record.value), found.record.version
@@ -41,9 +41,9 @@ class Counter:
         now_s = asyncio.get_running_loop().time
         while (began_s := now_s()) < until_s:
             turn = 0
-            while not isinstance(outcome := await self.try_once(turn), Written):
+            while not isinstance(outcome := await self.try_once(turn), WriteOk):
                 assert isinstance(outcome, Conflict)
-                turn = outcome.turn if self.is_known else 0
+                turn = outcome.queue_ticket if self.is_known else 0
             self.waits_s.append(now_s() - began_s)
 
     async def try_once(self, turn: int = 0) -> object:
@@ -82,13 +82,13 @@ async def refused_twice() -> tuple[Counter, int, Conflict]:
     cluster = await form_cluster()
     counter = Counter(cluster, cluster.key_led_by(0), 0, 0.001)
     first = await cluster.put(0, counter.key, b"0")
-    assert isinstance(first, Written)
+    assert isinstance(first, WriteOk)
     stale = Condition(ConditionKind.IF_VERSION, first.version)
     await cluster.put(0, counter.key, b"1")
     outcome = await cluster.put(0, counter.key, b"mine", condition=stale)
     assert isinstance(outcome, Conflict)
-    assert outcome.turn
-    again = await cluster.put(0, counter.key, b"mine", condition=stale, turn=outcome.turn)
+    assert outcome.queue_ticket
+    again = await cluster.put(0, counter.key, b"mine", condition=stale, turn=outcome.queue_ticket)
     assert isinstance(again, Conflict)
     return counter, first.version, again
 
@@ -96,24 +96,24 @@ async def refused_twice() -> tuple[Counter, int, Conflict]:
 async def test_a_refusal_that_no_others_wait_for_is_told_at_once() -> None:
     began_s = asyncio.get_running_loop().time()
     _, _, refusal = await refused_twice()
-    assert refusal.turn
+    assert refusal.queue_ticket
     assert asyncio.get_running_loop().time() - began_s < GRACE_PERIOD_S
 
 
 async def test_who_was_told_and_does_not_come_again_holds_others_up_for_a_moment_only() -> None:
     counter, _, _ = await refused_twice()
     began_s = asyncio.get_running_loop().time()
-    assert isinstance(await counter.try_once(), Written)
+    assert isinstance(await counter.try_once(), WriteOk)
     assert GRACE_PERIOD_S / 2 < asyncio.get_running_loop().time() - began_s < GRACE_PERIOD_S + 2 * GRACE_S
     began_s = asyncio.get_running_loop().time()
-    assert isinstance(await counter.try_once(), Written)
+    assert isinstance(await counter.try_once(), WriteOk)
     assert asyncio.get_running_loop().time() - began_s < GRACE_PERIOD_S / 2, "nobody is waited for any more"
 
 
 async def test_plain_writes_wait_for_nobody() -> None:
     counter, _, _ = await refused_twice()
     began_s = asyncio.get_running_loop().time()
-    assert isinstance(await counter.cluster.put(1, counter.key, b"5"), Written)
+    assert isinstance(await counter.cluster.put(1, counter.key, b"5"), WriteOk)
     assert asyncio.get_running_loop().time() - began_s < GRACE_PERIOD_S / 2
 
 

@@ -16,21 +16,21 @@ from kvstore.cluster.coordination.writing.coalescing import (
     coalesce_puts,
     outcome_of_earlier,
 )
-from kvstore.cluster.model.changes import Compute, Put, Settle
+from kvstore.cluster.model.changes import Compute, PutChange, ReadBack
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
     Conflict,
-    Fence,
-    Found,
-    Overloaded,
-    Unavailable,
+    FencingToken,
+    NodeOverloaded,
+    ReadOk,
+    ReplicasUnavailable,
     Unknown,
+    WriteOk,
     WriteOutcome,
-    Written,
 )
-from kvstore.cluster.protocol.messages import AcceptMany, Change, Read, Request
+from kvstore.cluster.protocol.messages import AcceptMany, Change, PeerRequest, ReadRecord
 from kvstore.cluster.runtime.ballot_clock import ballot_below
 from kvstore.storage.ballot import node_id_of
 from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, Rule, form_cluster
@@ -54,13 +54,13 @@ def begin(cluster: Cluster, key: bytes, count: int, **choices: object) -> list[a
 
 
 def versions(outcomes: list[WriteOutcome]) -> list[int]:
-    assert all(isinstance(outcome, Written) for outcome in outcomes), outcomes
-    return [outcome.version for outcome in outcomes if isinstance(outcome, Written)]
+    assert all(isinstance(outcome, WriteOk) for outcome in outcomes), outcomes
+    return [outcome.version for outcome in outcomes if isinstance(outcome, WriteOk)]
 
 
 async def value(cluster: Cluster, key: bytes) -> bytes | None:
     found = await cluster.get(1, key)
-    assert isinstance(found, Found)
+    assert isinstance(found, ReadOk)
     return None if found.record is None else found.record.value
 
 
@@ -104,7 +104,7 @@ async def test_who_was_overwritten_is_told_so_when_he_writes_over_his_own_versio
         assert isinstance(outcome, Conflict)
         assert outcome.version == found[-1]
     assert isinstance(
-        await cluster.put(0, key, b"mine", condition=Condition(ConditionKind.IF_VERSION, found[-1])), Written
+        await cluster.put(0, key, b"mine", condition=Condition(ConditionKind.IF_VERSION, found[-1])), WriteOk
     )
 
 
@@ -125,7 +125,7 @@ async def test_what_asks_for_more_goes_by_itself_at_its_place() -> None:
     assert isinstance(d, Conflict)
     written = [a, b, c, e, f, g]
     assert versions(written) == sorted(versions(written))
-    assert isinstance(e, Written)
+    assert isinstance(e, WriteOk)
     assert e.acks == 3
     assert await value(cluster, key) == b"g"
 
@@ -139,11 +139,11 @@ async def test_of_many_who_write_on_one_version_the_first_wins_and_the_others_ar
     cluster, key = await hot()
     for _ in range(3):
         there = await cluster.put(0, key, b"there")
-        assert isinstance(there, Written)
+        assert isinstance(there, WriteOk)
         said = watch(cluster)
         won, *lost = await asyncio.gather(*begin(cluster, key, 30, condition=on_version(there.version)))
-        assert isinstance(won, Written)
-        assert {replace(one, turn=0) for one in lost} == {Conflict(won.version, won.acks, won.replicas)}
+        assert isinstance(won, WriteOk)
+        assert {replace(one, queue_ticket=0) for one in lost} == {Conflict(won.version, won.acks, won.replicas)}
         assert [type(request) for _, request in said] == [AcceptMany] * 2
 
 
@@ -166,7 +166,7 @@ async def test_who_came_after_the_votes_were_asked_for_has_his_own() -> None:
     """The one ahead of him may have been chosen before he came, and another may have written since."""
     cluster, key = await hot()
     there = await cluster.put(0, key, b"there")
-    assert isinstance(there, Written)
+    assert isinstance(there, WriteOk)
     cluster.network.treat(Fate.DELIVERED, AcceptMany, answer_after_s=5 * TURN_S)
     first = asyncio.create_task(cluster.put(0, key, b"first"))
     early = begin(cluster, key, 1, condition=on_version(there.version))
@@ -174,14 +174,14 @@ async def test_who_came_after_the_votes_were_asked_for_has_his_own() -> None:
     late = begin(cluster, key, 1, condition=on_version(there.version))
     said = watch(cluster)
     written = await first
-    assert isinstance(written, Written)
+    assert isinstance(written, WriteOk)
     assert early[0].done()
     assert not late[0].done()
     for refused in (*early, *late):
         outcome = await refused
         assert isinstance(outcome, Conflict)
         assert outcome.version == written.version
-    assert {type(request) for _, request in said} == {Read}
+    assert {type(request) for _, request in said} == {ReadRecord}
 
 
 async def test_where_it_expires_each_finds_out_for_himself_whether_it_has() -> None:
@@ -190,7 +190,7 @@ async def test_where_it_expires_each_finds_out_for_himself_whether_it_has() -> N
     first = asyncio.create_task(cluster.put(0, key, b"short", ttl_ms=60_000))
     said = watch(cluster)
     others = await asyncio.gather(*begin(cluster, key, 3, condition=lasting))
-    assert isinstance(await first, Written)
+    assert isinstance(await first, WriteOk)
     assert all(isinstance(outcome, Conflict) for outcome in others)
     assert len([request for _, request in said if not isinstance(request, AcceptMany)]) >= len(others)
 
@@ -212,7 +212,7 @@ def silence_behind(cluster: Cluster, first: bytes) -> None:
     """Only what bears this value goes through; all others are sent, and neither arrive nor are answered."""
     rule_for = cluster.network.rule_for
 
-    def silent(source: int, target: int, request: Request) -> Rule:
+    def silent(source: int, target: int, request: PeerRequest) -> Rule:
         is_first = isinstance(request, AcceptMany) and request.accepts[0].record.value == first
         return rule_for(source, target, request) if is_first else Rule(Fate.SILENT, (), None, None, 0.0)
 
@@ -228,7 +228,7 @@ async def test_when_nobody_knows_of_the_last_nobody_knows_of_any() -> None:
         for number, timeout_s in enumerate((2.0, 1.8, 2.5, 1.5), 1)
     ]
     outcomes = await asyncio.gather(*behind)
-    assert isinstance(await first, Written)
+    assert isinstance(await first, WriteOk)
     assert all(isinstance(outcome, Unknown) for outcome in outcomes), outcomes
     told = [outcome.version for outcome in outcomes if isinstance(outcome, Unknown) and outcome.version is not None]
     assert told == sorted(set(told))
@@ -258,7 +258,7 @@ async def test_a_weak_write_beside_them_is_ordered_by_its_version() -> None:
     writes = begin(cluster, key, 30)
     weak = await cluster.put(1, key, b"weak", level=Level.WEAK)
     found = versions(await asyncio.gather(*writes))
-    assert isinstance(weak, Written)
+    assert isinstance(weak, WriteOk)
     await asyncio.sleep(1)
     assert await value(cluster, key) == (b"weak" if weak.version > found[-1] else b"29")
 
@@ -271,7 +271,7 @@ def write(change: Change | Compute, needed: int = 2, deadline_s: float = 5.0) ->
     return batch_of_one(b"key", change, needed, deadline_s, lambda outcome: None), 0
 
 
-PLAIN = Put(b"value", "")
+PLAIN = PutChange(b"value", "")
 
 
 def along(*behind: PendingWrite, first: PendingWrite | None = None) -> int:
@@ -284,10 +284,10 @@ def along(*behind: PendingWrite, first: PendingWrite | None = None) -> int:
 @pytest.mark.parametrize(
     "other",
     [
-        write(Put(b"value", "", Condition(ConditionKind.IF_ABSENT))),
-        write(Put(b"value", "", fence=Fence("lock", 7))),
+        write(PutChange(b"value", "", Condition(ConditionKind.IF_ABSENT))),
+        write(PutChange(b"value", "", fence=FencingToken("lock", 7))),
         write(PLAIN, needed=3),
-        write(Settle()),
+        write(ReadBack()),
         write(Compute(lambda value, _: value, 0, "")),
         write(PLAIN, deadline_s=5.1 + DEADLINE_SPREAD_S_MAX),
         write(PLAIN, deadline_s=REMAINING_S_MIN / 2),
@@ -306,8 +306,8 @@ def test_the_room_is_the_limit() -> None:
 
 def test_the_outcome_of_an_earlier_one() -> None:
     """Only its version is another."""
-    written = Written(ballot_below(1 << 40, 0), 2, ("a", "b"))
-    assert outcome_of_earlier(written, 3) == Written(ballot_below(1 << 40, 3), 2, ("a", "b"))
+    written = WriteOk(ballot_below(1 << 40, 0), 2, ("a", "b"))
+    assert outcome_of_earlier(written, 3) == WriteOk(ballot_below(1 << 40, 3), 2, ("a", "b"))
     assert outcome_of_earlier(Unknown(2, 1, ("a",), 1 << 40), 1) == Unknown(2, 1, ("a",), ballot_below(1 << 40, 1))
-    for same in (Unknown(2, 0, (), None), Unavailable(2, 1, ("a",)), Overloaded(1.0)):
+    for same in (Unknown(2, 0, (), None), ReplicasUnavailable(2, 1, ("a",)), NodeOverloaded(1.0)):
         assert outcome_of_earlier(same, 2) == same

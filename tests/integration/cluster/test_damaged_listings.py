@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import pytest
 
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Listed, ListRequest, Unavailable, Written
-from kvstore.cluster.protocol.messages import Prepare, Scan, Scanned, Unhealthy
+from kvstore.cluster.model.requests import ListOk, ListRequest, ReplicasUnavailable, WriteOk
+from kvstore.cluster.protocol.messages import Prepare, Scan, ScanReply, Unhealthy
 from kvstore.storage.engine import ScanPage
 from tests.support.in_process_cluster import Cluster, Fate, form_cluster, until
 
@@ -23,7 +23,7 @@ async def with_damage(*node_ids: int) -> Cluster:
     """Some of each of these nodes' records have rotted and were removed, and no round can make them whole just now."""
     cluster = await form_cluster()
     for key in KEYS:
-        assert isinstance(await cluster.put(0, key, b"value of " + key, needed=3), Written)
+        assert isinstance(await cluster.put(0, key, b"value of " + key, needed=3), WriteOk)
     for node_id in node_ids:
         cluster.network.treat(Fate.SILENT, Prepare, source=node_id)
         for key in DAMAGED:
@@ -35,7 +35,7 @@ async def with_damage(*node_ids: int) -> Cluster:
 
 
 def keys_of(listed: object) -> Sequence[bytes]:
-    assert isinstance(listed, Listed), listed
+    assert isinstance(listed, ListOk), listed
     return [entry.key for entry in listed.entries]
 
 
@@ -44,13 +44,13 @@ async def test_a_record_in_quarantine_is_listed_by_another_replica(level: Level)
     cluster = await with_damage(2)
     listed = await cluster.page(2, b"key-", level=level)
     assert keys_of(listed) == KEYS
-    assert isinstance(listed, Listed)
+    assert isinstance(listed, ListOk)
     assert "n2" not in listed.replicas
     cluster.network.heal()
     await until(lambda: not cluster.nodes[2].replica.states.corrupt)
     listed = await cluster.page(2, b"key-", level=Level.WEAK)
     assert keys_of(listed) == KEYS
-    assert isinstance(listed, Listed)
+    assert isinstance(listed, ListOk)
     assert listed.replicas == ("n2",)
 
 
@@ -59,7 +59,7 @@ async def test_the_listing_is_refused_where_no_replica_is_left(level: Level) -> 
     cluster = await with_damage(1, 2)
     cluster.network.cut_off(0)
     refused = await cluster.page(2, b"key-", level=level)
-    assert isinstance(refused, Unavailable)
+    assert isinstance(refused, ReplicasUnavailable)
     assert (refused.got, refused.replicas) == (0, ())
 
 
@@ -68,8 +68,8 @@ async def test_pages_without_a_damaged_record_are_told() -> None:
 
     async def scanned(prefix: bytes, after: bytes | None, limit: int) -> bool:
         reply = await cluster.nodes[2].replica.scan(Scan(prefix, after, limit, False))
-        assert isinstance(reply, Scanned | Unhealthy)
-        return isinstance(reply, Scanned)
+        assert isinstance(reply, ScanReply | Unhealthy)
+        return isinstance(reply, ScanReply)
 
     assert await scanned(b"key-", None, 7)
     assert not await scanned(b"key-", None, 8)  # its last key is behind the one that is not there
@@ -92,7 +92,7 @@ async def test_later_pages_that_meet_damage_are_of_others(level: Level) -> None:
     while True:
         page = await cluster.nodes[2].page(ListRequest(b"key-", after, 3, True, level, 1, 5.0))
         found += keys_of(page)
-        assert isinstance(page, Listed)
+        assert isinstance(page, ListOk)
         if page.next_after is None:
             break
         after = page.next_after
@@ -115,6 +115,6 @@ async def test_a_record_that_becomes_whole_while_it_is_listed_is_not_left_out(mo
 
     monkeypatch.setattr(node.engine, "scan", slow)
     reply = await node.replica.scan(Scan(b"key-", None, 100, False))
-    assert isinstance(reply, Scanned)
+    assert isinstance(reply, ScanReply)
     assert [entry.key for entry in reply.entries] == KEYS
     assert scans == 2

@@ -11,14 +11,23 @@ import pytest
 from kvstore.cluster.coordination.reading import digest_reads
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import FencedReadOutcome, Found, ReadOutcome, ReadRequest, TimedOut, Written
+from kvstore.cluster.model.requests import FencedReadOutcome, ReadOk, ReadOutcome, ReadRequest, TimedOut, WriteOk
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import UNSEEN, Accept, AcceptMany, DigestRead, Digests, PeerReply, Read, Request
+from kvstore.cluster.protocol.messages import (
+    UNKNOWN_BALLOT,
+    Accept,
+    AcceptMany,
+    DigestRead,
+    DigestReply,
+    PeerReply,
+    PeerRequest,
+    ReadRecord,
+)
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, Rule, form_cluster, until
 
-Said = list[tuple[int, int, Request]]
+Said = list[tuple[int, int, PeerRequest]]
 Answer = TypeVar("Answer")
 KEYS = MANY_KEYS[:20]
 
@@ -27,7 +36,7 @@ async def agreeing(keys: Iterable[bytes] = KEYS, *, without: int | None = 2) -> 
     """Three nodes that hold the same of these keys; one of them is gone since, so that all readers ask the same one."""
     cluster = await form_cluster()
     for outcome in await asyncio.gather(*(cluster.put(0, key, b"value of " + key, needed=3) for key in keys)):
-        assert isinstance(outcome, Written)
+        assert isinstance(outcome, WriteOk)
     if without is not None:
         cluster.network.cut_off(without)
     return cluster
@@ -38,7 +47,7 @@ def watch(cluster: Cluster) -> Said:
     said: Said = []
     rule_for = cluster.network.rule_for
 
-    def noting(source: int, target: int, request: Request) -> Rule:
+    def noting(source: int, target: int, request: PeerRequest) -> Rule:
         if not isinstance(request, Heartbeat):
             said.append((source, target, request))
         return rule_for(source, target, request)
@@ -61,8 +70,8 @@ async def get_all(
 def values(outcomes: Iterable[object]) -> list[bytes | None]:
     """All of them are found; these are the values, None for absent."""
     found = list(outcomes)
-    assert all(isinstance(outcome, Found) for outcome in found), found
-    return [outcome.record.value if outcome.record else None for outcome in found if isinstance(outcome, Found)]
+    assert all(isinstance(outcome, ReadOk) for outcome in found), found
+    return [outcome.record.value if outcome.record else None for outcome in found if isinstance(outcome, ReadOk)]
 
 
 async def timed(work: Awaitable[Answer]) -> tuple[float, Answer]:
@@ -81,7 +90,7 @@ async def test_reads_of_one_turn_are_one_message() -> None:
     outcomes = await get_all(cluster, KEYS)
     assert said == [(0, 1, DigestRead(KEYS))]
     assert values(outcomes) == [b"value of " + key for key in KEYS]
-    receipts = {(outcome.acks, outcome.replicas) for outcome in outcomes if isinstance(outcome, Found)}
+    receipts = {(outcome.acks, outcome.replicas) for outcome in outcomes if isinstance(outcome, ReadOk)}
     assert receipts == {(2, ("n0", "n1"))}
     assert len(cluster.nodes[0].context.deadlines) == 0
 
@@ -117,23 +126,23 @@ async def test_what_a_replica_says_of_a_digest_read() -> None:
     cluster = await agreeing([b"there", b"cold"])
     node = cluster.nodes[1]
     node.replica.states.cache.remove(b"cold")
-    await cluster.ask(1, Read(b"absent", value=True))
+    await cluster.ask(1, ReadRecord(b"absent", value=True))
     node.disk.clear()
-    ballot = node.ballots.tick()
+    ballot = node.ballots.next_ballot()
     answered: list[PeerReply] = []
     accept = Accept(b"uncommitted", Record(ballot, ballot, False, b"value"), NONE)
-    await cluster.ask(1, Read(b"uncommitted", value=True))
+    await cluster.ask(1, ReadRecord(b"uncommitted", value=True))
     node.on_request(accept, 0, lambda _, reply: answered.append(reply), 0)
     digest_read = DigestRead([b"there", b"cold", b"absent", b"uncommitted"])
     there = node.replica.peek(b"there")
     assert there is not None
-    assert await cluster.ask(1, digest_read) == Digests([there.ballot, UNSEEN, NONE, UNSEEN])  # type: ignore[arg-type]
+    assert await cluster.ask(1, digest_read) == DigestReply([there.ballot, UNKNOWN_BALLOT, NONE, UNKNOWN_BALLOT])  # type: ignore[arg-type]
     assert answered == []
     node.disk.set()
     await until(lambda: answered)
-    assert await cluster.ask(1, digest_read) == Digests([there.ballot, UNSEEN, NONE, ballot])  # type: ignore[arg-type]
+    assert await cluster.ask(1, digest_read) == DigestReply([there.ballot, UNKNOWN_BALLOT, NONE, ballot])  # type: ignore[arg-type]
     node.health.set_flag(HealthFlag.RECOVERING, "it lost its memory")
-    assert await cluster.ask(1, digest_read) == Digests([UNSEEN] * 4)  # type: ignore[arg-type]
+    assert await cluster.ask(1, digest_read) == DigestReply([UNKNOWN_BALLOT] * 4)  # type: ignore[arg-type]
 
 
 # -- where they differ, or can't be known to agree ---------------------------------------------------------------
@@ -146,7 +155,7 @@ async def test_the_newer_of_two_records_is_found(behind: int) -> None:
     key = cluster.key_led_by(2)
     await cluster.put(2, key, b"old", needed=3)
     cluster.network.treat(Fate.LOST, Accept, target=behind)
-    assert isinstance(await cluster.put(2, key, b"new"), Written)
+    assert isinstance(await cluster.put(2, key, b"new"), WriteOk)
     cluster.network.heal()
     cluster.network.cut_off(2)
     said = watch(cluster)
@@ -154,7 +163,7 @@ async def test_the_newer_of_two_records_is_found(behind: int) -> None:
     found = values(await get_all(cluster, [*others, key]))
     assert found == [*(b"value of " + one for one in others), b"new"]
     assert kinds(said)[0] is DigestRead
-    assert {request.key for _, _, request in said if isinstance(request, Read)} == {key}
+    assert {request.key for _, _, request in said if isinstance(request, ReadRecord)} == {key}
     assert cluster.values_on_disk(key) == [b"new"] * 3, "before it was told, it was on a majority"
 
 
@@ -186,7 +195,7 @@ async def test_what_the_other_has_not_in_memory_is_asked_for_alone() -> None:
     assert values(await get_all(cluster, KEYS)) == [b"value of " + key for key in KEYS]
     assert [(type(request), getattr(request, "key", None)) for _, _, request in said] == [
         (DigestRead, None),
-        (Read, KEYS[3]),
+        (ReadRecord, KEYS[3]),
     ]
 
 
@@ -195,7 +204,7 @@ async def test_what_the_other_has_not_on_disk_is_waited_for() -> None:
     cluster = await agreeing(without=None)
     key = cluster.key_led_by(0)
     cluster.nodes[1].disk.clear()
-    assert isinstance(await cluster.put(0, key, b"new"), Written)
+    assert isinstance(await cluster.put(0, key, b"new"), WriteOk)
     cluster.network.cut_off(2)
     assert isinstance(await cluster.get(0, key, timeout_s=1), TimedOut)
     cluster.nodes[1].disk.set()
@@ -206,11 +215,11 @@ async def test_what_this_node_has_not_on_disk_is_not_compared() -> None:
     cluster = await agreeing(without=None)
     key = cluster.key_led_by(1)
     cluster.nodes[0].disk.clear()
-    assert isinstance(await cluster.put(1, key, b"new"), Written)
+    assert isinstance(await cluster.put(1, key, b"new"), WriteOk)
     said = watch(cluster)
     (outcome,) = await get_all(cluster, [key])
     assert values([outcome]) == [b"new"]
-    assert isinstance(outcome, Found)
+    assert isinstance(outcome, ReadOk)
     assert "n0" not in outcome.replicas
     assert DigestRead not in kinds(said)
     cluster.nodes[0].disk.set()
@@ -238,7 +247,7 @@ async def test_an_expired_value_is_not_shown() -> None:
     cluster = await agreeing()
     cluster.network.heal()
     key = cluster.key_led_by(0)
-    assert isinstance(await cluster.put(0, key, b"value", ttl_ms=2_000, needed=3), Written)
+    assert isinstance(await cluster.put(0, key, b"value", ttl_ms=2_000, needed=3), WriteOk)
     said = watch(cluster)
     assert values(await get_all(cluster, [key])) == [b"value"]
     assert kinds(said) == [DigestRead]
@@ -255,7 +264,7 @@ async def test_an_expired_value_is_not_shown() -> None:
 async def test_a_late_answer_is_not_heard() -> None:
     """The reads have gone their own ways, and each is answered once."""
     cluster = await agreeing(without=None)
-    cluster.network.treat(Fate.DELIVERED, Read, target=1, answer_after_s=1)
+    cluster.network.treat(Fate.DELIVERED, ReadRecord, target=1, answer_after_s=1)
     answered: list[ReadOutcome] = []
     for key in KEYS:
         cluster.nodes[0].begin_read(ReadRequest(key, Level.STRONG, 2, 5.0), answered.append)
@@ -266,7 +275,7 @@ async def test_a_late_answer_is_not_heard() -> None:
 async def test_a_short_timeout_is_kept() -> None:
     """The other is paused, and this read has less time than patience."""
     cluster = await agreeing()
-    cluster.network.treat(Fate.SILENT, Read, target=1)
+    cluster.network.treat(Fate.SILENT, ReadRecord, target=1)
     elapsed_s, outcomes = await timed(get_all(cluster, KEYS[:3], timeout_s=0.05))
     assert all(isinstance(outcome, TimedOut) for outcome in outcomes)
     assert 0.05 <= elapsed_s < 0.05 + 0.05
@@ -275,7 +284,7 @@ async def test_a_short_timeout_is_kept() -> None:
 @pytest.mark.parametrize("is_hasty_first", [True, False])
 async def test_each_read_of_a_digest_read_has_its_own_deadline(is_hasty_first: bool) -> None:
     cluster = await agreeing()
-    cluster.network.treat(Fate.DELIVERED, Read, target=1, answer_after_s=0.07)
+    cluster.network.treat(Fate.DELIVERED, ReadRecord, target=1, answer_after_s=0.07)
     times_s = [0.05, 5.0] if is_hasty_first else [5.0, 0.05]
     reads = [asyncio.create_task(timed(cluster.get(0, KEYS[0], timeout_s=time_s))) for time_s in times_s]
     told = dict(zip(times_s, await asyncio.gather(*reads), strict=True))
@@ -288,7 +297,7 @@ async def test_an_answer_that_is_too_short_answers_nobody(monkeypatch: pytest.Mo
     cluster = await agreeing()
     state = cluster.nodes[1].replica.peek(KEYS[0])
     assert state is not None
-    short = Digests([state.ballot])
+    short = DigestReply([state.ballot])
     monkeypatch.setattr(cluster.nodes[1].replica, "handle_digest_read", lambda _, respond, token: respond(token, short))
     elapsed_s, outcomes = await timed(get_all(cluster, KEYS))
     assert values(outcomes) == [b"value of " + key for key in KEYS]
@@ -327,11 +336,11 @@ async def test_a_node_without_a_replica_asks_for_values() -> None:
     cluster = await form_cluster(5, replicas=3)
     key = cluster.key_without(0)
     at = cluster.topology.replicas_of(key)[0]
-    assert isinstance(await cluster.put(0, key, b"value", needed=3), Written)
-    await cluster.ask(0, Read(key, value=True))  # what it has in memory of somebody else's key counts for nothing
+    assert isinstance(await cluster.put(0, key, b"value", needed=3), WriteOk)
+    await cluster.ask(0, ReadRecord(key, value=True))  # what it has in memory of somebody else's key counts for nothing
     said = watch(cluster)
     assert values(await get_all(cluster, [key, key])) == [b"value"] * 2
-    assert set(kinds(said)) == {Read}
+    assert set(kinds(said)) == {ReadRecord}
     said.clear()
     assert values(await get_all(cluster, [key, key], at=at)) == [b"value"] * 2
     assert set(kinds(said)) == {DigestRead}
@@ -343,13 +352,13 @@ async def test_a_node_without_a_replica_asks_for_values() -> None:
 async def test_only_where_two_strong_answers_are_enough(replicas: int, level: Level, needed: int) -> None:
     cluster = await form_cluster(5, replicas=replicas)
     key = next(key for key in MANY_KEYS if 0 in cluster.topology.replicas_of(key))
-    assert isinstance(await cluster.put(0, key, b"value", needed=replicas), Written)
+    assert isinstance(await cluster.put(0, key, b"value", needed=replicas), WriteOk)
     said = watch(cluster)
     outcome = await cluster.get(0, key, level=level, needed=needed)
     assert values([outcome]) == [b"value"]
-    assert isinstance(outcome, Found)
+    assert isinstance(outcome, ReadOk)
     assert outcome.acks == needed
-    assert set(kinds(said)) == {Read}
+    assert set(kinds(said)) == {ReadRecord}
 
 
 async def test_a_read_after_a_read_never_goes_back() -> None:
@@ -366,13 +375,13 @@ async def test_a_read_after_a_read_never_goes_back() -> None:
         write = asyncio.create_task(cluster.put(number % 2, key, b"%d" % number, timeout_s=0.3))
         for step in range(4):
             outcome = await cluster.get((number + step) % 3, key)
-            assert isinstance(outcome, Found)
+            assert isinstance(outcome, ReadOk)
             assert outcome.record is not None
             assert outcome.record.version >= seen
             seen = outcome.record.version
         digest_reads += kinds(said).count(DigestRead)
         written = await write
-        if isinstance(written, Written):
+        if isinstance(written, WriteOk):
             seen = max(seen, written.version)
         await asyncio.sleep(TURN_S)
     assert digest_reads > 60, "or this tests something else"

@@ -7,8 +7,8 @@ import asyncio
 from kvstore.cluster.coordination.driver import OnOutcome, ProtocolContext
 from kvstore.cluster.coordination.hints import stored_size
 from kvstore.cluster.coordination.writing.displaced_writes import CONCURRENT_MERGES_MAX, INTERVAL_S, MERGE_TIMEOUT_S
-from kvstore.cluster.model.requests import Found, TimedOut, Written
-from kvstore.cluster.protocol.messages import Accept, Change, Outcome, Prepare, Read
+from kvstore.cluster.model.requests import ReadOk, TimedOut, WriteOk
+from kvstore.cluster.protocol.messages import Accept, Change, ChangeOutcome, Prepare, ReadRecord
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import MANY_KEYS, Cluster, Fate, form_cluster
 
@@ -18,7 +18,7 @@ LONGER_THAN_AN_ATTEMPT_S = MERGE_TIMEOUT_S + 4
 async def keep_aside(cluster: Cluster, node_id: int, key: bytes, value: bytes) -> Record:
     """A weak write lies aside at that node, as if it had been refused there."""
     node = cluster.nodes[node_id]
-    ballot = node.ballots.tick()
+    ballot = node.ballots.next_ballot()
     record = Record(ballot, ballot, True, value)
     kept = asyncio.Event()
     node.replica.states.store_displaced(key, record, kept.set)
@@ -32,7 +32,7 @@ async def test_what_is_kept_aside_comes_back_under_its_own_origin_and_is_forgott
     record = await keep_aside(cluster, 1, b"key", b"kept")
     await asyncio.sleep(2 * INTERVAL_S)
     read = await cluster.get(0, b"key")
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     assert read.record is not None
     assert (read.record.value, read.record.version) == (b"kept", record.version)
     await asyncio.sleep(INTERVAL_S)
@@ -47,13 +47,13 @@ async def test_a_merge_that_gives_up_in_the_queue_breaks_neither_its_key_nor_the
     """
     cluster = await form_cluster()
     key = cluster.key_led_by(0)
-    cluster.network.treat(Fate.SILENT, Prepare, Accept, Read, source=0)
+    cluster.network.treat(Fate.SILENT, Prepare, Accept, ReadRecord, source=0)
     writing = asyncio.create_task(cluster.put(0, key, b"slow", timeout_s=LONGER_THAN_AN_ATTEMPT_S))
     await asyncio.sleep(0.01)
     await keep_aside(cluster, 0, key, b"kept")
-    assert not isinstance(await writing, Written)
+    assert not isinstance(await writing, WriteOk)
     cluster.network.heal()
-    assert isinstance(await cluster.put(0, key, b"after", timeout_s=2), Written)
+    assert isinstance(await cluster.put(0, key, b"after", timeout_s=2), WriteOk)
     cluster.network.treat(Fate.SILENT)
     assert isinstance(await cluster.get(0, b"other", timeout_s=1), TimedOut)
 
@@ -75,7 +75,7 @@ async def test_a_silent_primary_holds_back_its_own_keys_only() -> None:
     await asyncio.sleep(2 * MERGE_TIMEOUT_S + 4 * INTERVAL_S)
     for key in well:
         read = await cluster.get(0, key)
-        assert isinstance(read, Found)
+        assert isinstance(read, ReadOk)
         assert read.record is not None
         assert read.record.value == b"kept"
 
@@ -137,11 +137,11 @@ async def test_without_a_majority_merges_are_not_tried_all_the_time() -> None:
 async def test_a_merge_brings_along_the_replica_that_refused_although_a_majority_has_the_write() -> None:
     """The round then proposed nothing, and the promise that was in the way stood for ever."""
     cluster = await form_cluster()
-    ballot = cluster.nodes[1].ballots.tick()
+    ballot = cluster.nodes[1].ballots.next_ballot()
     record = Record(ballot, ballot, True, b"value")
     for node_id in (0, 1):
         await cluster.ask(node_id, Accept(b"key", record, 0))
-    await cluster.ask(2, Prepare(b"key", cluster.nodes[2].ballots.tick()))
+    await cluster.ask(2, Prepare(b"key", cluster.nodes[2].ballots.next_ballot()))
     kept = asyncio.Event()
     cluster.nodes[1].replica.states.store_displaced(b"key", record, kept.set)
     await kept.wait()
@@ -182,7 +182,7 @@ class AtOnce:
         self.under_way += 1
         self.most = max(self.most, self.under_way)
 
-        def ended(outcome: Outcome) -> None:
+        def ended(outcome: ChangeOutcome) -> None:
             self.under_way -= 1
             on_outcome(outcome)
 

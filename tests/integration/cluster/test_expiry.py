@@ -11,19 +11,19 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from kvstore.cluster.model.changes import Settle
+from kvstore.cluster.model.changes import ReadBack
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
     Conflict,
-    Found,
-    Listed,
-    Unavailable,
+    ListOk,
+    ReadOk,
+    ReplicasUnavailable,
+    WriteOk,
     WriteRequest,
-    Written,
 )
-from kvstore.cluster.protocol.messages import Accept, Forward, Forwarded, Held, Read, Settled
+from kvstore.cluster.protocol.messages import Accept, Forward, ForwardReply, ReadBackResult, ReadRecord, RecordReply
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import Cluster, Fate, form_cluster, until
@@ -48,7 +48,7 @@ async def apart() -> AsyncIterator[Cluster]:
 
 async def written(cluster: Cluster, at: int, key: bytes, value: bytes, **choices: object) -> int:
     outcome = await cluster.put(at, key, value, **choices)  # type: ignore[arg-type]
-    assert isinstance(outcome, Written), outcome
+    assert isinstance(outcome, WriteOk), outcome
     return outcome.version
 
 
@@ -56,13 +56,13 @@ async def value_at(
     cluster: Cluster, at: int, key: bytes, level: Level = Level.STRONG, needed: int | None = None
 ) -> bytes | None:
     outcome = await cluster.get(at, key, level=level, needed=needed)
-    assert isinstance(outcome, Found), outcome
+    assert isinstance(outcome, ReadOk), outcome
     return outcome.record.value if outcome.record is not None else None
 
 
 async def keys_at(cluster: Cluster, at: int, level: Level) -> list[bytes]:
     outcome = await cluster.page(at, b"", level=level)
-    assert isinstance(outcome, Listed), outcome
+    assert isinstance(outcome, ListOk), outcome
     return [entry.key for entry in outcome.entries]
 
 
@@ -143,7 +143,7 @@ async def test_a_create_succeeds_once_anybody_was_told_that_it_is_gone(apart: Cl
     version = await written(apart, at, key, b"new", condition=CREATE)
     for node_id in NODES:
         found = await apart.get(node_id, key)
-        assert isinstance(found, Found)
+        assert isinstance(found, ReadOk)
         assert found.record is not None
         assert (found.record.version, found.record.value, found.record.expires_at_ms) == (version, b"new", 0)
 
@@ -190,7 +190,7 @@ async def test_deleting_an_expired_value_succeeds(apart: Cluster) -> None:
     await written(apart, RIGHT, key, b"old", ttl_ms=TTL_MS)
     await sleep_until(apart, RIGHT, moment_of(apart, key))
     outcome = await apart.nodes[RIGHT].write(WriteRequest(key, None, "", Level.STRONG, 2, 5.0))
-    assert isinstance(outcome, Written)
+    assert isinstance(outcome, WriteOk)
     assert [await value_at(apart, node_id, key) for node_id in NODES] == [None] * 3
 
 
@@ -226,7 +226,7 @@ async def test_a_newer_weak_write_outlives_the_value_that_expired(apart: Cluster
     assert unix_ms_of(weak) < moment_ms
     await sleep_until(apart, RIGHT, moment_ms)
     found = await apart.get(RIGHT, key)
-    assert isinstance(found, Found)
+    assert isinstance(found, ReadOk)
     assert found.record is not None
     assert (found.record.value, found.record.version) == (None, first)
     apart.network.rejoin(BEHIND)
@@ -238,13 +238,13 @@ async def test_a_newer_weak_write_outlives_the_value_that_expired(apart: Cluster
 
 async def test_fences_outlive_the_value(apart: Cluster) -> None:
     key = apart.key_led_by(RIGHT)
-    ballot = apart.nodes[RIGHT].ballots.tick()
+    ballot = apart.nodes[RIGHT].ballots.next_ballot()
     record = Record(ballot, ballot, False, b"v", "", unix_ms_of(ballot) + 1, {"lock": 7})
     for node_id in NODES:
         await apart.ask(node_id, Accept(key, record, NONE))
     await asyncio.sleep(1)
     found = await apart.get(RIGHT, key)
-    assert isinstance(found, Found)
+    assert isinstance(found, ReadOk)
     assert found.record is not None
     assert (found.record.value, found.record.fences, found.record.expires_at_ms) == (None, {"lock": 7}, 0)
 
@@ -255,9 +255,9 @@ async def test_until_its_deletion_is_settled_nobody_is_told_that_it_is_gone(apar
     await written(apart, RIGHT, key, b"value", ttl_ms=TTL_MS)
     await sleep_until(apart, AHEAD, moment_of(apart, key))
     apart.network.treat(Fate.LOST, Accept, source=AHEAD)
-    assert not isinstance(await apart.get(AHEAD, key, timeout_s=1), Found)
+    assert not isinstance(await apart.get(AHEAD, key, timeout_s=1), ReadOk)
     create = await apart.put(AHEAD, key, b"new", condition=Condition(ConditionKind.IF_EXISTS), timeout_s=1)
-    assert isinstance(create, Unavailable), "surely not applied: only a deletion was proposed"
+    assert isinstance(create, ReplicasUnavailable), "surely not applied: only a deletion was proposed"
     apart.network.heal()
 
     assert await value_at(apart, AHEAD, key) is None
@@ -299,9 +299,9 @@ async def test_a_wrong_clock_is_not_believed(apart: Cluster) -> None:
     key = apart.key_led_by(RIGHT)
     await written(apart, RIGHT, key, b"value", ttl_ms=60_000)
     hour_ahead_ms = apart.nodes[RIGHT].clock.wall_ms() + 3_600_000
-    reply = await apart.ask(RIGHT, Forward(key, Settle(now_ms=hour_ahead_ms), 2, 1_000))  # type: ignore[arg-type]
-    assert isinstance(reply, Forwarded)
-    assert isinstance(reply.outcome, Settled)
+    reply = await apart.ask(RIGHT, Forward(key, ReadBack(now_ms=hour_ahead_ms), 2, 1_000))  # type: ignore[arg-type]
+    assert isinstance(reply, ForwardReply)
+    assert isinstance(reply.outcome, ReadBackResult)
     assert reply.outcome.record is not None
     assert reply.outcome.record.value == b"value"
     assert [await value_at(apart, node_id, key) for node_id in NODES] == [b"value"] * 3
@@ -323,11 +323,13 @@ async def test_a_node_whose_clock_is_wrong_lets_the_primary_say_what_is_there(st
 async def test_the_moment_is_one_for_all_replicas_and_survives_a_restart(apart: Cluster) -> None:
     key = apart.key_led_by(AHEAD)
     await written(apart, BEHIND, key, b"value", ttl_ms=TTL_MS)
-    replies = [await apart.ask(node_id, Read(key, False)) for node_id in NODES]
-    moments = {reply.record.expires_at_ms for reply in replies if isinstance(reply, Held) and reply.record}
+    replies = [await apart.ask(node_id, ReadRecord(key, False)) for node_id in NODES]
+    moments = {reply.record.expires_at_ms for reply in replies if isinstance(reply, RecordReply) and reply.record}
     await apart.restart_all()
-    replies = [await apart.ask(node_id, Read(key, False)) for node_id in NODES]
-    assert {reply.record.expires_at_ms for reply in replies if isinstance(reply, Held) and reply.record} == moments
+    replies = [await apart.ask(node_id, ReadRecord(key, False)) for node_id in NODES]
+    assert {
+        reply.record.expires_at_ms for reply in replies if isinstance(reply, RecordReply) and reply.record
+    } == moments
     assert len(moments) == 1
     await sleep_until(apart, RIGHT, moments.pop())
     assert [await value_at(apart, node_id, key) for node_id in NODES] == [None] * 3

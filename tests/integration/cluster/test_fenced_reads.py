@@ -9,16 +9,25 @@ import pytest
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import LockState, encode, lock_key
-from kvstore.cluster.model.requests import FENCES_MAX, BadFence, Conflict, Fence, Found, TimedOut, Unavailable, Written
-from kvstore.cluster.protocol.messages import Accept, Forward, Prepare, Read
+from kvstore.cluster.model.requests import (
+    FENCES_MAX,
+    Conflict,
+    FencingToken,
+    InvalidFence,
+    ReadOk,
+    ReplicasUnavailable,
+    TimedOut,
+    WriteOk,
+)
+from kvstore.cluster.protocol.messages import Accept, Forward, Prepare, ReadRecord
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import Cluster, Fate, form_cluster, until
 
 KEY = b"key"
-A = Fence("lock", 1)
-B = Fence("lock", 2)
-C = Fence("lock", 3)
+A = FencingToken("lock", 1)
+B = FencingToken("lock", 2)
+C = FencingToken("lock", 3)
 NODES = (0, 1, 2)
 
 
@@ -30,17 +39,17 @@ async def form(count: int = 3) -> Cluster:
 
 async def grant(cluster: Cluster, *locks: str) -> None:
     for lock in locks:
-        assert isinstance(await cluster.put(0, lock_key(lock), encode(LockState(3, recent=(1, 2, 3)))), Written)
+        assert isinstance(await cluster.put(0, lock_key(lock), encode(LockState(3, recent=(1, 2, 3)))), WriteOk)
 
 
-async def value(cluster: Cluster, at: int, key: bytes = KEY, fence: Fence | None = None) -> bytes | None:
+async def value(cluster: Cluster, at: int, key: bytes = KEY, fence: FencingToken | None = None) -> bytes | None:
     return (await record(cluster, at, key, fence)).value
 
 
-async def record(cluster: Cluster, at: int, key: bytes = KEY, fence: Fence | None = None) -> Record:
+async def record(cluster: Cluster, at: int, key: bytes = KEY, fence: FencingToken | None = None) -> Record:
     """What was found; what a key that was never written holds is written here as a deletion."""
     outcome = await cluster.get(at, key, fence=fence)
-    assert isinstance(outcome, Found), outcome
+    assert isinstance(outcome, ReadOk), outcome
     return outcome.record or Record(NONE, NONE, False, None)
 
 
@@ -65,12 +74,12 @@ async def test_a_paused_holder_does_not_write_between_the_read_and_the_write_of_
     assert await value(cluster, 1, key, B if reads_fenced else None) == b"5"
     late = await cluster.put(2, key, b"6", fence=A)  # A wakes up
     if not reads_fenced:
-        assert isinstance(late, Written)
-        assert isinstance(await cluster.put(1, key, b"6", fence=B), Written), "two increments, and it says 6"
+        assert isinstance(late, WriteOk)
+        assert isinstance(await cluster.put(1, key, b"6", fence=B), WriteOk), "two increments, and it says 6"
         return
     assert isinstance(late, Conflict)
     assert late.fence == B.number
-    assert isinstance(await cluster.put(1, key, b"6", fence=B), Written)
+    assert isinstance(await cluster.put(1, key, b"6", fence=B), WriteOk)
     assert [await value(cluster, at, key) for at in NODES] == [b"6"] * 3
 
 
@@ -98,7 +107,7 @@ async def test_the_fence_is_remembered_whatever_there_is_and_nothing_else_change
 async def test_a_reader_that_comes_late_is_refused() -> None:
     cluster = await form()
     written = await cluster.put(0, KEY, b"v", fence=B)
-    assert isinstance(written, Written)
+    assert isinstance(written, WriteOk)
     for at in NODES:
         refused = await cluster.get(at, KEY, fence=A)
         assert isinstance(refused, Conflict)
@@ -144,7 +153,7 @@ async def test_a_weak_write_that_nobody_has_seen_goes_over_the_mark_of_an_absent
     key = cluster.key_led_by(0)
     cluster.network.cut_off(2)
     weak = await cluster.put(2, key, b"weak", level=Level.EVENTUAL)
-    assert isinstance(weak, Written)
+    assert isinstance(weak, WriteOk)
     mark = await record(cluster, 0, key, B)
     assert (mark.value, mark.version) == (None, 1)
     cluster.network.rejoin(2)
@@ -160,7 +169,7 @@ async def test_a_mark_that_reached_one_replica_is_no_answer() -> None:
     await cluster.put(0, key, b"v")
     cluster.network.treat(Fate.LOST, Accept, source=0)
     outcome = await cluster.get(0, key, fence=B, timeout_s=1)
-    assert isinstance(outcome, TimedOut | Unavailable)
+    assert isinstance(outcome, TimedOut | ReplicasUnavailable)
     cluster.network.heal()
     assert await value(cluster, 1, key) == b"v"
 
@@ -181,7 +190,7 @@ async def test_without_a_majority_nothing_is_read() -> None:
     for node_id in (1, 2):
         cluster.network.cut_off(node_id)
     outcome = await cluster.get(0, KEY, fence=B, timeout_s=1)
-    assert isinstance(outcome, Unavailable)
+    assert isinstance(outcome, ReplicasUnavailable)
     assert (outcome.needed, outcome.got) == (2, 1)
 
 
@@ -190,7 +199,7 @@ async def test_with_r_above_a_majority_so_many_replicas_remember_it() -> None:
     await cluster.put(0, KEY, b"v", needed=3)
     for fence in (B, B, C):
         found = await cluster.get(0, KEY, fence=fence, needed=3)
-        assert isinstance(found, Found)
+        assert isinstance(found, ReadOk)
         assert (found.acks, found.replicas) == (3, ("n0", "n1", "n2"))
         assert fences(cluster) == [{"lock": fence.number}] * 3
     late = await cluster.get(0, KEY, fence=B, needed=3)
@@ -201,8 +210,8 @@ async def test_with_r_above_a_majority_so_many_replicas_remember_it() -> None:
     assert (outcome.needed, outcome.got) == (3, 2)
     cluster.network.heal()
     cluster.network.cut_off(2)
-    assert isinstance(await cluster.get(0, KEY, fence=C, needed=3, timeout_s=1), Unavailable)
-    assert isinstance(await cluster.get(0, KEY, fence=C), Found)
+    assert isinstance(await cluster.get(0, KEY, fence=C, needed=3, timeout_s=1), ReplicasUnavailable)
+    assert isinstance(await cluster.get(0, KEY, fence=C), ReadOk)
 
 
 def fences(cluster: Cluster) -> Sequence[dict[str, int] | None]:
@@ -214,16 +223,16 @@ async def test_a_fence_that_the_lock_never_granted_is_refused_before_anything_is
     cluster = await form()
     await cluster.put(0, KEY, b"v")
     for at in NODES:
-        assert await cluster.get(at, KEY, fence=Fence("lock", 4)) == BadFence(3)
-        assert await cluster.get(at, KEY, fence=Fence("no such lock", 1)) == BadFence(0)
+        assert await cluster.get(at, KEY, fence=FencingToken("lock", 4)) == InvalidFence(3)
+        assert await cluster.get(at, KEY, fence=FencingToken("no such lock", 1)) == InvalidFence(0)
     assert fences(cluster) == [None] * 3
 
 
 async def test_a_lock_that_can_not_be_asked_is_no_answer() -> None:
     cluster = await form()
-    cluster.network.treat(Fate.SILENT, Read)
+    cluster.network.treat(Fate.SILENT, ReadRecord)
     outcome = await cluster.get(0, KEY, fence=B, timeout_s=1)
-    assert isinstance(outcome, Unavailable)
+    assert isinstance(outcome, ReplicasUnavailable)
     assert "register" in outcome.reason
 
 
@@ -231,11 +240,11 @@ async def test_a_key_that_bears_a_hundred_fences_refuses_a_reader_under_one_more
     cluster = await form()
     await grant(cluster, *(f"lock{number}" for number in range(FENCES_MAX + 1)))
     for number in range(FENCES_MAX):
-        assert isinstance(await cluster.get(number % 3, KEY, fence=Fence(f"lock{number}", 2)), Found)
-    one_more = await cluster.get(0, KEY, fence=Fence(f"lock{FENCES_MAX}", 2))
+        assert isinstance(await cluster.get(number % 3, KEY, fence=FencingToken(f"lock{number}", 2)), ReadOk)
+    one_more = await cluster.get(0, KEY, fence=FencingToken(f"lock{FENCES_MAX}", 2))
     assert isinstance(one_more, Conflict)
-    assert (one_more.is_full, one_more.fence) == (True, None)
-    assert isinstance(await cluster.get(0, KEY, fence=Fence("lock7", 2)), Found)
+    assert (one_more.too_many_fences, one_more.fence) == (True, None)
+    assert isinstance(await cluster.get(0, KEY, fence=FencingToken("lock7", 2)), ReadOk)
 
 
 async def test_the_mark_outlives_a_restart_of_all() -> None:
@@ -256,12 +265,12 @@ async def test_readers_under_one_fence_and_writers_share_the_line_of_the_key() -
     await cluster.put(0, KEY, b"0")
     late: list[asyncio.Task[object]] = []
     for number in range(1, rounds + 1):
-        fence = Fence("lock", number)
+        fence = FencingToken("lock", number)
         found = await value(cluster, number % 3, fence=fence)
         for stale in range(max(1, number - 3), number):  # earlier holders that wake up, at any node
-            stale_put = cluster.put(stale % 3, KEY, b"-1", fence=Fence("lock", stale))
+            stale_put = cluster.put(stale % 3, KEY, b"-1", fence=FencingToken("lock", stale))
             late.append(asyncio.get_running_loop().create_task(stale_put))
         assert found is not None
-        assert isinstance(await cluster.put(number % 3, KEY, b"%d" % (int(found) + 1), fence=fence), Written)
+        assert isinstance(await cluster.put(number % 3, KEY, b"%d" % (int(found) + 1), fence=fence), WriteOk)
     assert all(isinstance(outcome, Conflict) for outcome in await asyncio.gather(*late))
     assert await value(cluster, 0) == b"%d" % rounds

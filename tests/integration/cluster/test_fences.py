@@ -16,22 +16,22 @@ from kvstore.cluster.model.locks.outcomes import LockGranted
 from kvstore.cluster.model.locks.state import LockState, encode, lock_key
 from kvstore.cluster.model.requests import (
     FENCES_MAX,
-    BadFence,
     Condition,
     ConditionKind,
     Conflict,
-    Fence,
-    Found,
-    Listed,
+    FencingToken,
+    InvalidFence,
+    ListOk,
     ListRequest,
+    ReadOk,
     ReadOutcome,
     ReadRequest,
-    Unavailable,
+    ReplicasUnavailable,
+    WriteOk,
     WriteOutcome,
     WriteRequest,
-    Written,
 )
-from kvstore.cluster.protocol.messages import Accept, Prepare, Read
+from kvstore.cluster.protocol.messages import Accept, Prepare, ReadRecord
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
 from kvstore.cluster.replica.hash_trees import digest
 from kvstore.storage.ballot import NONE
@@ -44,8 +44,8 @@ from tests.support.in_process_cluster import Cluster, Fate, Node, form_cluster, 
 INTERVAL_S = 1.0
 LONG_AFTER_S = PURGE_AFTER_S + 4 * PASS_S
 KEY = b"key"
-MINE = Fence("lock", 7)
-STALE = Fence("lock", 6)
+MINE = FencingToken("lock", 7)
+STALE = FencingToken("lock", 6)
 
 
 async def form(*, anti_entropy: bool = False, highest: int = 9) -> Cluster:
@@ -57,7 +57,7 @@ async def form(*, anti_entropy: bool = False, highest: int = 9) -> Cluster:
 
 async def grant(cluster: Cluster, lock: str, highest: int) -> None:
     state = LockState(highest, recent=tuple(range(1, highest + 1)))
-    assert isinstance(await cluster.put(0, lock_key(lock), encode(state), needed=3), Written)
+    assert isinstance(await cluster.put(0, lock_key(lock), encode(state), needed=3), WriteOk)
 
 
 def held(cluster: Cluster, key: bytes = KEY) -> list[Record | None]:
@@ -91,18 +91,18 @@ def is_refused(outcome: WriteOutcome) -> bool:
 async def test_a_lower_fence_is_refused_through_every_node_and_says_what_was_seen() -> None:
     cluster = await form()
     written = await cluster.put(0, KEY, b"mine", fence=MINE, needed=3)
-    assert isinstance(written, Written)
+    assert isinstance(written, WriteOk)
     for at in range(3):
         refused = await cluster.put(at, KEY, b"late", fence=STALE)
         assert isinstance(refused, Conflict)
         assert (refused.fence, refused.version) == (7, written.version)
     read = await cluster.get(1, KEY)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     assert read.record is not None
     assert read.record.value == b"mine"
-    assert isinstance(await cluster.put(1, KEY, b"mine again", fence=MINE), Written)
-    assert isinstance(await cluster.put(2, KEY, b"another's", fence=Fence("lock", 9)), Written)
-    assert isinstance(await cluster.put(0, KEY, b"nobody's"), Written), "a fence is checked where one is sent"
+    assert isinstance(await cluster.put(1, KEY, b"mine again", fence=MINE), WriteOk)
+    assert isinstance(await cluster.put(2, KEY, b"another's", fence=FencingToken("lock", 9)), WriteOk)
+    assert isinstance(await cluster.put(0, KEY, b"nobody's"), WriteOk), "a fence is checked where one is sent"
     assert await settled_fences(cluster) == {"lock": 9}
 
 
@@ -142,12 +142,12 @@ async def test_whatever_is_written_over_it_the_fence_stays(what: str, away: int 
     if away is not None:
         cluster.network.cut_off(away)
     at = next(node_id for node_id in range(3) if node_id != away)
-    assert isinstance(await cluster.put(at, KEY, b"mine", fence=MINE), Written)
+    assert isinstance(await cluster.put(at, KEY, b"mine", fence=MINE), WriteOk)
     if away is not None:
         cluster.network.rejoin(away)
     for writer in (away or 0, at):
         outcome = await cluster.put(writer, KEY, value, level=level)
-        assert isinstance(outcome, Written)
+        assert isinstance(outcome, WriteOk)
         for node_id in range(3):
             assert is_refused(await cluster.put(node_id, KEY, b"late", fence=STALE)), (writer, node_id)
 
@@ -166,7 +166,7 @@ async def test_a_fence_outlives_an_expired_value() -> None:
     await asyncio.sleep(1)
     assert is_refused(await cluster.put(2, KEY, b"late", fence=STALE))
     read = await cluster.get(1, KEY)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     assert read.record is not None
     assert (read.record.value, read.record.fences) == (None, {"lock": 7})
 
@@ -201,11 +201,11 @@ async def test_a_key_takes_so_many_locks_and_no_more() -> None:
     for number in range(FENCES_MAX + 1):
         await grant(cluster, f"lock{number}", 5)
     for number in range(FENCES_MAX):
-        assert isinstance(await cluster.put(number % 3, KEY, b"x", fence=Fence(f"lock{number}", 5)), Written)
-    one_more = await cluster.put(0, KEY, b"too much", fence=Fence(f"lock{FENCES_MAX}", 5))
+        assert isinstance(await cluster.put(number % 3, KEY, b"x", fence=FencingToken(f"lock{number}", 5)), WriteOk)
+    one_more = await cluster.put(0, KEY, b"too much", fence=FencingToken(f"lock{FENCES_MAX}", 5))
     assert isinstance(one_more, Conflict)
-    assert (one_more.is_full, one_more.fence) == (True, None)
-    assert isinstance(await cluster.put(0, KEY, b"known", fence=Fence("lock3", 5)), Written)
+    assert (one_more.too_many_fences, one_more.fence) == (True, None)
+    assert isinstance(await cluster.put(0, KEY, b"known", fence=FencingToken("lock3", 5)), WriteOk)
     assert cluster.values_on_disk(KEY)[0] == b"known"
 
 
@@ -215,35 +215,35 @@ async def test_a_key_takes_so_many_locks_and_no_more() -> None:
 async def test_a_fence_that_the_lock_never_granted_is_refused_before_anything_is_sent() -> None:
     cluster = await form(highest=9)
     for at in range(3):
-        assert await cluster.put(at, KEY, b"typo", fence=Fence("lock", 10)) == BadFence(9)
-        assert await cluster.put(at, KEY, b"typo", fence=Fence("no such lock", 1)) == BadFence(0)
+        assert await cluster.put(at, KEY, b"typo", fence=FencingToken("lock", 10)) == InvalidFence(9)
+        assert await cluster.put(at, KEY, b"typo", fence=FencingToken("no such lock", 1)) == InvalidFence(0)
     assert held(cluster) == [None] * 3
-    assert isinstance(await cluster.put(1, KEY, b"mine", fence=Fence("lock", 9)), Written)
+    assert isinstance(await cluster.put(1, KEY, b"mine", fence=FencingToken("lock", 9)), WriteOk)
 
 
 async def test_what_was_granted_once_needs_no_second_look() -> None:
     cluster = await form()
-    assert isinstance(await cluster.put(0, KEY, b"mine", fence=MINE), Written)
+    assert isinstance(await cluster.put(0, KEY, b"mine", fence=MINE), WriteOk)
     looks: list[int] = []
-    cluster.network.treat(Fate.DELIVERED, Read, then=lambda: looks.append(1))
+    cluster.network.treat(Fate.DELIVERED, ReadRecord, then=lambda: looks.append(1))
     for key in (KEY, b"other key"):
-        assert isinstance(await cluster.put(0, key, b"x", fence=MINE), Written)
+        assert isinstance(await cluster.put(0, key, b"x", fence=MINE), WriteOk)
     assert not looks
     await grant(cluster, "lock", 12)
-    assert isinstance(await cluster.put(0, KEY, b"x", fence=Fence("lock", 12)), Written)
+    assert isinstance(await cluster.put(0, KEY, b"x", fence=FencingToken("lock", 12)), WriteOk)
     assert looks
 
 
 async def test_a_lock_that_can_not_be_asked_leaves_the_write_not_applied() -> None:
     cluster = await form()
-    cluster.network.treat(Fate.SILENT, Read)
+    cluster.network.treat(Fate.SILENT, ReadRecord)
     outcome = await cluster.put(0, KEY, b"mine", fence=MINE, timeout_s=1.0)
-    assert isinstance(outcome, Unavailable)
+    assert isinstance(outcome, ReplicasUnavailable)
     assert "register" in outcome.reason
     cluster.network.heal()
     for node_id in (1, 2):
         cluster.network.cut_off(node_id)
-    assert isinstance(await cluster.put(0, KEY, b"mine", fence=MINE, timeout_s=1.0), Unavailable)
+    assert isinstance(await cluster.put(0, KEY, b"mine", fence=MINE, timeout_s=1.0), ReplicasUnavailable)
     await asyncio.sleep(2)
     assert held(cluster) == [None] * 3
 
@@ -255,11 +255,11 @@ async def test_so_many_fences_are_remembered_and_no_more(monkeypatch: pytest.Mon
     async def read(request: ReadRequest) -> ReadOutcome:
         asked.append(request.key)
         record = Record(1, 1, False, encode(LockState(5, recent=(5,))))
-        return Found(record, 2, ("n0", "n1"))
+        return ReadOk(record, 2, ("n0", "n1"))
 
     granted = GrantedFences(read, lambda: 2)
     for lock in ("a", "b", "a", "c", "a", "b"):
-        assert await granted.check(Fence(lock, 5), 1.0) is None
+        assert await granted.check(FencingToken(lock, 5), 1.0) is None
     assert asked == [lock_key(lock) for lock in ("a", "b", "c", "b")]
 
 
@@ -268,9 +268,9 @@ async def test_a_number_between_two_grants_is_no_fence() -> None:
     state = LockState(9, recent=(3, 7, 9))
     await cluster.put(0, lock_key("lock"), encode(state), needed=3)
     for number in (1, 4, 8, 10):
-        assert await cluster.put(0, KEY, b"typo", fence=Fence("lock", number)) == BadFence(9)
+        assert await cluster.put(0, KEY, b"typo", fence=FencingToken("lock", number)) == InvalidFence(9)
     for number in (3, 7, 9):
-        assert isinstance(await cluster.put(0, KEY, b"x", fence=Fence("lock", number)), Written)
+        assert isinstance(await cluster.put(0, KEY, b"x", fence=FencingToken("lock", number)), WriteOk)
 
 
 # -- replicas come to agree on fences ------------------------------------------------------------------------------
@@ -283,7 +283,7 @@ async def plant(cluster: Cluster, record: Record, node_ids: list[int]) -> None:
 
 async def unequal(cluster: Cluster, *, weak: bool = True, value: bytes | None = b"new") -> None:
     """One ballot everywhere; n0 bears one lock's fence, n1 another's, n2 both of lower numbers."""
-    tick = cluster.nodes[0].ballots.tick
+    tick = cluster.nodes[0].ballots.next_ballot
     for node_id, known in enumerate(({"lock": 7}, {"other": 3}, {"lock": 5, "other": 1})):
         await plant(cluster, Record(ballot := tick(), ballot, False, b"old", fences=known), [node_id])
     await plant(cluster, Record(ballot := tick(), ballot, weak, value), [0, 1, 2])
@@ -318,14 +318,14 @@ async def test_anti_entropy_joins_fences_past_a_promise() -> None:
     cluster = await form_cluster(anti_entropy_interval_s=INTERVAL_S)
     await unequal(cluster)
     for node_id in range(3):
-        await cluster.ask(node_id, Prepare(KEY, cluster.nodes[node_id].ballots.tick()))
+        await cluster.ask(node_id, Prepare(KEY, cluster.nodes[node_id].ballots.next_ballot()))
     await until(lambda: len(roots(cluster)) == 1, 30)
     assert fences(cluster) == [{"lock": 7, "other": 3}] * 3
 
 
 async def test_a_newer_record_is_given_the_fences_of_the_older_one_and_gives_its_own() -> None:
     cluster = await form_cluster(anti_entropy_interval_s=INTERVAL_S)
-    tick = cluster.nodes[0].ballots.tick
+    tick = cluster.nodes[0].ballots.next_ballot
     await plant(cluster, Record(ballot := tick(), ballot, False, b"old", fences={"lock": 7}), [0, 1])
     await plant(cluster, Record(ballot := tick(), ballot, False, b"new", fences={"other": 3}), [2])
     await until(lambda: len(roots(cluster)) == 1, 30)
@@ -335,9 +335,9 @@ async def test_a_newer_record_is_given_the_fences_of_the_older_one_and_gives_its
 
 async def test_a_fenced_tombstone_that_somebody_lacks_is_sent_though_a_floor_covers_it() -> None:
     cluster = await form_cluster(anti_entropy_interval_s=INTERVAL_S)
-    ballot = cluster.nodes[0].ballots.tick()
+    ballot = cluster.nodes[0].ballots.next_ballot()
     await plant(cluster, Record(ballot, ballot, False, None, fences={"lock": 7}), [0, 1])
-    floor = cluster.nodes[0].ballots.tick()
+    floor = cluster.nodes[0].ballots.next_ballot()
     for node in cluster.nodes:
         node.replica.partitions.raise_watermark(node.trees.partition_of(KEY), floor)
     await until(lambda: fences(cluster) == [{"lock": 7}] * 3, 60)
@@ -355,13 +355,13 @@ async def missed_by(cluster: Cluster, node_id: int) -> None:
     """A fenced write that this replica missed, and then a weak one that all of them have."""
     cluster.network.cut_off(node_id)
     at = (node_id + 1) % 3
-    assert isinstance(await cluster.put(at, KEY, b"mine", fence=MINE), Written)
+    assert isinstance(await cluster.put(at, KEY, b"mine", fence=MINE), WriteOk)
     cluster.network.rejoin(node_id)
     highest = max(node.ballots.highest for node in cluster.nodes)
-    ballot = cluster.nodes[at].ballots.tick(highest)
+    ballot = cluster.nodes[at].ballots.next_ballot(highest)
     await plant(cluster, Record(ballot, ballot, True, b"weak"), [0, 1, 2])
     assert [known is None for known in fences(cluster)] == [number == node_id for number in range(3)]
-    assert isinstance(await cluster.put(at, b"another key", b"heard by all", needed=3), Written)
+    assert isinstance(await cluster.put(at, b"another key", b"heard by all", needed=3), WriteOk)
 
 
 @pytest.mark.parametrize("missed", [0, 1, 2])
@@ -443,10 +443,10 @@ async def test_listings_begin_behind_what_is_the_stores_own(level: Level) -> Non
         await cluster.put(0, key, b"x", needed=3)
     for at in range(3):
         page = await cluster.page(at, b"", level=level)
-        assert isinstance(page, Listed)
+        assert isinstance(page, ListOk)
         assert [entry.key for entry in page.entries] == [b"\x01", KEY, b"\xf4\x8f"]
         own = await cluster.page(at, b"\0lock/", level=level)
-        assert isinstance(own, Listed)
+        assert isinstance(own, ListOk)
         assert [entry.key for entry in own.entries] == [lock_key("lock"), lock_key("\U0010ffff")]
 
 
@@ -460,7 +460,7 @@ async def test_the_stores_own_keys_are_listed_in_pages() -> None:
     while True:
         request = ListRequest(b"\0lock/", after, 10, True, Level.STRONG, 2, 5.0)
         page = await cluster.nodes[1].page(request)
-        assert isinstance(page, Listed)
+        assert isinstance(page, ListOk)
         found += [entry.key for entry in page.entries]
         after = page.next_after
         if after is None:
@@ -475,13 +475,13 @@ async def test_a_number_that_is_too_low_for_the_key_is_fenced_whoever_made_it_up
     majority = cluster.topology.majority
 
     def write(number: int) -> WriteRequest:
-        return WriteRequest(b"key", b"v", "", Level.STRONG, majority, 5.0, fence=Fence("lock", number))
+        return WriteRequest(b"key", b"v", "", Level.STRONG, majority, 5.0, fence=FencingToken("lock", number))
 
-    assert isinstance(await cluster.nodes[1].write(write(granted.fence - 1)), BadFence)  # the key has seen none yet
+    assert isinstance(await cluster.nodes[1].write(write(granted.fence - 1)), InvalidFence)  # the key has seen none yet
     written = await cluster.nodes[1].write(write(granted.fence))
-    assert isinstance(written, Written)
+    assert isinstance(written, WriteOk)
     for node_id in range(3):
         refused = await cluster.nodes[node_id].write(write(granted.fence - 1))
         assert isinstance(refused, Conflict)
         assert (refused.fence, refused.version) == (granted.fence, written.version)
-    assert isinstance(await cluster.nodes[1].write(write(granted.fence + 1)), BadFence)
+    assert isinstance(await cluster.nodes[1].write(write(granted.fence + 1)), InvalidFence)

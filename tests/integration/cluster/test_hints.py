@@ -15,8 +15,17 @@ from kvstore.cluster.coordination.hints import IN_FLIGHT, INTERVAL_S, RATE_PER_S
 from kvstore.cluster.coordination.writing.weak_writes import HINT_AFTER_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Found, Overloaded, Unavailable, Unknown, WriteOutcome, Written
-from kvstore.cluster.protocol.messages import Accept, Change, PeerResult, Prepare, Promised, Request, Respond, Unhealthy
+from kvstore.cluster.model.requests import NodeOverloaded, ReadOk, ReplicasUnavailable, Unknown, WriteOk, WriteOutcome
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    Change,
+    PeerRequest,
+    PeerResult,
+    Prepare,
+    Promised,
+    Respond,
+    Unhealthy,
+)
 from kvstore.cluster.protocol.repair_messages import CompareRoots, Inventory, RepairPartition
 from kvstore.cluster.runtime.ballot_clock import BALLOT_MS_SHIFT
 from kvstore.storage.record import Record
@@ -77,12 +86,12 @@ def hints_of(node: Node) -> list[tuple[bytes, bytes | None, tuple[int, ...], boo
 async def promise_to_others(cluster: Cluster, key: bytes) -> None:
     """All replicas of the key have promised a ballot an hour ahead to somebody who has died."""
     for node_id in cluster.topology.replicas_of(key):
-        await cluster.ask(node_id, Prepare(key, cluster.nodes[node_id].ballots.tick() + ONE_HOUR))
+        await cluster.ask(node_id, Prepare(key, cluster.nodes[node_id].ballots.next_ballot() + ONE_HOUR))
 
 
-def hinted(outcome: WriteOutcome) -> Written:
+def hinted(outcome: WriteOutcome) -> WriteOk:
     """The outcome, which must be that of a write with a hint."""
-    assert isinstance(outcome, Written), outcome
+    assert isinstance(outcome, WriteOk), outcome
     assert outcome.hinted
     return outcome
 
@@ -98,7 +107,7 @@ class Accepts:
         self._handle = node.on_request
         node.on_request = self._record  # type: ignore[method-assign]
 
-    def _record(self, request: Request, age_ms: int, respond: Respond, token: int) -> None:
+    def _record(self, request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:
         if not isinstance(request, Accept):
             self._handle(request, age_ms, respond, token)
             return
@@ -154,7 +163,7 @@ async def test_a_replica_that_is_well_or_merely_slow_is_left_no_hint(fate: Fate)
     cluster.network.treat(fate, Accept, target=2)
     for level in (Level.WEAK, Level.EVENTUAL, Level.STRONG):
         written = await cluster.put(0, KEY, b"value", level=level)
-        assert isinstance(written, Written)
+        assert isinstance(written, WriteOk)
         assert not written.hinted
     assert hints_of(cluster.nodes[0]) == []
 
@@ -200,7 +209,7 @@ async def test_a_stalled_disk_holds_up_nobody_beyond_the_deadline() -> None:
     leave(cluster, 2)
     cluster.nodes[0].disk.clear()
     written = await cluster.put(0, KEY, b"value", level=Level.WEAK, timeout_s=1)
-    assert isinstance(written, Written)
+    assert isinstance(written, WriteOk)
     assert (written.replicas, written.hinted) == (("n1",), False)
     cluster.nodes[0].disk.set()
 
@@ -209,11 +218,11 @@ async def test_a_stalled_disk_holds_up_nobody_beyond_the_deadline() -> None:
 async def test_what_is_surely_not_applied_leaves_no_hint(level: Level) -> None:
     cluster = await without(1, 2)
     refused = await cluster.put(0, KEY, b"value", level=level, needed=2)
-    assert isinstance(refused, Unavailable)
+    assert isinstance(refused, ReplicasUnavailable)
     come_back(cluster)
     cluster.network.treat(Fate.UNSENT, Accept)
     refused = await cluster.put(3 if len(cluster.nodes) > 3 else 0, KEY, b"value", level=level, needed=3, timeout_s=1)
-    assert isinstance(refused, Unavailable | Unknown)
+    assert isinstance(refused, ReplicasUnavailable | Unknown)
     assert [hints_of(node) for node in cluster.nodes] == [[], [], []]
 
 
@@ -253,7 +262,7 @@ async def test_an_eventual_write_needs_no_home_replica() -> None:
         Record(written.version, written.version, True, b"value")
     ] * 3
     read = await cluster.get(homes[0], key)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     assert read.record is not None
     assert (read.record.value, read.record.version) == (b"value", written.version)
     assert hints_of(outsider) == []
@@ -263,7 +272,7 @@ async def test_an_eventual_write_needs_no_home_replica() -> None:
 async def test_any_other_write_needs_home_replicas(level: Level, needed: int) -> None:
     cluster, key, outsider = await with_homes_down()
     refused = await cluster.put(outsider.node_id, key, b"value", level=level, needed=needed)
-    assert isinstance(refused, Unavailable)
+    assert isinstance(refused, ReplicasUnavailable)
     assert hints_of(outsider) == []
 
 
@@ -341,7 +350,7 @@ async def test_a_sole_hint_whose_ballot_is_not_safe_yet_is_not_applied_and_never
     outsider.disk.clear()
     refused = await cluster.put(outsider.node_id, key, b"ghost", level=Level.EVENTUAL, timeout_s=0.5)
     outsider.disk.set()
-    assert isinstance(refused, Unavailable)
+    assert isinstance(refused, ReplicasUnavailable)
     await asyncio.sleep(1)
     assert hints_of(outsider) == []
 
@@ -363,7 +372,7 @@ async def test_an_eventual_write_that_is_refused_and_cant_be_merged_is_kept_asid
     outsider.context.submit = hand_over
     await asyncio.sleep(REPLAYED_S)
     read = await cluster.get(0, key)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     assert read.record is not None
     assert (read.record.value, read.record.version) == (b"eventual", written.version)
     assert outsider.engine.folder.displaced_writes == {}
@@ -374,7 +383,7 @@ async def test_an_eventual_write_that_a_record_from_a_wrong_clock_may_have_beate
     cluster = await form_cluster(4)
     key = cluster.key_without(3)
     first, *others = cluster.topology.replicas_of(key)
-    ballot = cluster.nodes[first].ballots.tick() + ONE_HOUR
+    ballot = cluster.nodes[first].ballots.next_ballot() + ONE_HOUR
     for node_id in others:
         await cluster.ask(node_id, Accept(key, Record(ballot, ballot, True, b"afar"), 0))
     cluster.network.treat(Fate.LOST, Accept, source=3, target=first)
@@ -503,7 +512,7 @@ async def test_a_hint_that_is_superseded_is_done_with() -> None:
     cluster = await without(2)
     hinted(await cluster.put(0, KEY, b"older", level=Level.WEAK))
     come_back(cluster)
-    ballot = cluster.nodes[1].ballots.tick()
+    ballot = cluster.nodes[1].ballots.next_ballot()
     await cluster.ask(2, Accept(KEY, Record(ballot, ballot, True, b"newer"), 0))
     await asyncio.sleep(REPLAYED_S)
     assert cluster.values_on_disk(KEY)[2] == b"newer"
@@ -514,12 +523,12 @@ async def test_a_hint_that_is_superseded_is_done_with() -> None:
 
 async def test_a_hint_that_a_promise_refuses_is_merged() -> None:
     cluster = await without(2)
-    await cluster.ask(2, Prepare(KEY, cluster.nodes[2].ballots.tick() + ONE_HOUR))
+    await cluster.ask(2, Prepare(KEY, cluster.nodes[2].ballots.next_ballot() + ONE_HOUR))
     written = hinted(await cluster.put(0, KEY, b"value", level=Level.WEAK))
     come_back(cluster)
     await asyncio.sleep(2 * REPLAYED_S)
     read = await cluster.get(2, KEY)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     record = held(cluster.nodes[2])
     assert record is not None
     assert (record.value, record.version) == (b"value", written.version)
@@ -533,7 +542,7 @@ async def test_a_hint_steps_back_where_a_strong_proposer_is_at_work() -> None:
     cluster = await without(2)
     keeper = cluster.nodes[0]
     target = cluster.nodes[2]
-    promised = keeper.ballots.tick()
+    promised = keeper.ballots.next_ballot()
     hinted(await cluster.put(0, KEY, b"value", level=Level.WEAK))
     assert isinstance(await cluster.ask(2, Prepare(KEY, promised)), Promised)
     keeper.context.submit = _no_room
@@ -566,7 +575,7 @@ async def test_a_hint_is_never_gone_before_it_is_kept_aside() -> None:
     cluster = await without(2)
     keeper = cluster.nodes[0]
     partition = keeper.trees.partition_of(KEY)
-    await cluster.ask(2, Prepare(KEY, cluster.nodes[2].ballots.tick() + ONE_HOUR))
+    await cluster.ask(2, Prepare(KEY, cluster.nodes[2].ballots.next_ballot() + ONE_HOUR))
     written = hinted(await cluster.put(0, KEY, b"value", level=Level.WEAK))
     keeper.context.submit = _no_room
     keeper.disk.clear()
@@ -591,7 +600,7 @@ async def test_a_hint_older_than_a_floor_is_dropped() -> None:
     keeper = cluster.nodes[0]
     target = cluster.nodes[2]
     hinted(await cluster.put(0, KEY, b"value", level=Level.WEAK))
-    floor = target.ballots.tick() + ONE_HOUR
+    floor = target.ballots.next_ballot() + ONE_HOUR
     _, ticket = await target.replica.partitions.purge(target.trees.partition_of(KEY), floor, 0)
     await target.commits.wait(ticket)
     come_back(cluster)
@@ -624,7 +633,7 @@ async def test_replaying_waits_while_much_is_kept_aside(monkeypatch: pytest.Monk
     for number in range(3 * IN_FLIGHT):
         key = b"promised/%d" % number
         hinted(await cluster.put(0, key, b"x", level=Level.WEAK))
-        await cluster.ask(2, Prepare(key, cluster.nodes[2].ballots.tick() + ONE_HOUR))
+        await cluster.ask(2, Prepare(key, cluster.nodes[2].ballots.next_ballot() + ONE_HOUR))
     hand_over = keeper.context.submit
     keeper.context.submit = _no_room
     come_back(cluster)
@@ -663,7 +672,7 @@ async def test_a_write_that_is_larger_than_all_the_room_is_written_without_a_hin
     room_for(cluster.nodes[0], 3)
     hinted(await cluster.put(0, b"bound/0", b"x", level=Level.WEAK))
     written = await cluster.put(0, b"bound/1", b"x" * cluster.nodes[0].hints.bytes_max, level=Level.WEAK)
-    assert isinstance(written, Written)
+    assert isinstance(written, WriteOk)
     assert not written.hinted
     assert [key for key, *_ in hints_of(cluster.nodes[0])] == [b"bound/0"], "and nothing made way for it in vain"
 
@@ -682,7 +691,7 @@ async def test_a_sole_hint_is_never_dropped_and_when_they_fill_the_room_no_more_
         hinted(await cluster.put(3, key, b"x", level=Level.EVENTUAL))
     assert [(key, sole) for key, _, _, sole in hints_of(keeper)] == [(key, True) for key in keys[1:4]]
     refused = await cluster.put(3, keys[4], b"x", level=Level.EVENTUAL)
-    assert isinstance(refused, Unavailable)
+    assert isinstance(refused, ReplicasUnavailable)
     assert "hints_bytes_max" in refused.reason
     come_back(cluster)
     await asyncio.sleep(2 * REPLAYED_S)
@@ -696,12 +705,12 @@ async def test_what_is_kept_aside_counts_at_the_bound_and_is_not_dropped() -> No
     cluster, key, outsider = await with_homes_down()
     room_for(outsider, 2)
     for number in range(2):
-        ballot = outsider.ballots.tick()
+        ballot = outsider.ballots.next_ballot()
         kept = asyncio.Event()
         outsider.replica.states.store_displaced(b"bound/%d" % number, Record(ballot, ballot, True, b"x"), kept.set)
         await kept.wait()
     refused = await cluster.put(outsider.node_id, key, b"x", level=Level.EVENTUAL)
-    assert isinstance(refused, Unavailable)
+    assert isinstance(refused, ReplicasUnavailable)
     assert len(outsider.engine.folder.displaced_writes) == 2
 
 
@@ -713,7 +722,7 @@ async def test_without_room_a_refused_write_is_not_kept_aside_and_nobody_calls_i
     outsider.hints.bytes_max = 0
     for level in (Level.WEAK, Level.EVENTUAL):
         await promise_to_others(cluster, key)
-        assert isinstance(await cluster.put(3, key, b"value", level=level, timeout_s=1), Unavailable | Unknown)
+        assert isinstance(await cluster.put(3, key, b"value", level=level, timeout_s=1), ReplicasUnavailable | Unknown)
     assert outsider.engine.folder.displaced_writes == {}
 
 
@@ -779,4 +788,4 @@ async def test_no_write_stays_under_way(end: str) -> None:
 
 
 def _no_room(key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: OnOutcome) -> None:
-    on_outcome(Overloaded(1.0))
+    on_outcome(NodeOverloaded(1.0))

@@ -31,22 +31,22 @@ from kvstore.cluster.link.frames import (
 )
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeReady, NodeIdentity, encode_handshake
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
-from kvstore.cluster.model.changes import Merge, Put
+from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,
     Forward,
-    Forwarded,
-    Held,
+    ForwardReply,
     NoReply,
     PeerReply,
+    PeerRequest,
     PeerResult,
     Promised,
-    Read,
-    Request,
+    ReadBackResult,
+    ReadRecord,
+    RecordReply,
     Respond,
-    Settled,
     Unhealthy,
     WrongEpoch,
 )
@@ -59,7 +59,7 @@ HOST = "127.0.0.1"
 PATIENCE_S = 10.0
 """For what takes milliseconds."""
 TOPOLOGY = initial_topology("c", {"a": (HOST, 1), "b": (HOST, 2)}, {}, 2, 4)
-READ = Read(b"key", value=True)
+READ = ReadRecord(b"key", value=True)
 
 
 def _identity(name: str) -> NodeIdentity:
@@ -78,7 +78,7 @@ class Ends:
     def __init__(self) -> None:
         self.tasks = Tasks()
         self.topology = TOPOLOGY
-        self.requests: list[tuple[Request, Respond, int]] = []
+        self.requests: list[tuple[PeerRequest, Respond, int]] = []
         self.downs: list[int] = []
         self.refused: dict[str, str] = {}
         """Reasons to refuse a peer, by its name."""
@@ -177,11 +177,11 @@ async def test_a_peer_that_is_refused_is_heard_and_may_read(ends: Ends) -> None:
 
     accept = Accept(b"key", Record(5, 5, False, b"value"), 0)
     ends.refused["b"] = "its clock is off"
-    for request in (accept, READ, Forward(b"key", Put(b"value", ""), 2, 1000), Heartbeat(1, 1)):
+    for request in (accept, READ, Forward(b"key", PutChange(b"value", ""), 2, 1000), Heartbeat(1, 1)):
         dialler.send(request, on_answer)
     await until(lambda: len(answers) == 2)
     assert answers == [Unhealthy("its clock is off")] * 2
-    assert [type(request) for request, _, _ in ends.requests] == [Read, Heartbeat]
+    assert [type(request) for request, _, _ in ends.requests] == [ReadRecord, Heartbeat]
     ends.refused.clear()
     dialler.send(accept, on_answer)
     await until(lambda: len(ends.requests) == 3)
@@ -200,16 +200,16 @@ LARGE = Record(1, 1, True, bytes(5 << 20))
     [
         pytest.param(Accept(b"key", LARGE, 0), id="accept"),
         pytest.param(Forward(b"key", Merge(LARGE), 2, 1000), id="merge"),
-        pytest.param(Forward(b"key", Put(LARGE.value, ""), 2, 1000), id="put"),
+        pytest.param(Forward(b"key", PutChange(LARGE.value, ""), 2, 1000), id="put"),
     ],
 )
-async def test_large_requests_of_one_turn_are_cut_into_frames_a_peer_accepts(message: Request) -> None:
+async def test_large_requests_of_one_turn_are_cut_into_frames_a_peer_accepts(message: PeerRequest) -> None:
     """The value of a merge was not counted: sixteen of them in one turn made a frame that ended the connection.
 
     And made it again after every reconnection, for the merges came back together.
     """
-    cut: list[list[tuple[int, Request]]] = []
-    outbox: Outbox[Request] = Outbox(cut.append)
+    cut: list[list[tuple[int, PeerRequest]]] = []
+    outbox: Outbox[PeerRequest] = Outbox(cut.append)
     for number in range(16):
         outbox.put(number, message, frames.estimate_size(message))
     await asyncio.sleep(0)
@@ -220,7 +220,7 @@ async def test_large_requests_of_one_turn_are_cut_into_frames_a_peer_accepts(mes
 
 @pytest.mark.parametrize(
     "reply",
-    [Held(LARGE, False), Promised(LARGE), Forwarded(Settled(LARGE, ()))],
+    [RecordReply(LARGE, False), Promised(LARGE), ForwardReply(ReadBackResult(LARGE, ()))],
     ids=["held", "promised", "settled"],
 )
 async def test_large_replies_of_one_turn_are_cut_into_frames_a_peer_accepts(reply: PeerReply) -> None:
@@ -278,9 +278,9 @@ async def test_an_answer_that_its_asker_cannot_take_ends_nothing_else(ends: Ends
     dialler.send(READ, lambda _, answer: answers.append(answer))
     await until(lambda: len(ends.requests) == 2)
     for _, respond, token in ends.requests:
-        respond(token, Held(None, False))
+        respond(token, RecordReply(None, False))
     await until(lambda: bool(answers))
-    assert answers == [Held(None, False)]
+    assert answers == [RecordReply(None, False)]
     assert dialler.is_up
     assert ends.downs == []
 
@@ -295,11 +295,11 @@ async def test_a_request_that_the_node_fails_on_ends_nothing_else(ends: Ends) ->
     seen = list[int]()
     answers = list[PeerResult]()
 
-    def fail_once(_: Request, __: int, respond: Respond, token: int) -> None:
+    def fail_once(_: PeerRequest, __: int, respond: Respond, token: int) -> None:
         seen.append(token)
         if len(seen) == 1:
             raise RuntimeError("this request fails")
-        respond(token, Held(None, False))
+        respond(token, RecordReply(None, False))
 
     ends.on_request = fail_once
     for _ in range(2):
@@ -314,15 +314,15 @@ async def test_answers_find_their_requests_in_any_order(ends: Ends) -> None:
     dialler = await ends.connect()
     answers: dict[int, PeerResult] = {}
     for number in range(10):
-        dialler.send(Read(b"%d" % number, value=True), partial(_note, answers, number))
+        dialler.send(ReadRecord(b"%d" % number, value=True), partial(_note, answers, number))
     await until(lambda: len(ends.requests) == 10)
     for request, respond, token in reversed(ends.requests):
-        assert isinstance(request, Read)
+        assert isinstance(request, ReadRecord)
         ballot = int(request.key) + 1
-        respond(token, Held(Record(ballot, ballot, False, None), False))
+        respond(token, RecordReply(Record(ballot, ballot, False, None), False))
     await until(lambda: len(answers) == 10)
     for number, answer in answers.items():
-        assert isinstance(answer, Held)
+        assert isinstance(answer, RecordReply)
         assert answer.record is not None
         assert answer.record.ballot == number + 1
 
@@ -477,7 +477,7 @@ async def test_each_frame_of_replies_says_how_far_its_sender_had_committed_befor
         await until(lambda: bool(ends.requests))
         _, respond, token = ends.requests.pop()
         ends.mark = (7, sequence)
-        respond(token, Held(None, False))
-        await until(lambda: ends.heard[-1:] == [Held])
-        assert ends.heard == [(0, 7, sequence), Held]
+        respond(token, RecordReply(None, False))
+        await until(lambda: ends.heard[-1:] == [RecordReply])
+        assert ends.heard == [(0, 7, sequence), RecordReply]
         ends.heard.clear()

@@ -11,11 +11,20 @@ from kvstore.cluster.locks.manager import CONFIRM_S, SILENT_S
 from kvstore.cluster.locks.proxy import FRESH_SHARE, LockDesk
 from kvstore.cluster.model.locks import lease_tracker
 from kvstore.cluster.model.locks import lock as lock_module
-from kvstore.cluster.model.locks.outcomes import LockBusy, LockGranted, LockLost, LockReleased, LockShown
-from kvstore.cluster.model.locks.state import Grant, Identity, LockState, Wish, acquired, decode, lock_key, released
-from kvstore.cluster.model.locks.vote import Proposal, Voted
-from kvstore.cluster.model.requests import Unavailable, Unknown
-from kvstore.cluster.protocol.lock_messages import LockAcquire, LockConfirm, LockOffer, LockStep, LockWaiting
+from kvstore.cluster.model.locks.outcomes import LockBusy, LockGranted, LockNotHeld, LockReleased, LockStatus
+from kvstore.cluster.model.locks.state import (
+    GrantId,
+    LockGrant,
+    LockRequest,
+    LockState,
+    after_acquire,
+    after_release,
+    decode,
+    lock_key,
+)
+from kvstore.cluster.model.locks.vote import Proposal, VoteOutcome
+from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown
+from kvstore.cluster.protocol.lock_messages import LockAcquire, LockConfirm, LockOffer, LockStep, RegisterWaiters
 from tests.integration.cluster.lock_clients import Connection, Locker, lock_led_by
 from tests.integration.cluster.lock_schedules import Violation, run_schedule
 from tests.support.in_process_cluster import TURN_S, Cluster, Fate, form_cluster, until
@@ -28,7 +37,7 @@ MUTANT_SEEDS = 60
 
 async def held_by(cluster: Cluster, lock: str, at: int = 1) -> list[str]:
     shown = await cluster.nodes[at].locks.show(lock, 5.0)
-    assert isinstance(shown, LockShown)
+    assert isinstance(shown, LockStatus)
     return [holder.owner for holder in shown.holders]
 
 
@@ -45,7 +54,7 @@ async def test_a_lock_goes_from_hand_to_hand_through_any_node() -> None:
         assert other.owner == f"at {at}"
         released = await cluster.nodes[(at + 2) % 3].locks.release("lock", locker.token, 5.0)
         assert released == LockReleased(outcome.fence)
-        assert isinstance(await cluster.nodes[at].locks.release("lock", locker.token, 5.0), LockLost)
+        assert isinstance(await cluster.nodes[at].locks.release("lock", locker.token, 5.0), LockNotHeld)
     assert fences == sorted(set(fences))
 
 
@@ -81,7 +90,7 @@ async def test_a_new_keeper_asks_who_waits_before_it_grants_anything() -> None:
     await holder.acquire(keepers[1], lock)
     waiting = asyncio.ensure_future(early.acquire(keepers[2], lock, wait_s=100))
     await asyncio.sleep(TURN_S)
-    cluster.network.treat(Fate.SILENT, LockWaiting)  # no desk speaks unasked
+    cluster.network.treat(Fate.SILENT, RegisterWaiters)  # no desk speaks unasked
     cluster.network.cut_off(0)
     await cluster.nodes[keepers[1]].locks.release(lock, holder.token, 5.0)
     outcome = await late.acquire(keepers[1], lock)
@@ -103,7 +112,7 @@ async def test_a_lease_is_counted_anew_by_a_new_keeper_and_never_shorter() -> No
     outcome = await contender.acquire(2, lock, wait_s=60)
     assert isinstance(outcome, LockGranted)
     assert loop.time() - began_s >= 10
-    assert isinstance(await cluster.nodes[1].locks.renew(lock, holder.token, 5.0), LockLost)
+    assert isinstance(await cluster.nodes[1].locks.renew(lock, holder.token, 5.0), LockNotHeld)
 
 
 async def test_a_renewal_through_a_keeper_that_others_take_for_dead_keeps_the_lease() -> None:
@@ -116,7 +125,7 @@ async def test_a_renewal_through_a_keeper_that_others_take_for_dead_keeps_the_le
     await holder.acquire(0, lock)
     contender = asyncio.ensure_future(Locker(cluster, "contender").acquire(keepers[1], lock, wait_s=50))
     await asyncio.sleep(TURN_S)
-    cluster.network.treat(Fate.UNSENT, LockAcquire, LockWaiting, LockStep, source=keepers[1], target=0)
+    cluster.network.treat(Fate.UNSENT, LockAcquire, RegisterWaiters, LockStep, source=keepers[1], target=0)
     for _ in range(8):
         await asyncio.sleep(4)
         assert isinstance(await cluster.nodes[0].locks.renew(lock, holder.token, 5.0), LockGranted)
@@ -429,7 +438,7 @@ async def test_a_lost_majority_is_told_as_such() -> None:
         await cluster.nodes[0].locks.release(lock, holder.token, 5.0),
         await cluster.nodes[0].locks.propose("vote", Proposal("c", b"1"), 5.0),
     ):
-        assert isinstance(outcome, Unavailable)
+        assert isinstance(outcome, ReplicasUnavailable)
         assert (outcome.needed, outcome.got) == (2, 1)
 
 
@@ -440,7 +449,7 @@ async def test_a_node_that_stops_ends_its_waits() -> None:
     await asyncio.sleep(TURN_S)
     cluster.nodes[1].locks.stop_waiting()
     outcome = await waiting
-    assert isinstance(outcome, Unavailable)
+    assert isinstance(outcome, ReplicasUnavailable)
     assert "stopping" in outcome.reason
 
 
@@ -453,7 +462,7 @@ async def test_a_vote_proposed_everywhere_at_once_has_one_winner() -> None:
                 for node_id, node in enumerate(cluster.nodes)
             )
         )
-        voted = [outcome for outcome in told if isinstance(outcome, Voted)]
+        voted = [outcome for outcome in told if isinstance(outcome, VoteOutcome)]
         assert len(voted) == 3
         assert len({outcome.decision.winner.candidate for outcome in voted}) == 1
         assert sum(outcome.is_new for outcome in voted) == 1
@@ -471,32 +480,34 @@ def lease_is_broken_early(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def renewal_is_not_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     """A contender that has watched a grant for a lease takes it over, whether it was renewed meanwhile or not."""
-    monkeypatch.setattr(Grant, "identity", property(lambda grant: (grant.fence, 0)))
+    monkeypatch.setattr(LockGrant, "identity", property(lambda grant: (grant.fence, 0)))
 
 
 def takeover_is_of_any_grant(monkeypatch: pytest.MonkeyPatch) -> None:
     """A contender whose watch is over takes the lock from whoever holds it by then."""
 
-    def acquired_over_all(state: LockState, wish: Wish, over: Collection[Identity], now_ms: int) -> LockState | None:
-        return acquired(state, wish, [grant.identity for grant in state.grants] if over else (), now_ms)
+    def acquired_over_all(
+        state: LockState, wish: LockRequest, over: Collection[GrantId], now_ms: int
+    ) -> LockState | None:
+        return after_acquire(state, wish, [grant.identity for grant in state.grants] if over else (), now_ms)
 
-    monkeypatch.setattr(lock_module, "acquired", acquired_over_all)
+    monkeypatch.setattr(lock_module, "after_acquire", acquired_over_all)
 
 
 def fence_is_reset_on_release(monkeypatch: pytest.MonkeyPatch) -> None:
     """A lock that nobody holds is forgotten, and its next fence counts from nothing."""
 
-    def released_and_forgotten(state: LockState, token: bytes, only: Identity | None) -> LockState | None:
-        left = released(state, token, only)
+    def released_and_forgotten(state: LockState, token: bytes, only: GrantId | None) -> LockState | None:
+        left = after_release(state, token, only)
         return LockState(0, 1, left.grants) if left is not None else None
 
     def acquired_without_time(
-        state: LockState, wish: Wish, over: Collection[Identity], now_ms: int
+        state: LockState, wish: LockRequest, over: Collection[GrantId], now_ms: int
     ) -> LockState | None:
-        return acquired(state, wish, over, 0)
+        return after_acquire(state, wish, over, 0)
 
-    monkeypatch.setattr(lock_module, "released", released_and_forgotten)
-    monkeypatch.setattr(lock_module, "acquired", acquired_without_time)
+    monkeypatch.setattr(lock_module, "after_release", released_and_forgotten)
+    monkeypatch.setattr(lock_module, "after_acquire", acquired_without_time)
 
 
 def told_grant_is_given_back(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,19 +10,19 @@ import pytest
 from kvstore.cluster.coordination.writing import primary
 from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.contention import QUIET_PERIOD_S
-from kvstore.cluster.model.changes import SETTLE, Put
+from kvstore.cluster.model.changes import READ_BACK, PutChange
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
     Conflict,
-    Fence,
-    Found,
+    FencingToken,
+    ReadOk,
     Unknown,
+    WriteOk,
     WriteOutcome,
-    Written,
 )
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, Prepare, PrepareMany, PromisedMany, Read
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, Prepare, PrepareMany, PromisedMany, ReadRecord
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
@@ -51,7 +51,7 @@ def kinds(said: Said) -> list[tuple[int, str]]:
 
 def higher(cluster: Cluster, node_id: int) -> int:
     """A ballot of that node above all that were given out."""
-    return cluster.nodes[node_id].ballots.tick(max(node.ballots.highest for node in cluster.nodes))
+    return cluster.nodes[node_id].ballots.next_ballot(max(node.ballots.highest for node in cluster.nodes))
 
 
 ONE_OF_EACH = [(1, "AcceptMany"), (1, "PrepareMany"), (2, "AcceptMany"), (2, "PrepareMany")]
@@ -62,7 +62,7 @@ async def test_first_writes_of_one_turn_share_their_messages() -> None:
     keys = keys_of(cluster, 20)
     said = watch(cluster)
     outcomes = await put_all(cluster, keys, b"first")
-    assert all(isinstance(outcome, Written) for outcome in outcomes)
+    assert all(isinstance(outcome, WriteOk) for outcome in outcomes)
     assert kinds(said) == ONE_OF_EACH
     prepares = next(asked.prepares for _, asked in said if isinstance(asked, PrepareMany))
     assert [prepare.key for prepare in prepares] == keys
@@ -91,11 +91,11 @@ async def test_what_is_there_already_is_written_over() -> None:
             node.replica.states.cache.remove(key)
     said = watch(cluster)
     outcomes = await put_all(cluster, keys, b"after")
-    assert all(isinstance(outcome, Written) for outcome in outcomes)
+    assert all(isinstance(outcome, WriteOk) for outcome in outcomes)
     assert kinds(said) == ONE_OF_EACH
     for key in keys:
         found = await cluster.get(2, key)
-        assert isinstance(found, Found)
+        assert isinstance(found, ReadOk)
         assert found.record is not None
         assert found.record.value == b"after"
 
@@ -105,15 +105,15 @@ async def test_fences_that_are_there_stay() -> None:
     cluster = await form_cluster()
     fenced, plain = keys_of(cluster, 2)
     await grant(cluster, "lock", 5)
-    assert isinstance(await cluster.put(0, fenced, b"before", fence=Fence("lock", 5)), Written)
+    assert isinstance(await cluster.put(0, fenced, b"before", fence=FencingToken("lock", 5)), WriteOk)
     await cluster.put(0, plain, b"before")
     cluster.nodes[0].prepared.clear()
     said = watch(cluster)
     outcomes = await put_all(cluster, [fenced, plain], b"after")
-    assert all(isinstance(outcome, Written) for outcome in outcomes)
+    assert all(isinstance(outcome, WriteOk) for outcome in outcomes)
     assert {asked.key for _, asked in said if isinstance(asked, Prepare)} == {fenced}
     found = await cluster.get(1, fenced)
-    assert isinstance(found, Found)
+    assert isinstance(found, ReadOk)
     assert found.record is not None
     assert (found.record.value, found.record.fences) == (b"after", {"lock": 5})
 
@@ -126,7 +126,7 @@ async def test_conditional_writes_share_a_prepare_round_and_a_refusal_needs_no_o
     cluster.nodes[0].prepared.clear()
     said = watch(cluster)
     outcomes = await put_all(cluster, [taken, *free], b"first", condition=Condition(ConditionKind.IF_ABSENT))
-    assert [type(outcome) for outcome in outcomes] == [Conflict, Written, Written, Written]
+    assert [type(outcome) for outcome in outcomes] == [Conflict, WriteOk, WriteOk, WriteOk]
     assert kinds(said) == ONE_OF_EACH
 
 
@@ -147,12 +147,12 @@ async def test_a_key_that_was_prepared_while_absent_is_settled_after_others_have
     (key,) = keys_of(cluster, 1)
     outcomes: list[object] = []
     deadline_s = asyncio.get_running_loop().time() + 5
-    cluster.nodes[0].context.submit(key, SETTLE, 2, deadline_s, outcomes.append)
+    cluster.nodes[0].context.submit(key, READ_BACK, 2, deadline_s, outcomes.append)
     await asyncio.sleep(TURN_S)
     ballot = higher(cluster, 1)
     for node_id in (1, 2):
         await cluster.ask(node_id, Accept(key, Record(ballot, ballot, False, b"new"), NONE))
-    cluster.nodes[0].context.submit(key, SETTLE, 2, deadline_s, outcomes.append)
+    cluster.nodes[0].context.submit(key, READ_BACK, 2, deadline_s, outcomes.append)
     await asyncio.sleep(1)
     assert [outcome.record and outcome.record.value for outcome in outcomes] == [None, b"new"]
 
@@ -165,9 +165,9 @@ async def test_one_replica_that_has_promised_to_another_is_not_needed() -> None:
     outcomes = await put_all(cluster, keys, b"first")
     assert {type(asked) for _, asked in said} == {PrepareMany, AcceptMany}
     first, *others = outcomes
-    assert isinstance(first, Written)
+    assert isinstance(first, WriteOk)
     assert first.replicas == ("n0", "n2")
-    assert all(isinstance(outcome, Written) for outcome in others)
+    assert all(isinstance(outcome, WriteOk) for outcome in others)
 
 
 async def test_where_the_third_is_silent_what_one_leaves_out_waits_a_moment_only() -> None:
@@ -177,7 +177,7 @@ async def test_where_the_third_is_silent_what_one_leaves_out_waits_a_moment_only
     cluster.network.treat(Fate.SILENT, target=2)
     began_s = asyncio.get_running_loop().time()
     outcomes = await put_all(cluster, keys, b"first")
-    assert all(isinstance(outcome, Written) for outcome in outcomes)
+    assert all(isinstance(outcome, WriteOk) for outcome in outcomes)
     assert asyncio.get_running_loop().time() - began_s < 0.5
 
 
@@ -215,14 +215,14 @@ async def test_what_a_replica_says() -> None:
     promised = b"promised"
     fenced = b"fenced"
     await grant(cluster, "lock", 5)
-    await cluster.put(1, fenced, b"x", fence=Fence("lock", 5))
-    await cluster.ask(1, Read(known, value=True))
+    await cluster.put(1, fenced, b"x", fence=FencingToken("lock", 5))
+    await cluster.ask(1, ReadRecord(known, value=True))
     prepares = [Prepare(key, higher(cluster, 0)) for key in (new, known, promised, fenced)]
     await cluster.ask(1, Prepare(promised, higher(cluster, 2)))
     replies: list[object] = []
     node.on_request(PrepareMany(prepares), 0, lambda _, reply: replies.append(reply), 0)
     await asyncio.sleep(TURN_S)
-    assert [sorted(reply.left) for reply in replies if isinstance(reply, PromisedMany)] == [[2, 3]]
+    assert [sorted(reply.skipped) for reply in replies if isinstance(reply, PromisedMany)] == [[2, 3]]
     node.on_request(PrepareMany([]), 0, lambda _, reply: replies.append(reply), 0)
     assert replies[-1] == PromisedMany([])
 
@@ -232,7 +232,7 @@ async def test_many_are_asked_for_in_several_messages(monkeypatch: pytest.Monkey
     cluster = await form_cluster()
     keys = keys_of(cluster, 10)
     said = watch(cluster)
-    assert all(isinstance(outcome, Written) for outcome in await put_all(cluster, keys, b"first"))
+    assert all(isinstance(outcome, WriteOk) for outcome in await put_all(cluster, keys, b"first"))
     assert [len(asked.prepares) for target, asked in said if isinstance(asked, PrepareMany) and target == 1] == [
         4,
         4,
@@ -250,13 +250,15 @@ async def test_two_nodes_that_both_believe_to_be_primary_lose_nothing() -> None:
                 value = b"%d of %d" % (number, node_id)
                 told: asyncio.Future[object] = asyncio.get_running_loop().create_future()
                 deadline_s = asyncio.get_running_loop().time() + 5
-                cluster.nodes[node_id].primary.submit(batch_of_one(key, Put(value, ""), 2, deadline_s, told.set_result))
+                cluster.nodes[node_id].primary.submit(
+                    batch_of_one(key, PutChange(value, ""), 2, deadline_s, told.set_result)
+                )
                 works.append(told)
     outcomes = await asyncio.gather(*works)
-    assert all(isinstance(outcome, Written | Unknown) for outcome in outcomes), "one that meets the other's can't know"
+    assert all(isinstance(outcome, WriteOk | Unknown) for outcome in outcomes), "one that meets the other's can't know"
     for key in keys:
         found = await cluster.get(2, key)
-        assert isinstance(found, Found)
+        assert isinstance(found, ReadOk)
         assert cluster.values_on_disk(key).count(found.record and found.record.value) >= 2
 
 
@@ -264,7 +266,7 @@ async def test_those_that_wait_behind_a_first_write_take_their_turns() -> None:
     cluster = await form_cluster()
     key, *_ = keys_of(cluster, 1)
     outcomes = await asyncio.gather(*(cluster.put(0, key, b"%d" % number) for number in range(100)))
-    versions = [outcome.version for outcome in outcomes if isinstance(outcome, Written)]
+    versions = [outcome.version for outcome in outcomes if isinstance(outcome, WriteOk)]
     assert len(set(versions)) == 100
     assert versions == sorted(versions)
     assert NONE not in versions
@@ -276,7 +278,7 @@ async def test_a_primary_that_is_alone_asks_nobody_before_a_first_write() -> Non
     await asyncio.sleep(QUIET_PERIOD_S + TURN_S)
     for keys in (keys_of(cluster, 10), keys_of(cluster, 20)):  # of the latter, half have prepared ballots
         said = watch(cluster)
-        assert all(isinstance(outcome, Written) for outcome in await put_all(cluster, keys, b"first"))
+        assert all(isinstance(outcome, WriteOk) for outcome in await put_all(cluster, keys, b"first"))
         assert {type(request) for _, request in said} == {AcceptMany}
         assert all(cluster.values_on_disk(key).count(b"first") >= 2 for key in keys)
 
@@ -294,11 +296,11 @@ async def test_where_others_may_be_at_work_they_are_asked_first(others: str) -> 
         await cluster.put(0, other, b"seen by the way")
         cluster.network.heal()
     else:
-        cluster.nodes[1].primary.submit(batch_of_one(keys[0], Put(b"its", ""), 2, 1e9, lambda outcome: None))
+        cluster.nodes[1].primary.submit(batch_of_one(keys[0], PutChange(b"its", ""), 2, 1e9, lambda outcome: None))
         keys = keys[:1]
     await asyncio.sleep(TURN_S)
     said = watch(cluster)
-    assert all(isinstance(outcome, Written) for outcome in await put_all(cluster, keys, b"first"))
+    assert all(isinstance(outcome, WriteOk) for outcome in await put_all(cluster, keys, b"first"))
     assert kinds(said) == ONE_OF_EACH
 
 
@@ -309,7 +311,7 @@ async def test_a_first_weak_write_leaves_no_first_strong_one_unknown() -> None:
         await asyncio.sleep(QUIET_PERIOD_S + TURN_S)
         weak = (cluster.put(1, key, b"weak", level=Level.WEAK) for key in keys)
         outcomes = await asyncio.gather(*weak, *(cluster.put(0, key, b"strong") for key in keys))
-        assert [outcome for outcome in outcomes if not isinstance(outcome, Written)] == []
+        assert [outcome for outcome in outcomes if not isinstance(outcome, WriteOk)] == []
 
 
 async def test_ballots_that_are_too_old_are_not_used() -> None:
@@ -318,8 +320,8 @@ async def test_ballots_that_are_too_old_are_not_used() -> None:
     await put_all(cluster, keys, b"before")
     await asyncio.sleep(PREPARED_MS_MAX / 1000 + 1)
     said = watch(cluster)
-    now = cluster.nodes[0].ballots.since(1_000)
-    assert all(isinstance(outcome, Written) for outcome in await put_all(cluster, keys, b"after"))
+    now = cluster.nodes[0].ballots.ballot_at_age(1_000)
+    assert all(isinstance(outcome, WriteOk) for outcome in await put_all(cluster, keys, b"after"))
     assert all(accept.record.ballot > now for accept in accepts(said))
 
 
@@ -330,5 +332,5 @@ async def test_so_are_those_that_a_weak_write_went_over() -> None:
     await put_all(cluster, keys, b"weak", at=1, level=Level.WEAK)
     await asyncio.sleep(TURN_S)
     said = watch(cluster)
-    assert all(isinstance(outcome, Written) for outcome in await put_all(cluster, keys, b"after"))
+    assert all(isinstance(outcome, WriteOk) for outcome in await put_all(cluster, keys, b"after"))
     assert kinds(said) == ONE_OF_EACH

@@ -9,10 +9,10 @@ import pytest
 from kvstore.cluster.admission.controller import FEW, WINDOW_S
 from kvstore.cluster.coordination.writing import key_queue
 from kvstore.cluster.coordination.writing.batch import batch_of_one
-from kvstore.cluster.model.changes import Put
+from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Found, Overloaded, Unavailable, Unknown, WriteOutcome, Written
-from kvstore.cluster.protocol.messages import Outcome
+from kvstore.cluster.model.requests import NodeOverloaded, ReadOk, ReplicasUnavailable, Unknown, WriteOk, WriteOutcome
+from kvstore.cluster.protocol.messages import ChangeOutcome
 from tests.support.in_process_cluster import TURN_S, Fate, form_cluster
 
 
@@ -27,8 +27,8 @@ async def test_a_write_to_all_replicas_holds_up_nobody_else() -> None:
     cluster.network.treat(Fate.SILENT, target=2)
     to_all = asyncio.create_task(cluster.put(0, key, b"to all", needed=3, timeout_s=6))
     await asyncio.sleep(0.05)
-    assert isinstance(await cluster.put(0, key, b"strong", timeout_s=0.5), Written)
-    assert isinstance(await cluster.put(1, key, b"weak", level=Level.WEAK, timeout_s=0.5), Written)
+    assert isinstance(await cluster.put(0, key, b"strong", timeout_s=0.5), WriteOk)
+    assert isinstance(await cluster.put(1, key, b"weak", level=Level.WEAK, timeout_s=0.5), WriteOk)
     assert isinstance(await to_all, Unknown)
 
 
@@ -39,9 +39,9 @@ async def test_what_waited_too_long_in_the_queue_was_never_sent() -> None:
     cluster.network.treat(Fate.SILENT, source=0)
     first = asyncio.create_task(cluster.put(0, key, b"first", timeout_s=2))
     await asyncio.sleep(0)
-    assert isinstance(await cluster.put(0, key, b"second", timeout_s=1), Overloaded)
+    assert isinstance(await cluster.put(0, key, b"second", timeout_s=1), NodeOverloaded)
     cluster.network.heal()
-    assert isinstance(await first, Unavailable), "its prepare was never answered"
+    assert isinstance(await first, ReplicasUnavailable), "its prepare was never answered"
     await asyncio.sleep(2)
     assert cluster.values_on_disk(key) == [None, None, None]
 
@@ -54,7 +54,7 @@ async def test_what_is_called_overloaded_is_not_begun_although_its_turn_came_in_
     writes = [asyncio.create_task(cluster.put(0, key, b"%d" % number, timeout_s=1)) for number in range(3)]
     await asyncio.sleep(0.9)
     cluster.network.heal()
-    surely_not = [isinstance(await write, Unavailable | Overloaded) for write in writes]
+    surely_not = [isinstance(await write, ReplicasUnavailable | NodeOverloaded) for write in writes]
     await asyncio.sleep(2)
     on_disk = set(cluster.values_on_disk(key))
     assert not any(is_told_so and b"%d" % number in on_disk for number, is_told_so in enumerate(surely_not))
@@ -66,11 +66,11 @@ async def test_a_failing_callback_does_not_keep_the_key() -> None:
     key = cluster.key_led_by(0)
     primary = cluster.nodes[0].primary
     for _ in range(3):
-        primary.submit(batch_of_one(key, Put(b"value", ""), 2, asyncio.get_running_loop().time() + 5, _fail))
-    assert isinstance(await cluster.put(0, key, b"next"), Written)
+        primary.submit(batch_of_one(key, PutChange(b"value", ""), 2, asyncio.get_running_loop().time() + 5, _fail))
+    assert isinstance(await cluster.put(0, key, b"next"), WriteOk)
 
 
-def _fail(outcome: Outcome) -> None:
+def _fail(outcome: ChangeOutcome) -> None:
     raise RuntimeError("this callback fails")
 
 
@@ -83,7 +83,7 @@ async def test_a_full_queue_refuses_at_once(monkeypatch: pytest.MonkeyPatch) -> 
     waiting = [asyncio.create_task(cluster.put(0, key, b"%d" % number, timeout_s=2)) for number in range(4)]
     await asyncio.sleep(0)
     began_s = asyncio.get_running_loop().time()
-    assert isinstance(await cluster.put(0, key, b"one too many", timeout_s=2), Overloaded)
+    assert isinstance(await cluster.put(0, key, b"one too many", timeout_s=2), NodeOverloaded)
     assert asyncio.get_running_loop().time() == began_s
     await asyncio.gather(*waiting)
 
@@ -93,11 +93,11 @@ async def test_strong_writes_of_one_key_are_applied_in_the_order_they_came() -> 
     cluster = await form_cluster()
     key = cluster.key_led_by(0)
     outcomes = await asyncio.gather(*(cluster.put(0, key, b"%d" % number) for number in range(200)))
-    versions = [outcome.version for outcome in outcomes if isinstance(outcome, Written)]
+    versions = [outcome.version for outcome in outcomes if isinstance(outcome, WriteOk)]
     assert len(versions) == 200
     assert versions == sorted(versions)
     read = await cluster.get(1, key)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     assert read.record is not None
     assert read.record.value == b"199"
 
@@ -109,15 +109,15 @@ async def test_a_primary_refuses_what_can_not_make_its_deadline_before_it_does_a
     forwards = cluster.nodes[0].forward_handler.admission
     await cluster.put(1, key, b"before")
     now_s = asyncio.get_running_loop().time()
-    forwards.look(now_s)
+    forwards.advance(now_s)
     for _ in range(FEW + 1):
         forwards.begin()
     forwards.end(1.0, True)  # the last took a second
-    forwards.look(now_s + WINDOW_S)
-    assert isinstance(await cluster.put(1, key, b"late", timeout_s=0.5), Overloaded)
+    forwards.advance(now_s + WINDOW_S)
+    assert isinstance(await cluster.put(1, key, b"late", timeout_s=0.5), NodeOverloaded)
     assert cluster.values_on_disk(key) == [b"before"] * 3
-    assert forwards.refused == 1
-    assert isinstance(await cluster.put(1, key, b"patient", timeout_s=5), Written)
+    assert forwards.rejected == 1
+    assert isinstance(await cluster.put(1, key, b"patient", timeout_s=5), WriteOk)
     assert forwards.in_flight == FEW
 
 
@@ -139,4 +139,4 @@ async def test_a_primary_that_stops_leaves_no_write_unknown() -> None:
     await asyncio.sleep(TURN_S)
     writing.cancel()
     assert len(outcomes) > 10
-    assert {type(outcome) for outcome in outcomes} == {Written}
+    assert {type(outcome) for outcome in outcomes} == {WriteOk}

@@ -15,8 +15,8 @@ from kvstore.cluster.coordination.driver import (
     HasDeadline,
     ProtocolDriver,
 )
-from kvstore.cluster.protocol.messages import Held, Prepare, Read
-from kvstore.cluster.protocol.steps import Pause, Replies, SendRequest, Step
+from kvstore.cluster.protocol.messages import Prepare, ReadRecord, RecordReply
+from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest, Step
 from tests.support.in_process_cluster import GRACE_S, Cluster, Fate, form_cluster
 from tests.support.virtual_time import VirtualClock
 
@@ -65,7 +65,7 @@ class Talk:
 
 
 def _read(needed: int, *, hedge: bool = False, linger: bool = False) -> SendRequest:
-    return SendRequest(Read(b"key", value=True), needed, hedge=hedge, linger=linger)
+    return SendRequest(ReadRecord(b"key", value=True), needed, hedge=hedge, linger=linger)
 
 
 def _once(ask: SendRequest) -> Steps:
@@ -151,7 +151,7 @@ async def test_a_vote_that_cannot_be_won_is_over_at_once() -> None:
     began_s = _now_s()
     how, answers = await Talk(cluster, _once(_read(2))).ended
     assert how == "ended"
-    assert {node_id for node_id, answer in answers if isinstance(answer, Held)} <= {0}
+    assert {node_id for node_id, answer in answers if isinstance(answer, RecordReply)} <= {0}
     assert _now_s() - began_s < DEADLINE_CHECK_S
 
 
@@ -197,7 +197,7 @@ async def test_nothing_is_sent_before_the_clocks_ceiling_is_on_disk_nor_after_th
     node = cluster.nodes[0]
     asked = []
     node.disk.clear()
-    promise = SendRequest(Prepare(b"key", node.ballots.tick()), 2)
+    promise = SendRequest(Prepare(b"key", node.ballots.next_ballot()), 2)
     cluster.network.treat(Fate.SILENT, Prepare, then=lambda: asked.append(_now_s()))
     in_time = Talk(cluster, _once(promise), timeout_s=2)
     too_late = Talk(cluster, _once(promise), timeout_s=0.5)
@@ -212,7 +212,7 @@ async def test_a_read_waits_for_no_ceiling() -> None:
     """It bears no ballot, and the disk may be full for ever."""
     cluster = await form_cluster()
     cluster.nodes[0].disk.clear()
-    cluster.nodes[0].ballots.tick()
+    cluster.nodes[0].ballots.next_ballot()
     how, _ = await Talk(cluster, _once(_read(3)), timeout_s=2).ended
     assert how == "ended"
 
@@ -226,7 +226,7 @@ async def test_pauses_grow_and_end_with_the_conversation() -> None:
         attempt = 0
         while True:
             attempt += 1
-            yield Pause(attempt)
+            yield Backoff(attempt)
             resumed_s.append(_now_s())
 
     assert await Talk(cluster, steps(), timeout_s=3).ended == ("expired", None)

@@ -10,9 +10,19 @@ import pytest
 
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Found, Listed, Written
+from kvstore.cluster.model.requests import ListOk, ReadOk, WriteOk
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import Accept, Accepted, Held, Prepare, Promised, Read, Refused, Scan, Unhealthy
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    Accepted,
+    Prepare,
+    Promised,
+    ReadRecord,
+    RecordReply,
+    Refused,
+    Scan,
+    Unhealthy,
+)
 from kvstore.cluster.protocol.repair_messages import Inventory, PromiseRaised, RaisePromise
 from kvstore.cluster.recovery import partition_recovery as recovering
 from kvstore.cluster.recovery.partition_recovery import Recovery
@@ -78,8 +88,8 @@ async def filled(count: int = 3, *, replicas: int = 3) -> Cluster:
     for number, key in enumerate(KEYS):
         level = Level.STRONG if number % 2 else Level.WEAK
         written = await cluster.put(number % count, key, b"first %d" % number, level=level, needed=min(count, replicas))
-        assert isinstance(written, Written)
-    deletion = Record(ballot := cluster.nodes[0].ballots.tick(), ballot, False, None)
+        assert isinstance(written, WriteOk)
+    deletion = Record(ballot := cluster.nodes[0].ballots.next_ballot(), ballot, False, None)
     for node_id in cluster.topology.replicas_of(KEYS[0]):
         await cluster.ask(node_id, Accept(KEYS[0], deletion, NONE))
     return cluster
@@ -141,23 +151,23 @@ async def test_an_empty_folder_is_filled_before_it_votes() -> None:
     for node_id in (0, 1, 2):
         for key in (KEYS[1], KEYS[2]):
             read = await cluster.get(node_id, key)
-            assert isinstance(read, Found)
+            assert isinstance(read, ReadOk)
             assert "n2" not in read.replicas
-            assert isinstance(await cluster.put(node_id, b"more", b"during"), Written)
-    ballot = node.ballots.tick()
+            assert isinstance(await cluster.put(node_id, b"more", b"during"), WriteOk)
+    ballot = node.ballots.next_ballot()
     for request in (Prepare(KEYS[1], ballot), Accept(KEYS[1], Record(ballot, ballot, False, b"x"), NONE)):
         assert isinstance(await cluster.ask(2, request), Unhealthy)
     cluster.network.heal()
     await recovered(node)
     assert_equal(cluster)
     assert (await cluster.get(2, KEYS[3], level=Level.EVENTUAL)).record.value == b"first 3"  # type: ignore[union-attr]
-    assert isinstance(await cluster.put(2, KEYS[1], b"with all three", needed=3), Written)
+    assert isinstance(await cluster.put(2, KEYS[1], b"with all three", needed=3), WriteOk)
     assert node.engine.folder.metadata[RECOVERY] == b""
 
 
 async def test_an_older_folder_gets_what_it_missed_and_keeps_what_only_it_has() -> None:
     cluster = await filled()
-    only_there = Record(ballot := cluster.nodes[2].ballots.tick(), ballot, True, b"weak, acknowledged by one")
+    only_there = Record(ballot := cluster.nodes[2].ballots.next_ballot(), ballot, True, b"weak, acknowledged by one")
     assert isinstance(await cluster.ask(2, Accept(b"sole", only_there, NONE)), Accepted)
     old = copied(cluster.nodes[2])
     for key in KEYS[1:20]:
@@ -177,11 +187,11 @@ async def test_a_weak_record_that_recovery_pushes_out_is_kept_aside_and_comes_ba
     cluster = await form_cluster()
     key = cluster.key_led_by(0)
     await cluster.put(0, key, b"old", needed=3)
-    weak = Record(ballot := cluster.nodes[2].ballots.tick(), ballot, True, b"weak")
+    weak = Record(ballot := cluster.nodes[2].ballots.next_ballot(), ballot, True, b"weak")
     assert isinstance(await cluster.ask(2, Accept(key, weak, NONE)), Accepted)
     old = copied(cluster.nodes[2])
     await cluster.end(2)
-    settled = records(cluster.nodes[0])[key].with_ballot(cluster.nodes[0].ballots.tick(ballot), weak=False)
+    settled = records(cluster.nodes[0])[key].with_ballot(cluster.nodes[0].ballots.next_ballot(ballot), weak=False)
     for node_id in (0, 1):
         assert isinstance(await cluster.ask(node_id, Accept(key, settled, NONE)), Accepted)
     cluster.nodes[0].state_loss.peers.note_commit_sequence(2, cluster.nodes[2].state_loss.boot, old.commit_sequence + 1)
@@ -247,7 +257,7 @@ async def test_the_folder_that_was_lost_and_comes_back_has_missed_what_was_voted
         node = await cluster.begin(2)
         await until(lambda: node.health.recovering and 0 not in node.health.recovering)
         cluster.network.cut_off(1)
-        ballot = cluster.nodes[0].ballots.tick(node.watermarks.promises[0])
+        ballot = cluster.nodes[0].ballots.next_ballot(node.watermarks.promises[0])
         written = Record(ballot, ballot, False, b"value")
         for node_id in (0, 2):
             assert isinstance(await cluster.ask(node_id, Accept(key, written, NONE)), Accepted)
@@ -260,7 +270,7 @@ async def test_the_folder_that_was_lost_and_comes_back_has_missed_what_was_voted
     cluster.network.heal()
     await recovered(node)
     found = await cluster.get(2, key)
-    assert isinstance(found, Found)
+    assert isinstance(found, ReadOk)
     assert found.record is not None
     assert (found.record.version, found.record.value) == (written.version, b"value")
 
@@ -269,7 +279,7 @@ async def test_an_old_folder_does_not_send_a_member_that_has_long_recovered_into
     """n2 comes back on a copy that remembers n1's lost folder. n1 is whole, and n2 needs it to recover."""
     cluster = await form_cluster()
     key = cluster.key_led_by(0)
-    assert isinstance(await cluster.put(0, key, b"before", needed=3), Written)
+    assert isinstance(await cluster.put(0, key, b"before", needed=3), WriteOk)
     await asyncio.sleep(2 * LOOK_S)
     folder = await cluster.end(2)
     copy = deepcopy(folder)
@@ -280,7 +290,7 @@ async def test_an_old_folder_does_not_send_a_member_that_has_long_recovered_into
     await until(lambda: not cluster.nodes[1].health.flags and not cluster.nodes[2].health.flags)
     await cluster.begin(1, await cluster.end(1))
     await until(lambda: not cluster.nodes[1].health.flags)
-    assert isinstance(await cluster.put(0, key, b"after", needed=3), Written)
+    assert isinstance(await cluster.put(0, key, b"after", needed=3), WriteOk)
     await cluster.end(2)
     copy.in_use = False
     await cluster.begin(2, copy)
@@ -336,7 +346,7 @@ async def test_of_five_two_may_be_away() -> None:
     node = await wiped(cluster, 4)
     await recovered(node)
     cluster.network.cut_off(3)
-    assert isinstance(await cluster.put(1, KEYS[1], b"three of five"), Written)
+    assert isinstance(await cluster.put(1, KEYS[1], b"three of five"), WriteOk)
 
 
 async def test_a_sole_replica_goes_on_with_what_it_has() -> None:
@@ -347,7 +357,7 @@ async def test_a_sole_replica_goes_on_with_what_it_has() -> None:
     folder.log_truncation_reason = "the log ends in damage"
     node = await cluster.begin(0, folder)
     await recovered(node)
-    assert isinstance(await cluster.get(0, b"key"), Found)
+    assert isinstance(await cluster.get(0, b"key"), ReadOk)
 
 
 async def test_a_stretch_ends_where_the_shortest_page_does(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -373,7 +383,7 @@ class CopiesFromBoth(Recovery):
         for node_id in self._parts.other_replicas(partition):
             page = await self._rounds.ask(node_id, Inventory(partition, None, 1000))
             for row in page.rows:  # type: ignore[union-attr]
-                held = await self._rounds.ask(node_id, Read(row.key, value=True))
+                held = await self._rounds.ask(node_id, ReadRecord(row.key, value=True))
                 await self._relearning.restore({row.key: held.record}, NONE)  # type: ignore[union-attr]
 
 
@@ -387,7 +397,7 @@ async def test_an_accept_granted_before_it_forgot_is_not_chosen_behind_its_back(
     cluster = await form_cluster()
     key = cluster.key_led_by(0)
     await cluster.put(0, key, b"v", needed=3)
-    ballot = cluster.nodes[0].ballots.tick()
+    ballot = cluster.nodes[0].ballots.next_ballot()
     late = Accept(key, Record(ballot, ballot, False, b"x"), NONE)
     for node_id in (1, 2):
         await cluster.ask(node_id, Prepare(key, ballot))
@@ -396,7 +406,7 @@ async def test_an_accept_granted_before_it_forgot_is_not_chosen_behind_its_back(
     x_is_acknowledged = isinstance(await cluster.ask(1, late), Accepted)  # n2's was counted long ago
     cluster.network.cut_off(1)
     read = await cluster.get(0, key)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     assert read.record is not None
     is_lost = x_is_acknowledged and read.record.value == b"v"
     assert is_lost == naive
@@ -407,8 +417,8 @@ async def test_a_promise_given_before_it_forgot_is_kept() -> None:
     cluster = await form_cluster()
     key = cluster.key_led_by(0)
     await cluster.put(0, key, b"v", needed=3)
-    older = cluster.nodes[0].ballots.tick()
-    newer = cluster.nodes[1].ballots.tick(older)
+    older = cluster.nodes[0].ballots.next_ballot()
+    newer = cluster.nodes[1].ballots.next_ballot(older)
     for node_id in (0, 2):
         assert isinstance(await cluster.ask(node_id, Prepare(key, older)), Promised)
     for node_id in (1, 2):
@@ -427,7 +437,7 @@ async def test_the_round_lies_above_every_ballot_that_was_given_out() -> None:
     await recovered(node)
     assert all(promise > ahead for promise in node.watermarks.promises.values())
     assert len(node.watermarks.promises) == cluster.topology.partitions
-    assert unix_ms_of(node.ballots.tick()) > unix_ms_of(ahead)
+    assert unix_ms_of(node.ballots.next_ballot()) > unix_ms_of(ahead)
 
 
 async def test_what_a_floor_covers_does_not_come_back_with_an_old_folder() -> None:
@@ -436,7 +446,7 @@ async def test_what_a_floor_covers_does_not_come_back_with_an_old_folder() -> No
     gone = KEYS[7]
     await cluster.end(2)
     partition = cluster.nodes[0].trees.partition_of(gone)
-    floor = cluster.nodes[0].ballots.tick()
+    floor = cluster.nodes[0].ballots.next_ballot()
     for node_id in (0, 1):
         node = cluster.nodes[node_id]
         deletion = Record(floor - 1024, floor - 1024, False, None)
@@ -451,9 +461,9 @@ async def test_what_a_floor_covers_does_not_come_back_with_an_old_folder() -> No
     assert gone not in records(node)
     assert node.watermarks.gc_watermarks[partition] == floor
     assert_trees_are_right(node)
-    reply = await cluster.ask(2, Prepare(gone, node.ballots.tick()))
+    reply = await cluster.ask(2, Prepare(gone, node.ballots.next_ballot()))
     assert isinstance(reply, Promised)
-    assert reply.floor == floor
+    assert reply.watermark == floor
 
 
 async def test_a_witness_lists_what_it_had_accepted_and_not_yet_written() -> None:
@@ -461,7 +471,7 @@ async def test_a_witness_lists_what_it_had_accepted_and_not_yet_written() -> Non
     key = cluster.key_led_by(0)
     node = cluster.nodes[0]
     node.disk.clear()
-    ballot = node.ballots.tick()
+    ballot = node.ballots.next_ballot()
     accepting = asyncio.create_task(cluster.ask(0, Accept(key, Record(ballot, ballot, False, b"x"), NONE)))
     await asyncio.sleep(A_WHILE_S)
     listing = asyncio.create_task(cluster.ask(0, Inventory(node.trees.partition_of(key), None, 10)))  # type: ignore[arg-type]
@@ -485,17 +495,17 @@ async def test_a_record_found_damaged_when_it_is_read_becomes_whole_and_nobody_s
     node = await cluster.begin(2, folder)
     await recovered(node)
     cluster.network.treat(Fate.SILENT, Prepare, source=2)
-    assert isinstance(await cluster.ask(2, Read(key, value=True)), Unhealthy)
+    assert isinstance(await cluster.ask(2, ReadRecord(key, value=True)), Unhealthy)
     read = await cluster.get(2, key, level=Level.EVENTUAL)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     assert read.record is not None
     assert read.record.value == value
     assert "n2" not in read.replicas
-    assert isinstance(await cluster.put(2, key, b"without it"), Written)
+    assert isinstance(await cluster.put(2, key, b"without it"), WriteOk)
     cluster.network.heal()
     await until(lambda: key not in node.replica.states.corrupt)
-    held = await cluster.ask(2, Read(key, value=True))
-    assert isinstance(held, Held)
+    held = await cluster.ask(2, ReadRecord(key, value=True))
+    assert isinstance(held, RecordReply)
     assert held.record is not None
     assert held.record.value == b"without it"
     assert folder.damaged == {}
@@ -523,11 +533,11 @@ async def test_a_record_that_was_removed_is_not_taken_for_an_absence_after_a_res
     node.engine.damage(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
     assert key not in node.engine.folder.states
-    assert isinstance(await cluster.ask(2, Read(key, value=True)), Unhealthy)  # though it was in memory
+    assert isinstance(await cluster.ask(2, ReadRecord(key, value=True)), Unhealthy)  # though it was in memory
     folder = await cluster.end(2)
     node = await cluster.begin(2, folder)
     await recovered(node)
-    assert isinstance(await cluster.ask(2, Read(key, value=True)), Unhealthy)
+    assert isinstance(await cluster.ask(2, ReadRecord(key, value=True)), Unhealthy)
     cluster.network.heal()
     await until(lambda: key in node.engine.folder.states)
     await asyncio.sleep(A_WHILE_S)
@@ -541,8 +551,8 @@ async def test_the_promise_that_rotted_with_a_record_is_kept() -> None:
     cluster = await filled()
     node = cluster.nodes[2]
     key = KEYS[5]
-    older = cluster.nodes[0].ballots.tick()
-    newer = cluster.nodes[1].ballots.tick(older)
+    older = cluster.nodes[0].ballots.next_ballot()
+    newer = cluster.nodes[1].ballots.next_ballot(older)
     assert isinstance(await cluster.ask(2, Prepare(key, newer)), Promised)
     node.engine.damage(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
@@ -612,7 +622,7 @@ async def test_a_damaged_record_is_settled_above_what_it_may_have_promised() -> 
     folder.damaged[key] = "its checksum is wrong"
     node = await cluster.begin(2, folder)
     await recovered(node)
-    assert isinstance(await cluster.ask(2, Read(key, value=True)), Unhealthy)
+    assert isinstance(await cluster.ask(2, ReadRecord(key, value=True)), Unhealthy)
     await until(lambda: key not in node.replica.states.corrupt)
     older = ballot_of(WALL_START_MS + 3_600_000, 1, 0)
     assert isinstance(await cluster.ask(2, Accept(key, Record(older, older, False, b"x"), NONE)), Refused)
@@ -625,10 +635,10 @@ async def test_what_recovers_keeps_the_promises_that_it_gave_for_the_whole_parti
     cluster.network.treat(Fate.SILENT, Prepare, source=2)
     node.engine.damage(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
-    promised = cluster.nodes[1].ballots.tick() + (3_600_000 << 22)
+    promised = cluster.nodes[1].ballots.next_ballot() + (3_600_000 << 22)
     granted = await cluster.ask(2, RaisePromise(node.trees.partition_of(key), promised))  # type: ignore[arg-type]
     assert isinstance(granted, PromiseRaised)
-    node.ballots.tick()
+    node.ballots.next_ballot()
     settled = records(cluster.nodes[0])[key]
     await node.commits.wait(await node.replica.restorer.restore({key: settled}, settled.ballot + 1))
     older = promised - 1024
@@ -658,7 +668,7 @@ async def test_a_listing_leaves_a_node_that_recovers_out() -> None:
     await until(lambda: node.health.flags == HealthFlag.RECOVERING)
     assert isinstance(await cluster.ask(2, Scan(b"", None, 10, values=False)), Unhealthy)  # type: ignore[arg-type]
     page = await cluster.page(2, b"key-1")
-    assert isinstance(page, Listed)
+    assert isinstance(page, ListOk)
     assert b"key-11" in {entry.key for entry in page.entries}
 
 
@@ -668,7 +678,7 @@ async def test_a_row_that_is_written_anew_at_this_moment_is_left_to_that() -> No
     key = KEYS[5]
     node.engine.damage(key, "its checksum is wrong")
     node.disk.clear()
-    accepting = asyncio.create_task(cluster.ask(2, Prepare(key, cluster.nodes[1].ballots.tick())))
+    accepting = asyncio.create_task(cluster.ask(2, Prepare(key, cluster.nodes[1].ballots.next_ballot())))
     await asyncio.sleep(A_WHILE_S)
     await node.state_loss.scrubbing.sweep()
     assert node.replica.states.corrupt == {}

@@ -9,7 +9,16 @@ from random import Random
 
 import pytest
 
-from kvstore.cluster.protocol.messages import Accept, Accepted, Held, PeerReply, Prepare, Promised, Read, Unhealthy
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    Accepted,
+    PeerReply,
+    Prepare,
+    Promised,
+    ReadRecord,
+    RecordReply,
+    Unhealthy,
+)
 from kvstore.cluster.replica.hash_trees import digest
 from kvstore.cluster.replica.record_cache import ENTRY_OVERHEAD_BYTES, STALE_KEYS_MAX, RecordCache
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT
@@ -22,7 +31,7 @@ KEY = b"key"
 
 
 def _record(cluster: Cluster, node_id: int, value: bytes, *, weak: bool = False) -> Record:
-    ballot = cluster.nodes[node_id].ballots.tick()
+    ballot = cluster.nodes[node_id].ballots.next_ballot()
     return Record(ballot, ballot, weak, value)
 
 
@@ -31,11 +40,11 @@ async def test_one_failing_callback_leaves_no_other_key_unanswered() -> None:
     cluster = await form_cluster()
     replica = cluster.nodes[0].replica
     answered = list[int]()
-    replica.handle(Read(b"a", value=True), _fail, 0)
+    replica.handle(ReadRecord(b"a", value=True), _fail, 0)
     for token, key in enumerate((b"a", b"b", b"b"), start=1):
-        replica.handle(Read(key, value=True), lambda token, _: answered.append(token), token)
+        replica.handle(ReadRecord(key, value=True), lambda token, _: answered.append(token), token)
     await asyncio.sleep(1)
-    replica.handle(Read(b"b", value=True), lambda token, _: answered.append(token), 4)
+    replica.handle(ReadRecord(b"b", value=True), lambda token, _: answered.append(token), 4)
     assert answered == [1, 2, 3, 4]
 
 
@@ -48,7 +57,7 @@ async def test_requests_of_a_key_are_answered_in_the_order_they_came() -> None:
     cluster = await form_cluster()
     said: list[int] = []
     for number in range(20):
-        cluster.nodes[0].replica.handle(Read(KEY, value=True), lambda token, _: said.append(token), number)
+        cluster.nodes[0].replica.handle(ReadRecord(KEY, value=True), lambda token, _: said.append(token), number)
     await asyncio.sleep(1)
     assert said == list(range(20))
 
@@ -57,18 +66,18 @@ async def test_a_reply_waits_for_the_commit_of_what_it_shows() -> None:
     """A value in memory that is not on disk was never there if the power goes: a read waits for it too."""
     cluster = await form_cluster()
     node = cluster.nodes[0]
-    await cluster.ask(0, Read(KEY, value=True))
+    await cluster.ask(0, ReadRecord(KEY, value=True))
     node.disk.clear()
     record = _record(cluster, 0, b"value")
     replies: list[PeerReply] = []
-    for request in (Accept(KEY, record, NONE), Read(KEY, value=True)):
+    for request in (Accept(KEY, record, NONE), ReadRecord(KEY, value=True)):
         node.replica.handle(request, lambda _, reply: replies.append(reply), 0)
     await asyncio.sleep(1)
     assert replies == []
     assert node.replica.peek_committed(KEY) is None
     node.disk.set()
     await asyncio.sleep(1)
-    assert replies == [Accepted(False), Held(record, False)]
+    assert replies == [Accepted(False), RecordReply(record, False)]
 
 
 async def test_a_weak_record_that_is_pushed_out_is_kept_aside_before_the_answer() -> None:
@@ -95,7 +104,7 @@ async def test_what_is_restored_replaces_what_left_memory_meanwhile(monkeypatch:
 
     async def load_while_others_read(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         if b"other" not in keys:
-            await cluster.ask(0, Read(b"other", value=True))
+            await cluster.ask(0, ReadRecord(b"other", value=True))
             assert node.replica.peek(KEY) is None
         return await load(keys)
 
@@ -139,12 +148,12 @@ async def test_what_was_read_before_a_key_was_restored_does_not_come_back(monkey
     replies: list[PeerReply] = []
     with monkeypatch.context() as patch:
         patch.setattr(node.engine, "load", load_for_long)
-        node.replica.handle(Read(KEY, value=True), lambda _, reply: replies.append(reply), 0)
+        node.replica.handle(ReadRecord(KEY, value=True), lambda _, reply: replies.append(reply), 0)
         await asyncio.sleep(1)
     await node.commits.wait(await node.replica.restorer.restore({KEY: settled}, settled.ballot))
     may_go_on.set()
     await asyncio.sleep(1)
-    assert replies == [Held(settled, False)]
+    assert replies == [RecordReply(settled, False)]
     assert node.replica.peek(KEY) == ReplicaState(settled.ballot, settled)
 
 
@@ -155,12 +164,12 @@ async def test_a_ballot_from_far_ahead_changes_nothing(ahead: int) -> None:
     Whoever sent it has a broken clock, or is no friend.
     """
     cluster = await form_cluster()
-    ballot = min(BALLOT_MAX, cluster.nodes[0].ballots.tick() + ahead)
+    ballot = min(BALLOT_MAX, cluster.nodes[0].ballots.next_ballot() + ahead)
     record = Record(ballot, ballot, False, b"poison")
     small = _record(cluster, 0, b"small")
     for request in (Prepare(KEY, ballot), Accept(KEY, record, NONE), Accept(KEY, small, ballot)):
         assert isinstance(await cluster.ask(0, request), Unhealthy)
-    own = cluster.nodes[0].ballots.tick()
+    own = cluster.nodes[0].ballots.next_ballot()
     assert own < ballot
     assert await cluster.ask(0, Prepare(KEY, own)) == Promised(None)
 
@@ -179,7 +188,7 @@ async def test_only_keys_that_were_never_held_are_not_looked_for_on_disk(monkeyp
     monkeypatch.setattr(node.engine, "load", noted)
     node.replica.states.cache.remove(KEY)
     for key in (b"never held", KEY):
-        await cluster.ask(0, Read(key, value=True))
+        await cluster.ask(0, ReadRecord(key, value=True))
     assert asked == [KEY]
 
 
@@ -189,9 +198,9 @@ async def test_a_damaged_record_takes_part_in_nothing() -> None:
     await cluster.put(0, KEY, b"value")
     cluster.nodes[0].replica.states.cache.remove(KEY)
     cluster.nodes[0].engine.damage(KEY, "the checksum does not match")
-    for request in (Read(KEY, value=True), Prepare(KEY, cluster.nodes[1].ballots.tick())):
+    for request in (ReadRecord(KEY, value=True), Prepare(KEY, cluster.nodes[1].ballots.next_ballot())):
         assert isinstance(await cluster.ask(0, request), Unhealthy)
-    assert type(await cluster.put(1, KEY, b"value")).__name__ == "Written"
+    assert type(await cluster.put(1, KEY, b"value")).__name__ == "WriteOk"
     assert cluster.nodes[0].replica.peek(KEY) is None
 
 
@@ -303,7 +312,7 @@ async def test_purging_in_the_midst_of_everything_forgets_nothing(seed: int, mon
     async def write() -> None:
         for _ in range(50):
             key = random.choice([b"k%d" % number for number in range(12)])
-            ballot = node.ballots.tick()
+            ballot = node.ballots.next_ballot()
             await asyncio.sleep(random.choice([0, 0, 0.005, 0.05]))
             before = promised[key]
             if node.disk.is_set():
@@ -324,7 +333,7 @@ async def test_purging_in_the_midst_of_everything_forgets_nothing(seed: int, mon
         nonlocal purged
         for _ in range(15):
             await asyncio.sleep(random.choice([0.01, 0.05]))
-            purged += (await replica.partitions.purge(partition, node.ballots.tick(), 0))[0]
+            purged += (await replica.partitions.purge(partition, node.ballots.next_ballot(), 0))[0]
 
     await asyncio.gather(*(write() for _ in range(8)), purge(0), purge(1))
     await node.commits.wait(node.commits.ticket)

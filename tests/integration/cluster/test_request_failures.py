@@ -19,12 +19,12 @@ from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
     Conflict,
-    Found,
+    ReadOk,
+    ReplicasUnavailable,
     TimedOut,
-    Unavailable,
     Unknown,
+    WriteOk,
     WriteRequest,
-    Written,
 )
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, Prepare, PrepareMany
 from kvstore.storage.ballot import NONE, ballot_of
@@ -60,7 +60,7 @@ class Way:
         keys = [key for key in MANY_KEYS if cluster.topology.replicas_of(key) == node_ids][:COUNT]
         if not self.is_new:
             before = (cluster.put(0, key, b"before", needed=3, level=self.level) for key in keys)
-            assert all(isinstance(outcome, Written) for outcome in await asyncio.gather(*before))
+            assert all(isinstance(outcome, WriteOk) for outcome in await asyncio.gather(*before))
             await asyncio.sleep(TURN_S)
         return cluster, keys
 
@@ -101,7 +101,7 @@ def for_each(*ways: Way) -> pytest.MarkDecorator:
 
 
 def are_done(outcomes: list[object]) -> bool:
-    return all(isinstance(outcome, Written | Found) for outcome in outcomes)
+    return all(isinstance(outcome, WriteOk | ReadOk) for outcome in outcomes)
 
 
 @for_each(*WRITES, READS)
@@ -128,7 +128,7 @@ async def test_what_all_replicas_have_lost_is_asked_for_again(way: Way, fate: Fa
             0 if way.is_read else 1
         )
     found = await asyncio.gather(*(cluster.get(1, key) for key in keys))
-    assert {outcome.record.value for outcome in found if isinstance(outcome, Found) and outcome.record} == {
+    assert {outcome.record.value for outcome in found if isinstance(outcome, ReadOk) and outcome.record} == {
         b"before" if way.is_read else b"after"
     }
 
@@ -140,7 +140,7 @@ async def test_silence_is_told_at_the_deadline_for_what_it_is(way: Way) -> None:
     cluster.network.treat(Fate.SILENT, source=0)
     outcomes = await way.ask(cluster, keys, b"lost", timeout_s=0.5)
     assert {type(outcome) for outcome in outcomes} == {
-        TimedOut if way.is_read else Unavailable if way.is_new else Unknown
+        TimedOut if way.is_read else ReplicasUnavailable if way.is_new else Unknown
     }
     cluster.network.heal()
     await asyncio.sleep(2.0)
@@ -153,7 +153,7 @@ async def test_nobody_counts_on_an_unfit_replica_though_that_has_not_been_heard_
     cluster, keys = await way.ready()
     cluster.nodes[1].health.set_flag(HealthFlag.UNVERIFIED if way.is_read else HealthFlag.READ_ONLY, "for the test")
     outcomes = await way.ask(cluster, keys)
-    assert {cast(Written | Found, outcome).replicas for outcome in outcomes} == {("n0", "n2")}
+    assert {cast(WriteOk | ReadOk, outcome).replicas for outcome in outcomes} == {("n0", "n2")}
 
 
 @for_each(*WRITES, READS)
@@ -162,14 +162,14 @@ async def test_a_lost_majority_is_told_before_anything_is_sent(way: Way) -> None
     cluster.network.cut_off(1)
     cluster.network.cut_off(2)
     said = watch(cluster)
-    assert {type(outcome) for outcome in await way.ask(cluster, keys)} == {Unavailable}
+    assert {type(outcome) for outcome in await way.ask(cluster, keys)} == {ReplicasUnavailable}
     assert said == []
 
 
 @for_each(*STRONG_WRITES)
 async def test_what_was_promised_to_another_goes_its_own_way_under_its_first_origin(way: Way) -> None:
     cluster, keys = await way.ready()
-    higher = cluster.nodes[2].ballots.tick(ballot_of(cluster.nodes[0].ballots.now_ms() + 1_000, 0, 2))
+    higher = cluster.nodes[2].ballots.next_ballot(ballot_of(cluster.nodes[0].ballots.now_ms() + 1_000, 0, 2))
     for node_id in (1, 2):
         await cluster.ask(node_id, Prepare(keys[3], higher))
     said = watch(cluster)
@@ -177,7 +177,7 @@ async def test_what_was_promised_to_another_goes_its_own_way_under_its_first_ori
     assert are_done(outcomes)
     assert {request.key for _, request in said if isinstance(request, Prepare)} == {keys[3]}
     sent = {accept.record.version for accept in accepts(said) if accept.key == keys[3]}
-    assert sent <= {cast(Written, outcomes[3]).version}
+    assert sent <= {cast(WriteOk, outcomes[3]).version}
 
 
 @for_each(KNOWN, BATCH)
@@ -190,7 +190,7 @@ async def test_a_next_ballot_that_no_majority_promised_is_not_used(way: Way) -> 
         accept = accepts(said)[3]
         node = cluster.nodes[1]
         node.on_request(Accept(accept.key, accept.record, NONE), 0, lambda *_: None, 0)
-        node.on_request(Prepare(accept.key, node.ballots.tick(accept.next_ballot)), 0, lambda *_: None, 0)
+        node.on_request(Prepare(accept.key, node.ballots.next_ballot(accept.next_ballot)), 0, lambda *_: None, 0)
 
     cluster.network.treat(Fate.SILENT, target=2)
     cluster.network.treat(Fate.DELIVERED, AcceptMany, target=1, then=overtake)

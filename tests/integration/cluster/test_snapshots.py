@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from kvstore.cluster.model.requests import Written
-from kvstore.cluster.protocol.snapshot_messages import Resume
+from kvstore.cluster.model.requests import WriteOk
+from kvstore.cluster.protocol.snapshot_messages import ResumeCommits
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
 from kvstore.cluster.snapshots.errors import TooFew
 from kvstore.cluster.snapshots.preimages import PAUSE_S_MAX, UNREAD_S_MAX
@@ -17,12 +17,12 @@ from tests.support.in_process_cluster import TURN_S, Fate, form_cluster, until
 async def test_members_that_are_not_told_to_resume_do_so_by_themselves() -> None:
     cluster = await form_cluster()
     now_s = asyncio.get_running_loop().time
-    cluster.network.treat(Fate.SILENT, Resume)
+    cluster.network.treat(Fate.SILENT, ResumeCommits)
     began_s = now_s()
     taking = asyncio.create_task(cluster.nodes[0].snapshots.take())
     await asyncio.sleep(TURN_S)
 
-    assert isinstance(await cluster.put(0, b"key", b"value", timeout_s=5), Written)
+    assert isinstance(await cluster.put(0, b"key", b"value", timeout_s=5), WriteOk)
     assert now_s() - began_s == pytest.approx(PAUSE_S_MAX, abs=0.2)
     with pytest.raises(TooFew):
         await taking

@@ -9,11 +9,11 @@ import pytest
 
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.peer_history import PEERS, PERSIST_AFTER_COMMITS, PeerHistory
-from kvstore.cluster.model.changes import SETTLE
+from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Found, Written
-from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat, Remembered
-from kvstore.cluster.protocol.messages import Accept, Forward, Prepare, Read, Unhealthy
+from kvstore.cluster.model.requests import ReadOk, WriteOk
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply, RememberedState
+from kvstore.cluster.protocol.messages import Accept, Forward, Prepare, ReadRecord, Unhealthy
 from kvstore.cluster.recovery.startup_check import UNVERIFIED_FROM, Recall, Standing, Verification
 from kvstore.cluster.recovery.state_loss import LOOK_S
 from kvstore.storage.ballot import NONE
@@ -32,8 +32,8 @@ def verification(members: int = 3, *, began_with: int = 100) -> Verification:
     )
 
 
-def remembered(commit_sequence: int, incarnation: str = "mine") -> Remembered:
-    return Remembered(incarnation, commit_sequence)
+def remembered(commit_sequence: int, incarnation: str = "mine") -> RememberedState:
+    return RememberedState(incarnation, commit_sequence)
 
 
 # -- what is compared --------------------------------------------------------------------------------------------
@@ -62,11 +62,11 @@ def test_one_who_answers_twice_counts_once() -> None:
         (remembered(100), Standing.WHOLE),
         (remembered(101), Standing.LOST),
         (remembered(1, "another's"), Standing.LOST),
-        (Remembered("mine", 1, is_superseded=True), Standing.LOST),
-        (Remembered("mine", 1, was_recovering=True), Standing.LOST),
+        (RememberedState("mine", 1, is_superseded=True), Standing.LOST),
+        (RememberedState("mine", 1, was_recovering=True), Standing.LOST),
     ],
 )
-def test_who_remembers_more_contradicts(answer: Remembered | None, standing: Standing) -> None:
+def test_who_remembers_more_contradicts(answer: RememberedState | None, standing: Standing) -> None:
     assert verification().answered(1, answer) is standing
 
 
@@ -129,8 +129,8 @@ def test_after_a_recovery_only_another_process_counts() -> None:
     asking.answered(1, remembered(1, "another's"))
     asking.recovered()
     assert asking.answered(2, remembered(1, "another's")) is Standing.WHOLE
-    assert asking.answered(2, Remembered("mine", 1, was_recovering=True)) is Standing.WHOLE
-    assert asking.answered(2, Remembered("mine", 1, is_superseded=True)) is Standing.LOST
+    assert asking.answered(2, RememberedState("mine", 1, was_recovering=True)) is Standing.WHOLE
+    assert asking.answered(2, RememberedState("mine", 1, is_superseded=True)) is Standing.LOST
 
 
 # -- what is remembered ------------------------------------------------------------------------------------------
@@ -142,22 +142,22 @@ def test_a_run_is_told_what_was_remembered_before_it() -> None:
     assert memory.history_for(1, boot=7) is None
     memory.note_full_member(1, "folder", 7, 1000)
     assert memory.history_for(1, boot=7) is None
-    assert memory.history_for(1, boot=8) == Remembered("folder", 1000)
+    assert memory.history_for(1, boot=8) == RememberedState("folder", 1000)
     memory.note_full_member(1, "folder", 8, 50)
     memory.note_commit_sequence(1, 8, 2000)
-    assert memory.history_for(1, boot=8) == Remembered("folder", 1000)
-    assert PeerHistory(memory.pack()).history_for(1, boot=8) == Remembered("folder", 1000)
-    assert memory.history_for(1, boot=9) == Remembered("folder", 2000)
+    assert memory.history_for(1, boot=8) == RememberedState("folder", 1000)
+    assert PeerHistory(memory.pack()).history_for(1, boot=8) == RememberedState("folder", 1000)
+    assert memory.history_for(1, boot=9) == RememberedState("folder", 2000)
 
 
 def test_the_run_that_another_one_replaced_is_told_so_and_is_not_taken_for_the_newest_again() -> None:
     memory = PeerHistory(None)
     memory.note_full_member(1, "folder", 7, 10)
     memory.note_full_member(1, "folder", 8, 20)
-    assert memory.history_for(1, boot=7) == Remembered("folder", 20, is_superseded=True)
+    assert memory.history_for(1, boot=7) == RememberedState("folder", 20, is_superseded=True)
     memory.note_full_member(1, "folder", 7, 30)
-    assert memory.history_for(1, boot=8) == Remembered("folder", 10)
-    assert memory.history_for(1, boot=9) == Remembered("folder", 20)
+    assert memory.history_for(1, boot=8) == RememberedState("folder", 10)
+    assert memory.history_for(1, boot=9) == RememberedState("folder", 20)
 
 
 def test_while_a_run_recovers_any_other_is_told_so_until_one_has_finished() -> None:
@@ -166,18 +166,18 @@ def test_while_a_run_recovers_any_other_is_told_so_until_one_has_finished() -> N
     memory.note_full_member(1, "folder", 7, 10)
     memory.note_recovering(1, 8)
     memory.note_commit_sequence(1, 8, 5000)
-    assert memory.history_for(1, boot=8) == Remembered("folder", 10)
+    assert memory.history_for(1, boot=8) == RememberedState("folder", 10)
     assert memory.should_persist(lambda _: False)
-    assert PeerHistory(memory.pack()).history_for(1, boot=9) == Remembered("folder", 10, was_recovering=True)
+    assert PeerHistory(memory.pack()).history_for(1, boot=9) == RememberedState("folder", 10, was_recovering=True)
     memory.note_full_member(1, "folder", 7, 10)  # late
     memory.note_recovering(1, 9)
     memory.note_recovering(1, 8)  # late
-    assert memory.history_for(1, boot=10) == Remembered("folder", 10, was_recovering=True)
+    assert memory.history_for(1, boot=10) == RememberedState("folder", 10, was_recovering=True)
     memory.note_full_member(1, "new", 11, 20)
     memory.note_recovering(1, 9)  # late
-    assert memory.history_for(1, boot=12) == Remembered("new", 20)
+    assert memory.history_for(1, boot=12) == RememberedState("new", 20)
     memory.note_recovering(1, 11)
-    assert memory.history_for(1, boot=12) == Remembered("new", 20, was_recovering=True)
+    assert memory.history_for(1, boot=12) == RememberedState("new", 20, was_recovering=True)
 
 
 def test_a_run_that_recovers_is_remembered_where_nothing_was() -> None:
@@ -196,13 +196,15 @@ def test_one_of_whom_nothing_is_remembered_is_noted_when_it_asks() -> None:
     assert memory.must_persist(1)
     memory.note_commit_sequence(1, 7, 30)
     assert memory.history_for(1, boot=7) is None
-    assert PeerHistory(memory.pack()).history_for(1, boot=8) == Remembered("folder", 0)
+    assert PeerHistory(memory.pack()).history_for(1, boot=8) == RememberedState("folder", 0)
     assert not memory.must_persist(1)
     memory.note_query(1, "another", 8)
-    assert memory.history_for(1, boot=9) == Remembered("folder", 0), "who asks does not hide what it is measured by"
+    assert memory.history_for(1, boot=9) == RememberedState("folder", 0), (
+        "who asks does not hide what it is measured by"
+    )
     memory.note_full_member(1, "folder", 7, 20)
     assert memory.history_for(1, boot=7) is None
-    assert memory.history_for(1, boot=8) == Remembered("folder", 30)
+    assert memory.history_for(1, boot=8) == RememberedState("folder", 30)
     assert memory.should_persist(lambda _: False)
 
 
@@ -226,11 +228,11 @@ def test_what_a_frame_says_counts_for_its_run_only() -> None:
     memory.note_full_member(1, "folder", 7, 10)
     memory.note_commit_sequence(1, 7, 30)
     memory.note_commit_sequence(1, 7, 20)
-    assert memory.history_for(1, boot=9) == Remembered("folder", 30)
+    assert memory.history_for(1, boot=9) == RememberedState("folder", 30)
     memory.note_commit_sequence(1, 8, 500)
-    assert memory.history_for(1, boot=9) == Remembered("folder", 30)
+    assert memory.history_for(1, boot=9) == RememberedState("folder", 30)
     memory.note_full_member(1, "folder", 8, 40)
-    assert memory.history_for(1, boot=9) == Remembered("folder", 500)
+    assert memory.history_for(1, boot=9) == RememberedState("folder", 500)
 
 
 def test_growth_is_written_now_and_then() -> None:
@@ -283,22 +285,22 @@ async def test_a_node_that_nobody_has_answered_refuses_everything() -> None:
     await asyncio.sleep(LONG_S)
     assert node.health.flags == HealthFlag.UNVERIFIED
     assert "Not heard yet: n0, n1" in node.health.reasons[0]
-    ballot = node.ballots.tick()
+    ballot = node.ballots.next_ballot()
     for request in (
-        Read(key, value=True),
+        ReadRecord(key, value=True),
         Prepare(key, ballot),
         Accept(key, Record(ballot, ballot, False, b"x"), NONE),
-        Forward(key, SETTLE, 2, 5000),
+        Forward(key, READ_BACK, 2, 5000),
     ):
         assert isinstance(await cluster.ask(2, request), Unhealthy), request  # type: ignore[arg-type]
     for level in (Level.STRONG, Level.EVENTUAL):
         read = await cluster.get(2, key, level=level)
-        assert isinstance(read, Found), level
+        assert isinstance(read, ReadOk), level
         assert "n2" not in read.replicas
-    assert isinstance(await cluster.put(0, key, b"without it"), Written)
+    assert isinstance(await cluster.put(0, key, b"without it"), WriteOk)
     cluster.network.heal()
     await settled(node)
-    assert isinstance(await cluster.put(0, key, b"with all", needed=3), Written)
+    assert isinstance(await cluster.put(0, key, b"with all", needed=3), WriteOk)
 
 
 async def test_one_answer_of_two_is_enough_among_three() -> None:
@@ -507,7 +509,7 @@ async def test_the_answer_to_a_beat_from_before_a_recovery_says_nothing_of_the_r
     node = await cluster.begin(2)
     before = node.state_loss.boot
     await until(lambda: node.state_loss.boot != before and not node.health.flags)
-    superseded = Alive(node.clock.wall_ms(), 1, 0, Remembered("other", 1, is_superseded=True))
+    superseded = HeartbeatReply(node.clock.wall_ms(), 1, 0, RememberedState("other", 1, is_superseded=True))
     node.state_loss.answered(0, superseded, node.clock.monotonic_s(), before)
     assert not node.health.flags
     node.state_loss.answered(0, superseded, node.clock.monotonic_s(), node.state_loss.boot)

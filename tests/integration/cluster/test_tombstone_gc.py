@@ -11,9 +11,18 @@ import pytest
 
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Found, Written
-from kvstore.cluster.protocol.messages import Accept, Accepted, Forward, Forwarded, Prepare, Refused, Settled, Unhealthy
-from kvstore.cluster.protocol.repair_messages import Confirm, Gate, Gated, Purge, Purged
+from kvstore.cluster.model.requests import ReadOk, WriteOk
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    Accepted,
+    Forward,
+    ForwardReply,
+    Prepare,
+    ReadBackResult,
+    Refused,
+    Unhealthy,
+)
+from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import DEADLINE_S, shortest_purge_after_s
 from kvstore.cluster.replica.barriers import BARRIER_TIMEOUT_S
@@ -33,13 +42,13 @@ LONG_AFTER_S = PURGE_AFTER_S + 4 * PASS_S
 async def delete(cluster: Cluster, at: int, key: bytes, *, level: Level = Level.STRONG) -> int:
     """Deletes the key on all replicas; the deletion's version."""
     outcome = await cluster.put(at, key, None, level=level, needed=3)
-    assert isinstance(outcome, Written)
+    assert isinstance(outcome, WriteOk)
     return outcome.version
 
 
 async def put(cluster: Cluster, at: int, key: bytes, value: bytes, *, level: Level = Level.STRONG) -> int:
     outcome = await cluster.put(at, key, value, level=level, needed=3)
-    assert isinstance(outcome, Written)
+    assert isinstance(outcome, WriteOk)
     return outcome.version
 
 
@@ -64,7 +73,7 @@ async def is_absent(cluster: Cluster, key: bytes) -> bool:
     for node_id in range(3):
         for level in Level:
             read = await cluster.get(node_id, key, level=level)
-            if not isinstance(read, Found) or (read.record is not None and read.record.value is not None):
+            if not isinstance(read, ReadOk) or (read.record is not None and read.record.value is not None):
                 return False
     return True
 
@@ -124,7 +133,7 @@ async def test_a_promise_alone_goes_too_wherever_it_is() -> None:
     """Its node need not lead the partition: the one that does asks the others now and then."""
     cluster = await form_cluster()
     key = cluster.key_led_by(0)
-    await cluster.ask(2, Prepare(key, cluster.nodes[2].ballots.tick()))
+    await cluster.ask(2, Prepare(key, cluster.nodes[2].ballots.next_ballot()))
     await until(lambda: held(cluster, key)[2])
     await asyncio.sleep(PURGE_AFTER_S + 32 * PASS_S * 1.3)
     assert held(cluster, key) == [False] * 3
@@ -133,7 +142,7 @@ async def test_a_promise_alone_goes_too_wherever_it_is() -> None:
 
 async def test_an_expired_value_goes_like_a_deletion() -> None:
     cluster = await form_cluster()
-    ballot = cluster.nodes[0].ballots.tick()
+    ballot = cluster.nodes[0].ballots.next_ballot()
     record = Record(ballot, ballot, False, b"short-lived", expires_at_ms=cluster.nodes[0].ballots.now_ms() + 60_000)
     for node_id in range(3):
         await cluster.ask(node_id, Accept(b"key", record, NONE))
@@ -145,7 +154,7 @@ async def test_an_expired_value_goes_like_a_deletion() -> None:
 
 async def test_a_fence_outlives_its_key() -> None:
     cluster = await form_cluster()
-    ballot = cluster.nodes[0].ballots.tick()
+    ballot = cluster.nodes[0].ballots.next_ballot()
     for node_id in range(3):
         await cluster.ask(node_id, Accept(b"key", Record(ballot, ballot, False, None, fences={"lock": 7}), NONE))
     await asyncio.sleep(LONG_AFTER_S)
@@ -154,7 +163,7 @@ async def test_a_fence_outlives_its_key() -> None:
 
 async def test_many_deletions_go_in_more_than_one_transaction() -> None:
     cluster = await form_cluster()
-    ballot = cluster.nodes[0].ballots.tick()
+    ballot = cluster.nodes[0].ballots.next_ballot()
     keys = [b"many-%d" % number for number in range(10_000)]
     mine = [key for key in keys if partition_of(cluster, key) == 0]
     assert len(mine) > 2 * PURGE_KEYS
@@ -230,8 +239,8 @@ async def test_a_merge_that_was_handed_over_long_ago_settles_on_the_deletion() -
     weak = Record(old.ballot, old.version, True, b"old")
     for node_id in range(3):
         reply = await cluster.ask(node_id, Forward(b"key", Merge(weak), 2, 5_000))
-        assert isinstance(reply, Forwarded)
-        assert isinstance(reply.outcome, Settled)
+        assert isinstance(reply, ForwardReply)
+        assert isinstance(reply.outcome, ReadBackResult)
         assert reply.outcome.record is None
     assert await is_absent(cluster, b"key")
 
@@ -243,7 +252,7 @@ async def test_a_floor_never_stands_against_a_record() -> None:
     record = await cluster.leave_unsettled(1, b"key", b"new")
     cluster.network.cut_off(2)  # or two of three that hold nothing would be answer enough
     read = await cluster.get(0, b"key")
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     assert read.record is not None
     assert read.record.version == record.version
 
@@ -261,7 +270,7 @@ async def test_a_member_that_is_away_holds_it_back_and_catches_up() -> None:
     cluster = await form_cluster(anti_entropy_interval_s=5.0)
     await put(cluster, 0, b"key", b"old")
     cluster.network.cut_off(2)
-    assert isinstance(await cluster.put(0, b"key", None), Written)
+    assert isinstance(await cluster.put(0, b"key", None), WriteOk)
     await asyncio.sleep(LONG_AFTER_S)
     assert held(cluster, b"key") == [True] * 3
     assert "n2" in why(cluster, b"key")
@@ -293,7 +302,7 @@ async def test_a_replica_that_merely_missed_a_value_holds_it_back() -> None:
     other = b"other"
     while partition_of(cluster, key) != partition_of(cluster, other):
         other += b"+"
-    ballot = cluster.nodes[0].ballots.tick()
+    ballot = cluster.nodes[0].ballots.next_ballot()
     await cluster.ask(2, Accept(other, Record(ballot, ballot, True, b"acknowledged"), NONE))
     await put(cluster, 0, key, b"old")
     await delete(cluster, 0, key)
@@ -302,7 +311,7 @@ async def test_a_replica_that_merely_missed_a_value_holds_it_back() -> None:
     assert floors(cluster, key) == [NONE] * 3
     assert "differs in 1 key" in why(cluster, key)
     read = await cluster.get(0, other)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     await cluster.get(0, other, needed=3)  # brings them together
     await asyncio.sleep(3 * PASS_S)
     assert held(cluster, key) == [False] * 3
@@ -313,7 +322,7 @@ async def test_a_weak_write_that_lies_aside_holds_it_back_until_it_is_merged() -
     cluster = await form_cluster()
     await put(cluster, 0, b"key", b"old")
     await delete(cluster, 0, b"key")
-    ballot = cluster.nodes[1].ballots.tick()
+    ballot = cluster.nodes[1].ballots.next_ballot()
     cluster.network.treat(Fate.SILENT, Forward)
     cluster.network.treat(Fate.SILENT, Prepare)
     cluster.nodes[1].replica.states.store_displaced(b"key", Record(ballot, ballot, True, b"acknowledged"), lambda: None)
@@ -330,7 +339,7 @@ async def test_a_hint_holds_it_back() -> None:
     await put(cluster, 0, b"key", b"old")
     await delete(cluster, 0, b"key")
     hints = cluster.nodes[1].hints
-    ballot = cluster.nodes[1].ballots.tick()
+    ballot = cluster.nodes[1].ballots.next_ballot()
     cluster.network.treat(Fate.SILENT, Accept)
     assert hints.add(b"key", Record(ballot, ballot, True, b"hinted"), (0, 2), True, lambda: None)
     await asyncio.sleep(LONG_AFTER_S)
@@ -345,10 +354,10 @@ async def sealed(cluster: Cluster, key: bytes) -> int:
     """All members have confirmed this floor; nobody has purged."""
     partition = partition_of(cluster, key)
     floor = old_floor(cluster)
-    for request in (Gate(partition, floor), Confirm(partition, floor)):
+    for request in (RaiseBarrier(partition, floor), ConfirmBarrier(partition, floor)):
         for node_id in range(3):
             answer = await cluster.ask(node_id, request)
-            assert isinstance(answer, Gated)
+            assert isinstance(answer, BarrierReply)
             assert answer.is_clear, answer.reason
     return floor
 
@@ -369,17 +378,17 @@ async def _nothing() -> None:
 async def test_a_write_as_old_as_a_gate_breaks_it() -> None:
     """It may be a deletion, and another replica hold the value still."""
     cluster = await form_cluster()
-    early = cluster.nodes[1].ballots.tick()
+    early = cluster.nodes[1].ballots.next_ballot()
     await deleted_key(cluster)
     partition = partition_of(cluster, b"key")
     floor = old_floor(cluster)
     other = b"other"
     while partition_of(cluster, other) != partition:
         other += b"+"
-    assert isinstance(await cluster.ask(1, Gate(partition, floor)), Gated)
+    assert isinstance(await cluster.ask(1, RaiseBarrier(partition, floor)), BarrierReply)
     assert isinstance(await cluster.ask(1, Accept(other, Record(early, early, False, None), NONE)), Accepted)
-    answer = await cluster.ask(1, Confirm(partition, floor))
-    assert isinstance(answer, Gated)
+    answer = await cluster.ask(1, ConfirmBarrier(partition, floor))
+    assert isinstance(answer, BarrierReply)
     assert not answer.is_clear
     assert isinstance(await cluster.ask(1, Purge(partition, floor)), Unhealthy)
 
@@ -389,10 +398,10 @@ async def test_a_newer_write_breaks_nothing() -> None:
     await deleted_key(cluster)
     partition = partition_of(cluster, b"key")
     floor = old_floor(cluster)
-    await cluster.ask(1, Gate(partition, floor))
+    await cluster.ask(1, RaiseBarrier(partition, floor))
     await put(cluster, 0, b"key", b"new")
-    answer = await cluster.ask(1, Confirm(partition, floor))
-    assert isinstance(answer, Gated)
+    answer = await cluster.ask(1, ConfirmBarrier(partition, floor))
+    assert isinstance(answer, BarrierReply)
     assert answer.is_clear, answer.reason
     assert isinstance(await cluster.ask(1, Purge(partition, floor)), Purged)
     assert cluster.values_on_disk(b"key") == [b"new"] * 3
@@ -400,22 +409,22 @@ async def test_a_newer_write_breaks_nothing() -> None:
 
 async def test_what_is_kept_aside_after_a_gate_breaks_it() -> None:
     cluster = await form_cluster()
-    early = cluster.nodes[1].ballots.tick()
+    early = cluster.nodes[1].ballots.next_ballot()
     await deleted_key(cluster)
     partition = partition_of(cluster, b"key")
     floor = old_floor(cluster)
-    await cluster.ask(1, Gate(partition, floor))
+    await cluster.ask(1, RaiseBarrier(partition, floor))
     cluster.nodes[1].replica.states.store_displaced(b"key", Record(early, early, True, b"weak"), lambda: None)
     await until(lambda: len(cluster.nodes[1].displaced_writes) == 0)  # superseded by the deletion, and gone again
-    answer = await cluster.ask(1, Confirm(partition, floor))
-    assert isinstance(answer, Gated)
+    answer = await cluster.ask(1, ConfirmBarrier(partition, floor))
+    assert isinstance(answer, BarrierReply)
     assert not answer.is_clear
 
 
 async def test_once_sealed_a_replica_refuses_what_is_as_old_for_any_key() -> None:
     """The others may have the floor already: with it they count a weak write as superseded that this one would take."""
     cluster = await form_cluster()
-    early = cluster.nodes[1].ballots.tick()
+    early = cluster.nodes[1].ballots.next_ballot()
     await deleted_key(cluster)
     floor = await sealed(cluster, b"key")
     other = b"other"
@@ -433,7 +442,7 @@ async def test_a_purge_that_comes_twice_does_nothing_the_second_time() -> None:
     """Between the two a late deletion may have come, which is not on all replicas."""
     cluster = await form_cluster()
     await put(cluster, 0, b"other", b"value")
-    early = cluster.nodes[1].ballots.tick()
+    early = cluster.nodes[1].ballots.next_ballot()
     await deleted_key(cluster, b"other2")
     key = b"key"
     partition = partition_of(cluster, key)
@@ -451,9 +460,9 @@ async def test_the_later_of_two_gates_takes_the_place_of_the_other() -> None:
     second = old_floor(cluster, 1)
     assert first != second
     for floor in (first, second):
-        await cluster.ask(2, Gate(partition, floor))
-    answers = [await cluster.ask(2, Confirm(partition, floor)) for floor in (first, second)]
-    assert [isinstance(answer, Gated) and answer.is_clear for answer in answers] == [False, True]
+        await cluster.ask(2, RaiseBarrier(partition, floor))
+    answers = [await cluster.ask(2, ConfirmBarrier(partition, floor)) for floor in (first, second)]
+    assert [isinstance(answer, BarrierReply) and answer.is_clear for answer in answers] == [False, True]
 
 
 async def test_a_member_that_restarts_has_lost_its_gate_and_its_right_to_purge() -> None:
@@ -465,8 +474,8 @@ async def test_a_member_that_restarts_has_lost_its_gate_and_its_right_to_purge()
     node = await cluster.begin(1, folder)
     await until(lambda: not node.health.flags)
     assert isinstance(await cluster.ask(1, Purge(partition, floor)), Unhealthy)
-    answer = await cluster.ask(1, Confirm(partition, floor))
-    assert isinstance(answer, Gated)
+    answer = await cluster.ask(1, ConfirmBarrier(partition, floor))
+    assert isinstance(answer, BarrierReply)
     assert not answer.is_clear
 
 
@@ -510,15 +519,20 @@ async def test_a_gate_is_answered_once_no_ballot_below_it_can_be_given_out_any_m
     node = cluster.nodes[1]
     await asyncio.sleep(10)
     ahead = ballot_of(node.ballots.now_ms() - 1, 0, 0)
-    assert isinstance(await cluster.ask(1, Gate(0, ahead)), Gated)
-    assert node.ballots.tick() > ahead
+    assert isinstance(await cluster.ask(1, RaiseBarrier(0, ahead)), BarrierReply)
+    assert node.ballots.next_ballot() > ahead
     assert int(node.engine.folder.metadata["clock_ceiling_ms"]) > unix_ms_of(ahead)
 
 
 async def test_a_floor_ahead_of_the_clock_is_none() -> None:
     cluster = await form_cluster()
     ahead = ballot_of(cluster.nodes[1].ballots.now_ms() + 10_000, 0, 0)
-    for request in (Gate(0, ahead), Confirm(0, ahead), Purge(0, ahead), Gate(99, old_floor(cluster))):
+    for request in (
+        RaiseBarrier(0, ahead),
+        ConfirmBarrier(0, ahead),
+        Purge(0, ahead),
+        RaiseBarrier(99, old_floor(cluster)),
+    ):
         assert isinstance(await cluster.ask(1, request), Unhealthy)
 
 
@@ -539,7 +553,7 @@ async def test_a_value_that_is_written_while_its_tombstone_is_being_purged_stays
         node.engine.load = load  # type: ignore[method-assign]
         found = await load(keys)
         assert b"key" in found
-        ballot = node.ballots.tick()
+        ballot = node.ballots.next_ballot()
         assert isinstance(await cluster.ask(1, Accept(b"key", Record(ballot, ballot, False, b"new"), NONE)), Accepted)
         node.replica.states.cache.remove(b"key")  # as when other keys were asked for meanwhile
         return found
@@ -555,14 +569,14 @@ async def test_a_value_that_is_written_while_its_tombstone_is_being_purged_stays
 async def test_an_old_write_under_a_newer_ballot_is_still_old() -> None:
     """A weak write that was merged lately: replicas without it would call it superseded, with that floor."""
     cluster = await form_cluster()
-    early = cluster.nodes[1].ballots.tick()
+    early = cluster.nodes[1].ballots.next_ballot()
     await put(cluster, 0, b"key", b"old")
     await delete(cluster, 0, b"key")
     await asyncio.sleep(PURGE_AFTER_S - PASS_S)
     other = b"other"
     while partition_of(cluster, other) != partition_of(cluster, b"key"):
         other += b"+"
-    merged = Record(cluster.nodes[1].ballots.tick(), early, True, b"acknowledged")
+    merged = Record(cluster.nodes[1].ballots.next_ballot(), early, True, b"acknowledged")
     await cluster.ask(2, Accept(other, merged, NONE))
     await asyncio.sleep(5 * PASS_S)
     assert held(cluster, b"key") == [True] * 3
@@ -573,11 +587,11 @@ async def test_a_gate_that_nobody_comes_back_to_is_taken_down() -> None:
     cluster = await form_cluster()
     await asyncio.sleep(PURGE_AFTER_S)
     floor = old_floor(cluster)
-    await cluster.ask(1, Gate(0, floor))
+    await cluster.ask(1, RaiseBarrier(0, floor))
     await asyncio.sleep(BARRIER_TIMEOUT_S + 1)
-    await cluster.ask(1, Gate(1, floor))
-    answers = [await cluster.ask(1, Confirm(partition, floor)) for partition in (0, 1)]
-    assert [isinstance(answer, Gated) and answer.is_clear for answer in answers] == [False, True]
+    await cluster.ask(1, RaiseBarrier(1, floor))
+    answers = [await cluster.ask(1, ConfirmBarrier(partition, floor)) for partition in (0, 1)]
+    assert [isinstance(answer, BarrierReply) and answer.is_clear for answer in answers] == [False, True]
 
 
 async def test_what_a_recovery_puts_in_ends_the_right_to_purge() -> None:
@@ -586,7 +600,7 @@ async def test_what_a_recovery_puts_in_ends_the_right_to_purge() -> None:
     await deleted_key(cluster)
     floor = await sealed(cluster, b"key")
     node = cluster.nodes[1]
-    await node.replica.restorer.restore({b"key": None}, node.ballots.tick())
+    await node.replica.restorer.restore({b"key": None}, node.ballots.next_ballot())
     assert isinstance(await cluster.ask(1, Purge(partition_of(cluster, b"key"), floor)), Unhealthy)
 
 
@@ -594,8 +608,8 @@ async def test_a_damaged_record_holds_a_floor_back() -> None:
     cluster = await form_cluster()
     await deleted_key(cluster)
     cluster.nodes[1].replica.states.mark_corrupt(b"key", "it has rotted")
-    answer = await cluster.ask(1, Gate(partition_of(cluster, b"key"), old_floor(cluster)))
-    assert isinstance(answer, Gated)
+    answer = await cluster.ask(1, RaiseBarrier(partition_of(cluster, b"key"), old_floor(cluster)))
+    assert isinstance(answer, BarrierReply)
     assert not answer.is_clear
 
 
@@ -621,7 +635,7 @@ async def test_a_paused_member_holds_a_floor_back_though_it_seems_alive() -> Non
     await put(cluster, 0, b"key", b"old")
     await delete(cluster, 0, b"key")
     await asyncio.sleep(PURGE_AFTER_S - PASS_S)
-    cluster.network.treat(Fate.SILENT, Gate, Confirm, Purge, target=2)
+    cluster.network.treat(Fate.SILENT, RaiseBarrier, ConfirmBarrier, Purge, target=2)
     await asyncio.sleep(5 * PASS_S)
     assert held(cluster, b"key") == [True] * 3
     if cluster.topology.replica_ids[partition_of(cluster, b"key")][0] != 2:
@@ -653,15 +667,15 @@ async def test_deleting_over_and_over_leaves_nothing() -> None:
         at = chance.randrange(3)
         level = chance.choice(list(Level))
         if chance.random() < 0.3:
-            assert isinstance(await cluster.get(at, key, level=level), Found)
+            assert isinstance(await cluster.get(at, key, level=level), ReadOk)
         else:
             value = chance.choice((None, b"value"))
-            assert isinstance(await cluster.put(at, key, value, level=level), Written)
+            assert isinstance(await cluster.put(at, key, value, level=level), WriteOk)
         await asyncio.sleep(chance.random() * 4)
     for key in keys:
         await delete(cluster, 0, key)
     for _ in range(30):
-        assert isinstance(await cluster.get(chance.randrange(3), chance.choice(keys)), Found)
+        assert isinstance(await cluster.get(chance.randrange(3), chance.choice(keys)), ReadOk)
         await asyncio.sleep(10)
     await until(lambda: not any(any(held(cluster, key)) for key in keys), 600)
     assert {node.trees.root(partition) for node in cluster.nodes for partition in range(8)} == {0}

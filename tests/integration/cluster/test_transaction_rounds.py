@@ -9,9 +9,9 @@ import pytest
 from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent
-from kvstore.cluster.model.operations import Edit, Set
-from kvstore.cluster.model.requests import Found
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, PrepareMany, Read
+from kvstore.cluster.model.operations import AtomicOperation, SetAction
+from kvstore.cluster.model.requests import ReadOk
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, PrepareMany, ReadRecord
 from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
 from kvstore.storage.ballot import NONE
@@ -34,7 +34,9 @@ async def with_two_keys() -> tuple[Cluster, list[bytes]]:
 
 
 async def write_new(cluster: Cluster, keys: list[bytes], needed: int = 2) -> object:
-    request = TransactionRequest([(key, Edit(Set(b"new"))) for key in keys], needed, 5.0, Once(b"id", b"", True))
+    request = TransactionRequest(
+        [(key, AtomicOperation(SetAction(b"new"))) for key in keys], needed, 5.0, Once(b"id", b"", True)
+    )
     return await cluster.nodes[0].transactions.carry_out(request)
 
 
@@ -88,7 +90,7 @@ async def test_a_weak_read_shows_the_old_value_until_the_transaction_commits() -
     writing = asyncio.ensure_future(write_new(cluster, keys))
     await until(lambda: held)
     found = await cluster.get(2, keys[0], level=Level.WEAK)
-    assert isinstance(found, Found)
+    assert isinstance(found, ReadOk)
     assert found.record.value == b"old"
     writing.cancel()
 
@@ -97,10 +99,10 @@ async def test_a_slow_weak_read_does_not_look_for_a_verdict_beyond_its_timeout()
     cluster, keys = await with_two_keys()
     hold_back(cluster, ResolveIntent)
     await write_new(cluster, keys)
-    cluster.network.treat(Fate.DELIVERED, Read, answer_after_s=0.07)
+    cluster.network.treat(Fate.DELIVERED, ReadRecord, answer_after_s=0.07)
     now_s = asyncio.get_running_loop().time
     began_s = now_s()
-    assert isinstance(await cluster.get(2, keys[0], level=Level.WEAK, needed=2, timeout_s=0.09), Found)
+    assert isinstance(await cluster.get(2, keys[0], level=Level.WEAK, needed=2, timeout_s=0.09), ReadOk)
     assert now_s() - began_s <= 0.09 + DEADLINE_CHECK_S
 
 

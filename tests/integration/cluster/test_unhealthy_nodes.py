@@ -13,14 +13,31 @@ from structlog.testing import capture_logs
 from kvstore.cluster.coordination.writing.primary_handoff import REDIRECTS_MAX
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.model.changes import SETTLE, Put
+from kvstore.cluster.model.changes import READ_BACK, PutChange
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import LockGranted, LockReleased
-from kvstore.cluster.model.requests import Condition, ConditionKind, Found, NoDiskSpace, Unavailable, Unknown, Written
+from kvstore.cluster.model.requests import (
+    Condition,
+    ConditionKind,
+    NoDiskSpace,
+    ReadOk,
+    ReplicasUnavailable,
+    Unknown,
+    WriteOk,
+)
 from kvstore.cluster.monitors.disk import INTERVAL_S, RESERVE_BYTES, RESUME_FACTOR
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import Accept, Accepted, Forward, Forwarded, Held, Prepare, Read, Unhealthy
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    Accepted,
+    Forward,
+    ForwardReply,
+    Prepare,
+    ReadRecord,
+    RecordReply,
+    Unhealthy,
+)
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import OutOfDiskSpace
@@ -57,14 +74,14 @@ async def test_a_node_whose_clock_is_off_takes_no_writes_until_it_is_right(step_
     assert f"{abs(step_ms) / 1000:.1f} s {'ahead of' if step_ms > 0 else 'behind'} n1" in "".join(bad.health.reasons)
     for level in LEVELS:
         refused = await cluster.put(0, KEY, b"refused", level=level)
-        assert isinstance(refused, Unavailable)
+        assert isinstance(refused, ReplicasUnavailable)
         assert "wall clock is off" in refused.reason
         for at in (1, 2):
             written = await cluster.put(at, KEY, level.encode(), level=level, needed=2)
-            assert isinstance(written, Written)
+            assert isinstance(written, WriteOk)
             assert written.replicas == ("n1", "n2")
             read = await cluster.get(0, KEY, level=level, needed=2)
-            assert isinstance(read, Found)
+            assert isinstance(read, ReadOk)
             assert read.record is not None
             assert (read.record.value, read.replicas) == (level.encode(), ("n1", "n2"))
     assert cluster.values_on_disk(KEY)[0] is None
@@ -72,7 +89,7 @@ async def test_a_node_whose_clock_is_off_takes_no_writes_until_it_is_right(step_
     await soon()
     assert bad.health.reasons == []
     for level in LEVELS:
-        assert isinstance(await cluster.put(0, KEY, b"again", level=level, needed=3), Written)
+        assert isinstance(await cluster.put(0, KEY, b"again", level=level, needed=3), WriteOk)
     assert abs(bad.ballots.now_ms() - clock.wall_ms()) <= 1
 
 
@@ -86,9 +103,9 @@ async def test_a_step_within_what_is_allowed_stops_nothing(step_ms: int) -> None
             for level in LEVELS:
                 value = b"%d %d %s" % (number, at, level.encode())
                 written = await cluster.put(at, b"by-%d-%s" % (at, level.encode()), value, level=level)
-                assert isinstance(written, Written)
+                assert isinstance(written, WriteOk)
                 read = await cluster.get(at, b"by-%d-%s" % (at, level.encode()), level=level)
-                assert isinstance(read, Found)
+                assert isinstance(read, ReadOk)
                 assert read.record is not None
                 assert read.record.value == value
         await asyncio.sleep(0.02)
@@ -103,7 +120,7 @@ async def test_three_clocks_that_are_far_apart_and_none_of_them_wrong() -> None:
     for level in LEVELS:
         for at in range(3):
             key = b"%d %s" % (at, level.encode())
-            assert isinstance(await cluster.put(at, key, b"value", level=level, needed=3), Written)
+            assert isinstance(await cluster.put(at, key, b"value", level=level, needed=3), WriteOk)
 
 
 async def test_a_step_that_all_share_is_followed() -> None:
@@ -116,7 +133,7 @@ async def test_a_step_that_all_share_is_followed() -> None:
     assert [node.health.reasons for node in cluster.nodes] == [[], [], []]
     assert all(abs(node.ballots.now_ms() - node.clock.wall_ms()) <= 1 for node in cluster.nodes)
     for level in LEVELS:
-        assert isinstance(await cluster.put(0, KEY, b"later", level=level, needed=3), Written)
+        assert isinstance(await cluster.put(0, KEY, b"later", level=level, needed=3), WriteOk)
 
 
 async def test_of_two_members_that_differ_neither_takes_writes() -> None:
@@ -126,11 +143,11 @@ async def test_of_two_members_that_differ_neither_takes_writes() -> None:
     await soon()
     for at in (0, 1):
         refused = await cluster.put(at, KEY, b"refused", level=Level.WEAK)
-        assert isinstance(refused, Unavailable)
+        assert isinstance(refused, ReplicasUnavailable)
         assert "nobody can tell" in refused.reason
     cluster.nodes[0].clock.wall_step_ms = 0
     await soon()
-    assert isinstance(await cluster.put(0, KEY, b"taken", level=Level.WEAK, needed=2), Written)
+    assert isinstance(await cluster.put(0, KEY, b"taken", level=Level.WEAK, needed=2), WriteOk)
 
 
 async def test_a_node_that_hears_nobody_is_not_barred() -> None:
@@ -162,18 +179,18 @@ async def test_peers_refuse_a_node_that_does_not_know_that_its_clock_is_off() ->
     weak = await cluster.put(0, key, b"refused", level=Level.WEAK, needed=2, timeout_s=1)
     strong = await cluster.put(0, key, b"refused", timeout_s=1)
     assert isinstance(weak, Unknown)
-    assert isinstance(strong, Unavailable | Unknown)
+    assert isinstance(strong, ReplicasUnavailable | Unknown)
     assert cluster.values_on_disk(key)[1:] == [None, None]
-    ballot = bad.ballots.tick()
+    ballot = bad.ballots.next_ballot()
     record = Record(ballot, ballot, True, b"refused")
-    for request in (Prepare(key, ballot), Accept(key, record, NONE), Forward(key, Put(b"refused", ""), 2, 500)):
+    for request in (Prepare(key, ballot), Accept(key, record, NONE), Forward(key, PutChange(b"refused", ""), 2, 500)):
         assert isinstance(await sent(bad, 1, request), Unhealthy)
-    for harmless in (Read(key, True), Forward(key, SETTLE, 2, 500), Heartbeat(bad.clock.wall_ms(), 0, 0, 0)):
-        assert isinstance(await sent(bad, 1, harmless), harmless.grant)
+    for harmless in (ReadRecord(key, True), Forward(key, READ_BACK, 2, 500), Heartbeat(bad.clock.wall_ms(), 0, 0, 0)):
+        assert isinstance(await sent(bad, 1, harmless), harmless.reply_type)
     bad.clock.wall_step_ms = 0
     await soon()
     assert cluster.nodes[1].rejection_reason(0) is None
-    assert isinstance(await sent(bad, 1, Forward(key, Put(b"taken", ""), 2, 500)), Forwarded)
+    assert isinstance(await sent(bad, 1, Forward(key, PutChange(b"taken", ""), 2, 500)), ForwardReply)
 
 
 async def sent(node: ClusterNode, node_id: int, request: object) -> object:
@@ -207,17 +224,17 @@ async def test_a_record_from_afar_is_read_overwritten_and_deleted(weak: bool, le
     cluster = await form_cluster()
     await hold(cluster, afar(b"afar", weak=weak), 0, 1, 2)
     read = await cluster.get(at, KEY, level=level)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     assert read.record is not None
     assert read.record.value == b"afar"
     await cluster.restart_all()  # the read has told the clock
     await soon()
     for value in (b"new", None, b"newer"):
         written = await cluster.put(at, KEY, value, level=level)  # type: ignore[arg-type]
-        assert isinstance(written, Written)
+        assert isinstance(written, WriteOk)
         for reader in range(3):
             found = await cluster.get(reader, KEY)
-            assert isinstance(found, Found)
+            assert isinstance(found, ReadOk)
             assert found.record is not None
             assert (found.record.value, found.record.version) == (value, written.version)
 
@@ -229,9 +246,9 @@ async def test_a_record_from_afar_supersedes_nothing_where_a_replica_is_down(nee
     await hold(cluster, afar(b"afar", weak=True), 0, 1, 2)
     cluster.network.cut_off(0)
     written = await cluster.put(1, KEY, b"new", level=Level.WEAK, needed=needed)
-    assert isinstance(written, Written)
+    assert isinstance(written, WriteOk)
     read = await cluster.get(2, KEY)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     assert read.record is not None
     assert read.record.value == b"new"
 
@@ -243,10 +260,10 @@ async def test_a_write_that_somebody_took_is_not_begun_anew_nor_called_written()
     first = await cluster.put(1, KEY, b"first", level=Level.WEAK, needed=2)
     assert isinstance(first, Unknown)
     second = await cluster.put(1, KEY, b"second", level=Level.WEAK, needed=2)
-    assert isinstance(second, Written), "the refusals have told the clock"
+    assert isinstance(second, WriteOk), "the refusals have told the clock"
     for reader in range(3):
         read = await cluster.get(reader, KEY)
-        assert isinstance(read, Found)
+        assert isinstance(read, ReadOk)
         assert read.record is not None
         assert read.record.value == b"second"
 
@@ -264,7 +281,7 @@ async def test_who_reads_a_record_from_afar_writes_above_it() -> None:
     await cluster.get(3, key, level=Level.WEAK, needed=3)
     cluster.network.heal()
     written = await cluster.put(3, key, b"new", level=Level.WEAK)
-    assert isinstance(written, Written)
+    assert isinstance(written, WriteOk)
     assert written.version > record.version
 
 
@@ -273,9 +290,9 @@ async def test_a_coordinator_writes_above_what_lies_in_its_own_replica() -> None
     cluster = await form_cluster()
     record = afar(b"afar", weak=True)
     await hold(cluster, record, 0, 1)
-    assert isinstance(await cluster.ask(0, Read(KEY, True)), Held)  # now it is in memory
+    assert isinstance(await cluster.ask(0, ReadRecord(KEY, True)), RecordReply)  # now it is in memory
     written = await cluster.put(0, KEY, b"new", level=Level.WEAK)
-    assert isinstance(written, Written)
+    assert isinstance(written, WriteOk)
     assert written.version > record.version
 
 
@@ -284,10 +301,10 @@ async def test_a_late_refusal_tells_the_clock() -> None:
     cluster = await form_cluster()
     record = afar(b"afar", weak=True)
     await hold(cluster, record, 0, 2)
-    assert isinstance(await cluster.put(1, KEY, b"first", level=Level.WEAK), Written)
+    assert isinstance(await cluster.put(1, KEY, b"first", level=Level.WEAK), WriteOk)
     await soon()
     second = await cluster.put(1, KEY, b"second", level=Level.WEAK)
-    assert isinstance(second, Written)
+    assert isinstance(second, WriteOk)
     assert second.version > record.version
 
 
@@ -304,7 +321,7 @@ async def test_a_ballot_from_beyond_a_year_is_taken_by_nobody() -> None:
     for node_id in range(3):
         assert isinstance(await cluster.ask(node_id, Accept(KEY, record, NONE)), Unhealthy)
     written = await cluster.put(0, KEY, b"now", level=Level.WEAK, needed=3)
-    assert isinstance(written, Written)
+    assert isinstance(written, WriteOk)
     assert written.version < ballot_of(WALL_START_MS + HOUR_MS, 0, 0)
 
 
@@ -313,24 +330,24 @@ async def test_what_was_acknowledged_with_a_wrong_clock_before_anybody_could_tel
     """Two of three have started, an hour apart: nobody knows whose clock is right, and both take writes."""
     cluster = await form_cluster(wall_steps_ms={0: HOUR_MS}, without={2})
     acknowledged = await cluster.put(0, KEY, b"afar", level=level)
-    assert isinstance(acknowledged, Written)
+    assert isinstance(acknowledged, WriteOk)
     cluster.network.heal()
     await soon()
     assert cluster.nodes[0].health.flags == HealthFlag.BAD_CLOCK
     read = await cluster.get(2, KEY, level=level, needed=2)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     cluster.nodes[0].clock.wall_step_ms = 0
     await soon()
     read = await cluster.get(1, KEY, level=Level.WEAK, needed=3)
-    assert isinstance(read, Found)
+    assert isinstance(read, ReadOk)
     assert read.record is not None
     assert read.record.value == b"afar"
     for at, next_level in ((0, Level.WEAK), (1, Level.STRONG), (2, Level.EVENTUAL), (0, Level.STRONG)):
         written = await cluster.put(at, KEY, next_level.encode(), level=next_level, needed=2)
-        assert isinstance(written, Written)
+        assert isinstance(written, WriteOk)
         for reader in range(3):
             found = await cluster.get(reader, KEY)
-            assert isinstance(found, Found)
+            assert isinstance(found, ReadOk)
             assert found.record is not None
             assert (found.record.value, found.record.version) == (next_level.encode(), written.version)
 
@@ -358,24 +375,24 @@ async def test_a_node_with_a_full_disk_reads_and_does_not_write() -> None:
             assert isinstance(refused, NoDiskSpace)
             assert "is full" in refused.reason
             read = await cluster.get(0, KEY, level=level)
-            assert isinstance(read, Found)
+            assert isinstance(read, ReadOk)
             assert read.record is not None
             assert read.record.value == b"before"
-        ballot = cluster.nodes[0].ballots.tick()
+        ballot = cluster.nodes[0].ballots.next_ballot()
         assert isinstance(await cluster.ask(0, Accept(KEY, Record(ballot, ballot, True, b"refused"), NONE)), Unhealthy)
         for at, level in ((1, Level.STRONG), (2, Level.WEAK), (1, Level.EVENTUAL)):
             for key in (KEY, cluster.key_led_by(0), cluster.key_led_by(1)):
                 written = await cluster.put(at, key, b"through others", level=level, needed=2)
-                assert isinstance(written, Written)
+                assert isinstance(written, WriteOk)
                 assert written.replicas == ("n1", "n2")
         read = await cluster.get(0, KEY)
-        assert isinstance(read, Found)
+        assert isinstance(read, ReadOk)
         assert read.record is not None
         assert read.record.value == b"through others", "a strong read through it asks the others"
         assert cluster.values_on_disk(KEY)[0] == b"before"
     for level in LEVELS:
         written = await cluster.put(0, KEY, b"after", level=level, needed=3)
-        assert isinstance(written, Written)
+        assert isinstance(written, WriteOk)
 
 
 @pytest.mark.parametrize("kind", [ConditionKind.ALWAYS, ConditionKind.IF_VERSION])
@@ -385,14 +402,14 @@ async def test_a_write_is_done_while_two_nodes_take_each_other_for_its_primary(k
     key = cluster.key_led_by(0)
     first = cluster.nodes[0]
     written = await cluster.put(0, key, b"before", needed=3)
-    assert isinstance(written, Written)
+    assert isinstance(written, WriteOk)
     third = cluster.topology.replicas_of(key)[2]
     cluster.nodes[third].health.on_fit()
     await asyncio.sleep(HEARTBEAT_INTERVAL_S)
     cluster.network.treat(Fate.LOST, Heartbeat)
     first.engine.folder.bytes_free = RESERVE_BYTES - 1
     await until(lambda: first.health.flags)
-    assert isinstance(await cluster.put(0, key, None, condition=Condition(kind, written.version)), Written)
+    assert isinstance(await cluster.put(0, key, None, condition=Condition(kind, written.version)), WriteOk)
     assert first.coordinator.forwarded <= REDIRECTS_MAX
 
 
@@ -422,7 +439,7 @@ async def test_deletions_and_locks_go_on_where_disks_are_full(are_full: list[int
     await asyncio.sleep(2 * INTERVAL_S + SOON_S)
     for at, level in enumerate(LEVELS):
         deleted = await cluster.put(at, keys[at], None, level=level, needed=3)
-        assert isinstance(deleted, Written), deleted
+        assert isinstance(deleted, WriteOk), deleted
         assert cluster.values_on_disk(keys[at]) == [None] * 3
         renewed = await cluster.nodes[at].locks.renew("job", holder.token, 5.0)
         assert isinstance(renewed, LockGranted), renewed
@@ -439,12 +456,12 @@ async def test_a_strong_read_settles_through_the_nodes_that_have_room(unsettled_
     async with full(cluster, 0):
         unsettled = await cluster.leave_unsettled(unsettled_at, key, b"unsettled")
         for node_id in (1, 2):
-            await cluster.ask(node_id, Prepare(key, cluster.nodes[node_id].ballots.tick(unsettled.ballot)))
-        cluster.network.treat(Fate.LOST, Read, target=3 - unsettled_at)  # so that the unsettled one is seen
+            await cluster.ask(node_id, Prepare(key, cluster.nodes[node_id].ballots.next_ballot(unsettled.ballot)))
+        cluster.network.treat(Fate.LOST, ReadRecord, target=3 - unsettled_at)  # so that the unsettled one is seen
         cluster.network.treat(Fate.LOST, Prepare, target=0)  # else what it has may be settled as well
         read = await cluster.get(at, key)
         cluster.network.heal()
-        assert isinstance(read, Found)
+        assert isinstance(read, ReadOk)
         assert read.record is not None
         assert read.record.value == b"unsettled"
         assert cluster.values_on_disk(key) == [b"settled", b"unsettled", b"unsettled"]
@@ -459,7 +476,7 @@ async def test_a_node_with_a_full_disk_proposes_nothing() -> None:
     cluster.nodes[0].engine.folder.bytes_free = 0
     await asyncio.sleep(2 * INTERVAL_S)
     written = await cluster.put(1, key, b"through the next", needed=2)
-    assert isinstance(written, Written)
+    assert isinstance(written, WriteOk)
     assert written.replicas == ("n1", "n2")
 
 
@@ -508,7 +525,7 @@ async def test_a_disk_without_any_room_ends_nothing(reserve_bytes: int) -> None:
     assert cluster.values_on_disk(KEY) == [b"before", b"during", b"during"]
     folder.bytes_free = folder.bytes_total
     outcome = await written
-    assert isinstance(outcome, Written)
+    assert isinstance(outcome, WriteOk)
     assert outcome.acks == 3
     await asyncio.sleep(4 * INTERVAL_S)
     assert cluster.values_on_disk(KEY)[0] == b"during"

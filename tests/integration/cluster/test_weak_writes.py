@@ -8,10 +8,10 @@ from functools import partial
 import pytest
 
 from kvstore.cluster.coordination.driver import BACKOFF_S_MAX, SLOW_REPLICA_S, OnOutcome, ProtocolContext
-from kvstore.cluster.model.changes import RENEW
+from kvstore.cluster.model.changes import FORCED_READ_BACK
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Overloaded, Unavailable, Unknown, Written
-from kvstore.cluster.protocol.messages import Accept, Change, Forward, Outcome, Prepare
+from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
+from kvstore.cluster.protocol.messages import Accept, Change, ChangeOutcome, Forward, Prepare
 from kvstore.cluster.runtime.ballot_clock import BALLOT_MS_SHIFT
 from tests.support.in_process_cluster import Fate, form_cluster
 
@@ -29,7 +29,7 @@ async def test_a_weak_write_told_not_applied_is_never_seen() -> None:
     outcome = await cluster.put(0, KEY, b"ghost", level=Level.WEAK, timeout_s=0.2)
     cluster.nodes[0].disk.set()
     await asyncio.sleep(2)
-    assert isinstance(outcome, Unavailable | Unknown)
+    assert isinstance(outcome, ReplicasUnavailable | Unknown)
     assert cluster.values_on_disk(KEY) == [None, None, None]
 
 
@@ -52,7 +52,7 @@ async def test_a_weak_write_whose_merge_may_have_arrived_is_never_told_not_appli
     network.heal()
     await asyncio.sleep(2)
     assert b"merged" in cluster.values_on_disk(key)
-    assert isinstance(outcome, Unknown | Written)
+    assert isinstance(outcome, Unknown | WriteOk)
 
 
 @pytest.mark.parametrize("level", [Level.WEAK, Level.EVENTUAL])
@@ -67,7 +67,7 @@ async def test_a_weak_write_goes_on_past_one_paused_replica(level: Level) -> Non
     cluster.network.treat(Fate.SILENT, target=2)
     began_s = asyncio.get_running_loop().time()
     outcome = await cluster.put(0, key, b"weak", level=level)
-    assert isinstance(outcome, Written)
+    assert isinstance(outcome, WriteOk)
     assert asyncio.get_running_loop().time() - began_s < 5 * SLOW_REPLICA_S
 
 
@@ -80,7 +80,7 @@ async def test_a_weak_write_hears_replicas_that_are_slower_than_its_patience(ans
     cluster = await form_cluster()
     cluster.network.treat(Fate.DELIVERED, answer_after_s=answer_after_s)
     outcome = await cluster.put(0, KEY, b"value", level=Level.WEAK, needed=3)
-    assert isinstance(outcome, Written)
+    assert isinstance(outcome, WriteOk)
     assert outcome.acks == 3
 
 
@@ -93,7 +93,7 @@ async def test_what_was_refused_and_not_merged_is_kept_aside() -> None:
     outsider = cluster.nodes[3]
     key = cluster.key_without(3)
     for node_id in cluster.topology.replicas_of(key):
-        await cluster.ask(node_id, Prepare(key, cluster.nodes[node_id].ballots.tick() + ONE_HOUR))
+        await cluster.ask(node_id, Prepare(key, cluster.nodes[node_id].ballots.next_ballot() + ONE_HOUR))
     outsider.context.submit = _no_room
     outcome = await cluster.put(3, key, b"refused", level=Level.WEAK, timeout_s=1)
     assert isinstance(outcome, Unknown)
@@ -125,14 +125,14 @@ class Renewals:
         context.submit = self.hand_over
 
     def hand_over(self, key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: OnOutcome) -> None:
-        if change != RENEW:
+        if change != FORCED_READ_BACK:
             self._hand_over(key, change, needed, deadline_s, on_outcome)
             return
         self.begun += 1
         self.under_way += 1
         self.most_at_once = max(self.most_at_once, self.under_way)
 
-        def ended(outcome: Outcome) -> None:
+        def ended(outcome: ChangeOutcome) -> None:
             self.under_way -= 1
             on_outcome(outcome)
 
@@ -140,4 +140,4 @@ class Renewals:
 
 
 def _no_room(key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: OnOutcome) -> None:
-    on_outcome(Overloaded(1.0))
+    on_outcome(NodeOverloaded(1.0))

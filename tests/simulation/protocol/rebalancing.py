@@ -22,16 +22,16 @@ from random import Random
 from typing import Any
 
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
-from kvstore.cluster.model.changes import RENEW, Put, is_plain_put
+from kvstore.cluster.model.changes import FORCED_READ_BACK, PutChange, is_plain_put
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.messages import Accept, Change, Held, Prepare, Read, Refused, WrongEpoch
+from kvstore.cluster.protocol.messages import Accept, Change, Prepare, ReadRecord, RecordReply, Refused, WrongEpoch
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, accept_after_promises
-from kvstore.cluster.protocol.quorum import Quorum, VoteResult, Votes, quorum_of
+from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer, accept_after_promises
+from kvstore.cluster.protocol.quorum import Quorum, VoteCounter, VoteResult, quorum_of
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
-from kvstore.cluster.protocol.steps import Pause, Replies, SendRequest
+from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.protocol.linearizable import Call
@@ -211,7 +211,7 @@ class MovingWorld:
         if len(states) < needed:
             return "fail", None
         if len({state.ballot for state in states}) > 1 or not (yield from self._copy(states, new)):
-            outcome, _ = yield from self._change(node, topology, RENEW)
+            outcome, _ = yield from self._change(node, topology, FORCED_READ_BACK)
             if outcome != "conflict":
                 return "fail", None
         self.streamed.add(topology.epoch)
@@ -225,7 +225,7 @@ class MovingWorld:
             return True
         request = Prepare(KEY, promised) if record is None else Accept(KEY, record, promised)
         answers = yield AskOneSet(request, majority(len(new)), new)
-        return sum(type(answer) is request.grant for _, answer in answers) >= majority(len(new))
+        return sum(type(answer) is request.reply_type for _, answer in answers) >= majority(len(new))
 
     def _enter(self, node_id: int, topology: Topology) -> None:
         """This node learns of the epoch. It may drop the key now, later, or not before it holds it again."""
@@ -236,7 +236,7 @@ class MovingWorld:
         if not topology.holds_partition(node_id, 0) and self.random.random() < 0.7:
             node.state = ReplicaState()
 
-    def _votes(self, topology: Topology) -> Votes:
+    def _votes(self, topology: Topology) -> VoteCounter:
         if self.rules.counts_the_old and self.rules.counts_the_new:
             return topology.votes_of(KEY)
         counted = set(topology.replica_sets[0][0 if self.rules.counts_the_old else -1])
@@ -254,7 +254,7 @@ class MovingWorld:
         self.history.append(call)
         absent = Condition(ConditionKind.IF_ABSENT)
         condition = absent if version is None else Condition(ConditionKind.IF_VERSION, version)
-        put = Put(value.encode(), "", condition if kind == "cas" else ALWAYS)
+        put = PutChange(value.encode(), "", condition if kind == "cas" else ALWAYS)
         self._start(node, self._read(node, topology) if kind == "read" else self._change(node, topology, put), call)
 
     def tick(self, node: int, above: int = NONE) -> int:
@@ -266,17 +266,17 @@ class MovingWorld:
             KEY,
             change,
             majority=topology.majority,
-            tick=lambda above: self.tick(node, above),
+            new_ballot=lambda above: self.tick(node, above),
             prepared=self.nodes[node].prepared,
             votes=self._votes(topology),
         )
         if is_plain_put(change) and self.random.random() < 0.7:  # as a primary does that seems to be alone
             ballot = self.tick(node, self.nodes[node].state.promised)
-            steps = proposer.carry_on(accept_after_promises(KEY, change, ballot, self.tick(node)))
+            steps = proposer.resume(accept_after_promises(KEY, change, ballot, self.tick(node)))
         else:
             steps = proposer.run()
         end = yield from self._attempts(node, steps)
-        if isinstance(end, Chosen | Refuted):
+        if isinstance(end, Chosen | ChangeRejected):
             return ("ok" if isinstance(end, Chosen) else "conflict"), end.record
         return ("fail" if proposer.sent is None else "unknown"), None
 
@@ -290,7 +290,7 @@ class MovingWorld:
             return "fail", None
         if isinstance(end, Agreed):
             return "ok", end.record
-        outcome, record = yield from self._change(node, topology, RENEW)
+        outcome, record = yield from self._change(node, topology, FORCED_READ_BACK)
         return ("ok" if outcome == "conflict" else "fail"), record
 
     def _attempts(self, node: int, steps: Generator[Any, Any, Any]) -> Generator[SendRequest, Replies, Any]:
@@ -302,8 +302,8 @@ class MovingWorld:
                 step = steps.send(answers)
             except StopIteration as end:
                 return end.value
-            attempts += isinstance(step, Pause)
-            answers = [] if isinstance(step, Pause) else (yield step)
+            attempts += isinstance(step, Backoff)
+            answers = [] if isinstance(step, Backoff) else (yield step)
             for _, answer in answers:
                 if isinstance(answer, Refused):
                     self.tick(node, answer.highest)
@@ -364,8 +364,8 @@ class MovingWorld:
             return WrongEpoch(node.topology.epoch, b"")
         if isinstance(request, Listing):
             return node.state
-        if isinstance(request, Read):
-            return Held(node.state.record, False)
+        if isinstance(request, ReadRecord):
+            return RecordReply(node.state.record, False)
         decide = self.acceptor.prepare if isinstance(request, Prepare) else self.acceptor.accept
         decision = decide(node.state, request)  # type: ignore[arg-type]
         node.state = decision.state
@@ -378,7 +378,7 @@ class MovingWorld:
             return
         if answer is not None:
             talk.answers.append((node_id, answer))
-        if talk.quorum.add(type(answer) is ask.request.grant, node_id) is VoteResult.PENDING:
+        if talk.quorum.add(type(answer) is ask.request.reply_type, node_id) is VoteResult.PENDING:
             return
         talk.quorum = None
         if self.random.random() < self.options.crash:

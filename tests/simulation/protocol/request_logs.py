@@ -19,15 +19,15 @@ from random import Random
 from types import SimpleNamespace
 
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
-from kvstore.cluster.model.changes import Put, is_unconditional_put
-from kvstore.cluster.model.operations import Add, Edit, Edited, Set
-from kvstore.cluster.model.requests import Condition, ConditionKind, Written
+from kvstore.cluster.model.changes import PutChange, is_unconditional_put
+from kvstore.cluster.model.operations import AddAction, AtomicOperation, OperationResult, SetAction
+from kvstore.cluster.model.requests import Condition, ConditionKind, WriteOk
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
-from kvstore.cluster.protocol.messages import Accept, Held, NoReply, Prepare, Read
+from kvstore.cluster.protocol.messages import Accept, NoReply, Prepare, ReadRecord, RecordReply
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import Proposer, Uncertain, accept_after_promises, straight_accept
-from kvstore.cluster.protocol.steps import Pause
+from kvstore.cluster.protocol.proposer import Proposer, Uncertain, accept_after_promises, fast_path_accept
+from kvstore.cluster.protocol.steps import Backoff
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.storage.ballot import EPOCH_MS, NONE, unix_ms_of
 from kvstore.storage.record import ReplicaState
@@ -64,7 +64,7 @@ class Options:
 class Attempt:
     """One arrival of a write at a node."""
 
-    change: Put | Edit
+    change: PutChange | AtomicOperation
     is_not_applied: bool = False
 
 
@@ -122,13 +122,13 @@ class Node:
         self.ballots = BallotClock(self, self.node_id, ceiling_ms, lambda _, done: done())
         self.unprepared = UnpreparedPuts(self.ballots, self.node_id, CLOCK_OFFSET_MS_MAX / 1000)
         self.prepared = PreparedBallots(lambda _: self.state)
-        self.floor_before_start = self.ballots.since(PURGE_AFTER_MS - CLOCK_OFFSET_MS_MAX)
+        self.floor_before_start = self.ballots.ballot_at_age(PURGE_AFTER_MS - CLOCK_OFFSET_MS_MAX)
         self.seal = NONE
         self.queue = deque()
         self.attempt = self.ask = None
 
     def restart(self):
-        self._start(self.ballots.seal())
+        self._start(self.ballots.close())
 
     def known_floor(self):
         """Return the ballot up to which any replica may have purged tombstones, as ClusterNode._floor_of does."""
@@ -138,12 +138,14 @@ class Node:
 
     def handle(self, request):
         acceptor = self.world.acceptor
-        if type(request) is Read:
-            return Held(self.state.record, digest=False)
+        if type(request) is ReadRecord:
+            return RecordReply(self.state.record, digest=False)
         if type(request) is Prepare:
             decision = acceptor.prepare(self.state, request)
         else:
-            decision = acceptor.sealed(self.state, request, self.seal) or acceptor.accept(self.state, request)
+            decision = acceptor.refuse_below_barrier(self.state, request, self.seal) or acceptor.accept(
+                self.state, request
+            )
         self.state = decision.state
         if self.state.record is not None:
             self.world.note_accepted(self.node_id, self.state.ballot)
@@ -159,7 +161,7 @@ class Node:
     # -- the primary ---------------------------------------------------------------------------------------------
 
     def submit(self, change):
-        if change.request is None or self.unprepared.admit(KEY, change, change.request, TOPOLOGY):
+        if change.request_id is None or self.unprepared.admit(KEY, change, change.request_id, TOPOLOGY):
             self.queue.append(Attempt(change))
             self._begin_next()
 
@@ -172,25 +174,25 @@ class Node:
             KEY,
             attempt.change,
             majority=QUORUM,
-            tick=self.ballots.tick,
+            new_ballot=self.ballots.next_ballot,
             prepared=self.prepared,
             above=bound,
-            floor=self.known_floor,
+            watermark=self.known_floor,
         )
         self.proposer.on_proposal = lambda *proposal: self.world.note_proposal(attempt, *proposal)
         accept = self._accept_at_once(attempt, bound)
-        self._steps = self.proposer.run() if accept is None else self.proposer.carry_on(accept)
+        self._steps = self.proposer.run() if accept is None else self.proposer.resume(accept)
         self._advance(None)
 
     def _accept_at_once(self, attempt, bound):
         """Return the accept of a write that needs no prepare, or None."""
         change = attempt.change
-        request = attempt.change.request
-        ballot = self.ballots.tick()
+        request = attempt.change.request_id
+        ballot = self.ballots.next_ballot()
         if request is not None and request.created_ms <= unix_ms_of(self.known_floor()):
             return None
         if (prepared := self.prepared.take(KEY)) is not None and prepared.ballot > bound:
-            if (accept := straight_accept(KEY, change, prepared, ballot)) is not None:
+            if (accept := fast_path_accept(KEY, change, prepared, ballot)) is not None:
                 self.world.note_proposal(attempt, prepared.ballot, prepared.base, accept.record)
                 return accept
             self.prepared.put(KEY, *prepared)
@@ -200,7 +202,7 @@ class Node:
             return None
         if request is not None and (bound or not self.unprepared.may_skip_prepare(request, ballot, own)):
             return None
-        accept = accept_after_promises(KEY, change, ballot, self.ballots.tick())
+        accept = accept_after_promises(KEY, change, ballot, self.ballots.next_ballot())
         self.world.note_proposal(attempt, ballot, None, accept.record)
         self.world.counts["skipped prepares"] += request is not None
         return accept
@@ -208,10 +210,10 @@ class Node:
     def _advance(self, answers):
         try:
             step = self._steps.send(answers)
-            while type(step) is Pause:
+            while type(step) is Backoff:
                 step = self._steps.send([])
         except StopIteration as stop:
-            if not isinstance(stop.value, Uncertain) and self.attempt.change.request is not None:
+            if not isinstance(stop.value, Uncertain) and self.attempt.change.request_id is not None:
                 self.world.respond(self.attempt, stop.value.record)
             self.world.counts["unknown"] += isinstance(stop.value, Uncertain)
             self._end()
@@ -223,7 +225,7 @@ class Node:
     def on_answer(self, ask, node_id, answer):
         if ask is self.ask:
             self._answers.append((node_id, answer))
-            granted = sum(type(one) is ask.request.grant for _, one in self._answers)
+            granted = sum(type(one) is ask.request.reply_type for _, one in self._answers)
             if granted >= QUORUM or len(self._answers) - granted > len(SLOTS) - QUORUM:
                 self._advance(self._answers)
 
@@ -285,7 +287,7 @@ class World:
         kind = self.random.choice(self.options.kinds)
         value = b"%d000" % (len(self.writes) + 1)
         if kind == "plain put":
-            self.random.choice(self.nodes).submit(Put(value, ""))
+            self.random.choice(self.nodes).submit(PutChange(value, ""))
             return
         source = self.random.choice(self.nodes)
         request = self.random.choice(self.clients).issue(source.wall_ms())
@@ -294,11 +296,13 @@ class World:
             "swap": Condition(ConditionKind.IF_VERSION, source.state.version or 1),
         }
         if kind in conditions:
-            change = Put(value, "", conditions[kind], request=request)
+            change = PutChange(value, "", conditions[kind], request_id=request)
         elif kind in ("put", "delete"):
-            change = Put(value if kind == "put" else None, "", request=request)
+            change = PutChange(value if kind == "put" else None, "", request_id=request)
         else:
-            change = Edit(Add() if kind == "incr" else Set(value, tells_old=True), request=request)
+            change = AtomicOperation(
+                AddAction() if kind == "incr" else SetAction(value, returns_old=True), request_id=request
+            )
         self.writes.append(change)
         self._send(change)
 
@@ -343,7 +347,7 @@ class World:
         if any(node.state.ballot != record.ballot for node in self.nodes):
             return
         self.now_ms += self.random.choice((PURGE_AFTER_MS, 2 * PURGE_AFTER_MS))
-        floor = self.random.choice(self.nodes).ballots.since(PURGE_AFTER_MS)
+        floor = self.random.choice(self.nodes).ballots.ballot_at_age(PURGE_AFTER_MS)
         for node in self.nodes:
             node.ballots.absorb(floor)
             node.seal = max(node.seal, floor)
@@ -359,7 +363,7 @@ class World:
     def note_proposal(self, attempt, ballot, base, record):
         """Record that this ballot contains the writes of `base`, and the attempt too if it made a new record."""
         contents = () if base is None else self._contents.get(base.ballot, ())
-        if record is not None and attempt.change.request is not None:
+        if record is not None and attempt.change.request_id is not None:
             contents += (Application(attempt, record.version, base and base.value),)
         self._contents[ballot] = contents
 
@@ -369,25 +373,25 @@ class World:
             return
         voters.add(node_id)
         for application in self._contents[ballot] if len(voters) == QUORUM else ():
-            request = application.attempt.change.request
+            request = application.attempt.change.request_id
             if self._effective.setdefault(request, application) is not application:
                 raise Violation(f"{request} took effect twice")
 
     def respond(self, attempt, settled):
         """Check the response that Primary.decided gives for this settled record."""
         change = attempt.change
-        request = attempt.change.request
+        request = attempt.change.request_id
         outcome = retries.logged_outcome(settled, request, ())
         self.clients[request.client].unfinished.discard(request.number)
-        if not isinstance(outcome, Written | Edited):
+        if not isinstance(outcome, WriteOk | OperationResult):
             self._refused.add(request)
             self.counts["refusals"] += 1
             return
         truth = self._effective.get(request)
         if truth is None or truth.version != outcome.version:
             raise Violation(f"{request} got {outcome}, but what took effect is {truth}")
-        if type(outcome) is Edited:
-            expected = b"%d" % (int(truth.replaced or 0) + 1) if type(change.action) is Add else truth.replaced
+        if type(outcome) is OperationResult:
+            expected = b"%d" % (int(truth.replaced or 0) + 1) if type(change.action) is AddAction else truth.replaced
             if (outcome.returned_value and outcome.returned_value.value) != expected:
                 raise Violation(f"{request} got {outcome}, but its true result is {expected!r}")
         self.counts["replays"] += truth.attempt is not attempt

@@ -12,13 +12,13 @@ from typing import Any
 
 import msgspec
 
-from kvstore.cluster.model.changes import SETTLE
+from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.messages import Held, Outcome, PeerResult, Read, Request, Unhealthy
+from kvstore.cluster.protocol.messages import ChangeOutcome, PeerRequest, PeerResult, ReadRecord, RecordReply, Unhealthy
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import Refuted
-from kvstore.cluster.protocol.repair_messages import Inventoried, Inventory, PromiseRaised, RaisePromise
-from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest
+from kvstore.cluster.protocol.proposer import ChangeRejected
+from kvstore.cluster.protocol.repair_messages import Inventory, InventoryReply, PromiseRaised, RaisePromise
+from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest
 from kvstore.cluster.recovery.plan import Copy, compare, copies_of
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.engine import RowSummary
@@ -42,8 +42,8 @@ class Recovery:
     def run(self) -> Steps:
         ballot = self.world.above_all(self.node_id)
         floors = yield from self._all(RaisePromise(0, ballot), PromiseRaised)
-        floor = max(answer.floor for answer in floors)
-        listed = yield from self._all(Inventory(0, None, 9), Inventoried)
+        floor = max(answer.watermark for answer in floors)
+        listed = yield from self._all(Inventory(0, None, 9), InventoryReply)
         state = self.replica.state
         own = {KEY: Copy(state.ballot, fences_digest(state.record.fences))} if state.record is not None else {}
         found = compare([self.copies(answer.rows) for answer in listed], own, max(floor, self.replica.floor))
@@ -51,7 +51,7 @@ class Recovery:
         if found.covered:
             self.replica.state = ReplicaState(self.replica.state.promised)
         elif found.to_fetch:
-            (held,) = yield from self._all(Read(KEY, value=True), Held, self.others[:1])
+            (held,) = yield from self._all(ReadRecord(KEY, value=True), RecordReply, self.others[:1])
             record = held.record
             if record is None or record.ballot != found.to_fetch[KEY]:
                 found.to_settle.append(KEY)
@@ -71,7 +71,7 @@ class Recovery:
             self.replica.keep(decision.displaced)
 
     def _all(
-        self, request: Request, kind: type, node_ids: tuple[int, ...] = ()
+        self, request: PeerRequest, kind: type, node_ids: tuple[int, ...] = ()
     ) -> Generator[SendRequest, Replies, list[Any]]:
         """The answers of all of them, asked again until they come."""
         node_ids = node_ids or self.others
@@ -85,9 +85,9 @@ class Recovery:
         while True:
             steps = self.world.rules.proposer(
                 KEY,
-                SETTLE,
+                READ_BACK,
                 majority=MAJORITY,
-                tick=lambda lower: self.world.tick(self.node_id, max(lower, above)),
+                new_ballot=lambda lower: self.world.tick(self.node_id, max(lower, above)),
                 prepared=PreparedBallots(lambda _: None),
             ).run()
             answers: Replies | None = None
@@ -95,9 +95,11 @@ class Recovery:
                 try:
                     step = steps.send(answers)  # type: ignore[arg-type]
                 except StopIteration as end:
-                    settled: Refuted = end.value
+                    settled: ChangeRejected = end.value
                     return settled.record
-                answers = [] if isinstance(step, Pause) else (yield msgspec.structs.replace(step, node_ids=self.others))
+                answers = (
+                    [] if isinstance(step, Backoff) else (yield msgspec.structs.replace(step, node_ids=self.others))
+                )
 
 
 class VotesAfterAmnesia(Recovery):
@@ -117,14 +119,14 @@ class CopiesWithoutFences(Recovery):
 
 class CopiesFromOne(Recovery):
     def run(self) -> Steps:
-        (held,) = yield from self._all(Read(KEY, value=True), Held, self.others[:1])
+        (held,) = yield from self._all(ReadRecord(KEY, value=True), RecordReply, self.others[:1])
         self.restore(held.record, NONE)
         return "recovered", None
 
 
 class CopiesFromBoth(Recovery):
     def run(self) -> Steps:
-        held = yield from self._all(Read(KEY, value=True), Held)
+        held = yield from self._all(ReadRecord(KEY, value=True), RecordReply)
         self.restore(newest([answer.record for answer in held]), NONE)
         return "recovered", None
 
@@ -133,7 +135,7 @@ class ListsBeforeThePromise(Recovery):
     """All the steps, in the wrong order: what comes between the list and the promise is missed."""
 
     def run(self) -> Steps:
-        listed = yield from self._all(Read(KEY, value=True), Held)
+        listed = yield from self._all(ReadRecord(KEY, value=True), RecordReply)
         ballot = self.world.above_all(self.node_id)
         yield from self._all(RaisePromise(0, ballot), PromiseRaised)
         self.restore(newest([answer.record for answer in listed]), ballot)
@@ -143,7 +145,7 @@ class ListsBeforeThePromise(Recovery):
 class WitnessReplica(Replica):
     """A replica that also answers one that recovers, as a Witness does."""
 
-    def handle(self, request: Request, *more: Any) -> PeerResult:
+    def handle(self, request: PeerRequest, *more: Any) -> PeerResult:
         if isinstance(request, RaisePromise):
             self.state = ReplicaState(max(self.state.promised, request.ballot), self.state.record, self.state.watermark)
             self.is_touched = True
@@ -151,12 +153,12 @@ class WitnessReplica(Replica):
         if isinstance(request, Inventory):
             record = self.state.record
             if record is None:
-                return Inventoried([], complete=True)
+                return InventoryReply([], complete=True)
             of_fences = fences_digest(record.fences)
             row = RowSummary(
                 KEY, self.state.promised, record.ballot, record.version, record.value is None, 0, of_fences
             )
-            return Inventoried([row], complete=True)
+            return InventoryReply([row], complete=True)
         return super().handle(request, *more)
 
 
@@ -235,7 +237,7 @@ class ForgetfulWorld(World):
             self._earlier[self.barred] = [self.replicas[self.barred].state]
             self.barred = None
 
-    def _hand_over(self, node: int, step: Propose) -> Generator[Any, Any, Outcome]:
+    def _hand_over(self, node: int, step: Propose) -> Generator[Any, Any, ChangeOutcome]:
         return super()._hand_over((node + 1) % REPLICAS if node == self.barred else node, step)
 
     def converges(self) -> bool:

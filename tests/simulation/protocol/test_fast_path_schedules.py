@@ -6,17 +6,17 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.cluster.model.changes import Compute, Merge, Put, Settle, is_plain_put
+from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack, is_plain_put
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.messages import Accept, Accepted, Change, NoReply, PeerResult, Prepare
-from kvstore.cluster.protocol.prepared import Prepared, Summary, prepared_from, summary_of
+from kvstore.cluster.protocol.prepared import PreparedBallot, RecordSummary, prepared_from, summary_of
 from kvstore.cluster.protocol.proposer import (
     Chosen,
     Proposer,
     Steps,
     accept_after_promises,
+    fast_path_accept,
     is_plain_promise,
-    straight_accept,
 )
 from kvstore.cluster.protocol.steps import SendRequest
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
@@ -39,7 +39,7 @@ class Straight(Proposer):
         self.is_begun = True
         if prepared is None:
             return (yield from super().run())
-        accept = straight_accept(self.key, self.change, prepared, self._tick(prepared.ballot))
+        accept = fast_path_accept(self.key, self.change, prepared, self._new_ballot(prepared.ballot))
         if accept is None:
             self._prepared.put(self.key, *prepared)
             return (yield from super().run())
@@ -52,7 +52,7 @@ class Straight(Proposer):
         answers = yield SendRequest(accept, enough)
         took = [(node_id, answer) for node_id, answer in answers if isinstance(answer, Accepted)]
         if len(took) < self.majority:
-            return (yield from self.carry_on(accept))
+            return (yield from self.resume(accept))
         if all(answer.promised_next for _, answer in took):
             self._prepared.put(self.key, accept.next_ballot, accept.record)
         return Chosen(accept.record, tuple(node_id for node_id, _ in took))
@@ -69,12 +69,12 @@ class First(Straight):
             self.is_first = False
             return (yield from super().run())
         self.is_first = False
-        ballot = self._tick(NONE)
+        ballot = self._new_ballot(NONE)
         answers = yield SendRequest(Prepare(self.key, ballot), self.majority, grants=_is_plain)
         if sum(_is_plain(answer) for _, answer in answers) < self.majority:
             return (yield from super().run())
-        assert isinstance(change, Put)
-        accept = accept_after_promises(self.key, change, ballot, self._tick(ballot))
+        assert isinstance(change, PutChange)
+        accept = accept_after_promises(self.key, change, ballot, self._new_ballot(ballot))
         self.sent = accept.record.version
         return (yield from self._send(accept, self.majority))
 
@@ -90,25 +90,25 @@ class Comparing(Straight):
     def run(self) -> Steps:
         is_first = self.is_first
         self.is_first = False
-        if not is_first or isinstance(self.change, Merge | Settle) or self.key in self._prepared._ballots:
+        if not is_first or isinstance(self.change, Merge | ReadBack) or self.key in self._prepared._ballots:
             return (yield from super().run())
-        ballot = self._tick(NONE)
+        ballot = self._new_ballot(NONE)
         answers = yield SendRequest(Prepare(self.key, ballot), self.majority, grants=_is_plain)
         summaries = {
-            node_id: summary_of(answer.record, answer.floor) for node_id, answer in answers if _is_plain(answer)
+            node_id: summary_of(answer.record, answer.watermark) for node_id, answer in answers if _is_plain(answer)
         }
         prepared = self.prepared_from(ballot, list(summaries.values()))
         if len(summaries) < self.majority or prepared is None:
             return (yield from super().run())
         self.is_begun = True
-        accept = straight_accept(self.key, self.change, prepared, self._tick(ballot))
+        accept = fast_path_accept(self.key, self.change, prepared, self._new_ballot(ballot))
         if accept is None:
             self._prepared.put(self.key, *prepared)
             return (yield from Proposer.run(self, tuple(summaries)))
         self.sent = accept.record.version
         return (yield from self._send(accept, self.majority))
 
-    def prepared_from(self, ballot: int, summaries: list[Summary]) -> Prepared | None:
+    def prepared_from(self, ballot: int, summaries: list[RecordSummary]) -> PreparedBallot | None:
         return prepared_from(ballot, self._prepared.own_state(self.key), summaries)
 
 
@@ -119,7 +119,7 @@ def _is_plain(answer: PeerResult) -> bool:
 class ComparesOneSummary(Comparing):
     """Trusts its own record if the first replica that replied has it too."""
 
-    def prepared_from(self, ballot: int, summaries: list[Summary]) -> Prepared | None:
+    def prepared_from(self, ballot: int, summaries: list[RecordSummary]) -> PreparedBallot | None:
         return super().prepared_from(ballot, summaries[:1])
 
 
@@ -127,7 +127,7 @@ class MindsNoCondition(First):
     """Takes a put that is to be the first for one that asks for nothing."""
 
     def is_plain_put(self, change: Change | Compute) -> bool:
-        return isinstance(change, Put) and change.condition.holds(None) and change.fence is None
+        return isinstance(change, PutChange) and change.condition.holds(None) and change.fence is None
 
 
 class Blind(Straight):
@@ -138,9 +138,9 @@ class Blind(Straight):
         if self.is_begun or not self.may_go_blind(change) or self.key in self._prepared._ballots:
             return (yield from super().run())
         self.is_begun = True
-        assert isinstance(change, Put)
-        ballot = self._tick(NONE)
-        accept = accept_after_promises(self.key, change, ballot, self._tick(ballot))
+        assert isinstance(change, PutChange)
+        ballot = self._new_ballot(NONE)
+        accept = accept_after_promises(self.key, change, ballot, self._new_ballot(ballot))
         self.sent = accept.record.version
         return (yield from self._send(accept, self.majority))
 
@@ -152,20 +152,20 @@ class ConditionsGoBlind(Blind):
     """Judges a condition on nothing."""
 
     def may_go_blind(self, change: Change | Compute) -> bool:
-        return isinstance(change, Put) and change.condition.holds(None) and change.fence is None
+        return isinstance(change, PutChange) and change.condition.holds(None) and change.fence is None
 
 
 class PromisesWithoutTheFences(Acceptor):
     """Tells of the next promise who does not know which fences the key has seen."""
 
-    def knew_fences(self, message: Accept, record: Record) -> bool:
+    def sender_knew_fences_and_requests(self, message: Accept, record: Record) -> bool:
         return True
 
 
 class ForgetsThatItWasSent(Straight):
     """Begins anew, as if nothing had left this node."""
 
-    def carry_on(self, begun: Accept) -> Steps:
+    def resume(self, begun: Accept) -> Steps:
         self.sent = None
         return (yield from self.run())
 

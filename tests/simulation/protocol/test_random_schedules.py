@@ -10,11 +10,11 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from kvstore.cluster.model.changes import Put, Settle
-from kvstore.cluster.protocol.acceptor import Acceptor, Decision
+from kvstore.cluster.model.changes import PutChange, ReadBack
+from kvstore.cluster.protocol.acceptor import Acceptor, AcceptorDecision
 from kvstore.cluster.protocol.messages import Accept, Accepted, PeerResult, Refused
-from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
-from kvstore.cluster.protocol.proposer import Proposer, Refuted
+from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
+from kvstore.cluster.protocol.proposer import ChangeRejected, Proposer
 from kvstore.cluster.protocol.reader import Agreed, StrongRead, newest
 from kvstore.cluster.protocol.steps import Replies
 from kvstore.cluster.protocol.weak_write import WeakWrite
@@ -133,8 +133,8 @@ class AcceptIgnoresPromise(Acceptor):
 
 
 class DuplicateDropsPromise(Acceptor):
-    def accept_again(self, state: ReplicaState, message: Accept) -> Decision:
-        return Decision(state, Accepted(True))
+    def accept_again(self, state: ReplicaState, message: Accept) -> AcceptorDecision:
+        return AcceptorDecision(state, Accepted(True))
 
 
 class DisplacedIsForgotten(Acceptor):
@@ -159,7 +159,7 @@ class OwnValueIsConflict(Proposer):
 
 
 class TakesAnything(Acceptor):
-    def is_sound(self, record: Record) -> bool:
+    def is_well_formed(self, record: Record) -> bool:
         return True
 
 
@@ -172,8 +172,10 @@ class MergeUnderAnOlderBallot(Proposer):
 
 
 class SupersededByAnything(WeakWrite):
-    def is_taken(self, answer: PeerResult) -> bool:
-        return super().is_taken(answer) or (isinstance(answer, Refused) and answer.version >= self.record.version)
+    def is_acknowledged(self, answer: PeerResult) -> bool:
+        return super().is_acknowledged(answer) or (
+            isinstance(answer, Refused) and answer.version >= self.record.version
+        )
 
 
 class ReadWithoutWriteBack(StrongRead):
@@ -185,10 +187,10 @@ class ReadWithoutWriteBack(StrongRead):
 class BallotIsUsedTwice(PreparedBallots):
     """A prepared ballot stays after it was used, as in gryadka's reference code."""
 
-    def take(self, key: bytes) -> Prepared | None:
+    def take(self, key: bytes) -> PreparedBallot | None:
         found = self._ballots.get(key)
         state = self.own_state(key)
-        return Prepared(found[0], state.record) if found and state and state.record else None
+        return PreparedBallot(found[0], state.record) if found and state and state.record else None
 
 
 class FloorIsNotHeard(Proposer):
@@ -196,7 +198,7 @@ class FloorIsNotHeard(Proposer):
 
     def _promises(self, answers: Replies) -> list[tuple[int, Record | None]]:
         promises = super()._promises(answers)
-        self._floor = NONE
+        self._watermark = NONE
         return promises
 
 
@@ -205,19 +207,19 @@ class ExpiryOfBaseIsNotSettled(Proposer):
 
     def _accept(self, ballot, base, record):  # type: ignore[no-untyped-def]
         if record is None and base.value is None:
-            return Refuted(base, ())
+            return ChangeRejected(base, ())
         return (yield from super()._accept(ballot, base, record))
 
 
 class FencesLostOnWeakWrite(Acceptor):
     """A weak write knows of no fence, and takes those away that are there."""
 
-    def fenced(self, record: Record, other: Record) -> Record:
-        return record if record.weak else super().fenced(record, other)
+    def with_fences_of(self, record: Record, other: Record) -> Record:
+        return record if record.weak else super().with_fences_of(record, other)
 
 
 class SameBallotBringsNoFences(Acceptor):
-    def accept_again(self, state: ReplicaState, message: Accept) -> Decision:
+    def accept_again(self, state: ReplicaState, message: Accept) -> AcceptorDecision:
         decision = super().accept_again(state, message)
         return msgspec.structs.replace(decision, state=ReplicaState(decision.state.promised, state.record))
 
@@ -225,7 +227,7 @@ class SameBallotBringsNoFences(Acceptor):
 class FencesNotJoinedFromPromises(Proposer):
     """The newest record is all that counts, as for values."""
 
-    def with_all_fences(self, base, promises):  # type: ignore[no-untyped-def]
+    def with_all_fences_and_requests(self, base, promises):  # type: ignore[no-untyped-def]
         return base
 
 
@@ -237,11 +239,11 @@ class SeenFenceIsNotSettled(Proposer):
 
 
 class DeletesFences(Acceptor):
-    def fenced(self, record: Record, other: Record) -> Record:
-        return record if record.value is None else super().fenced(record, other)
+    def with_fences_of(self, record: Record, other: Record) -> Record:
+        return record if record.value is None else super().with_fences_of(record, other)
 
 
-class PutThatDeletesFences(Put):
+class PutThatDeletesFences(PutChange):
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         record = super().apply(base, ballot)
         return msgspec.structs.replace(record, fences=None) if record and record.value is None else record
@@ -250,7 +252,7 @@ class PutThatDeletesFences(Put):
 class FencedReadMarksNobody(Proposer):
     """A fenced read that is a read."""
 
-    def marked(self, base: Record | None, ballot: int) -> Record | None:
+    def with_reader_fence(self, base: Record | None, ballot: int) -> Record | None:
         return base
 
 
@@ -259,39 +261,39 @@ class FencedReadIsToldAtOnce(Proposer):
 
     def _accept(self, ballot, base, record):  # type: ignore[no-untyped-def]
         ended = yield from super()._accept(ballot, base, record)
-        is_marking = isinstance(self.change, Settle) and self.change.fence is not None
-        return Refuted(base, ()) if is_marking and ended is None else ended
+        is_marking = isinstance(self.change, ReadBack) and self.change.fence is not None
+        return ChangeRejected(base, ()) if is_marking and ended is None else ended
 
 
-class MarkIsAWrite(Settle):
+class MarkIsAWrite(ReadBack):
     """It is proposed, so it has an origin of its own."""
 
-    def marked(self, base: Record | None, ballot: int, floor: int) -> Record | None:
-        marked = super().marked(base, ballot, floor)
+    def with_reader_fence(self, base: Record | None, ballot: int, floor: int) -> Record | None:
+        marked = super().with_reader_fence(base, ballot, floor)
         return marked if marked is base or marked is None else msgspec.structs.replace(marked, version=ballot)
 
 
-class MarkOfNothingIsADeletion(Settle):
+class MarkOfNothingIsADeletion(ReadBack):
     """Where there is nothing, the mark is a deletion like any other."""
 
-    def marked(self, base: Record | None, ballot: int, floor: int) -> Record | None:
-        return super().marked(base, ballot, ballot)
+    def with_reader_fence(self, base: Record | None, ballot: int, floor: int) -> Record | None:
+        return super().with_reader_fence(base, ballot, ballot)
 
 
-class MarkIsOlderThanTheFloor(Settle):
-    def marked(self, base: Record | None, ballot: int, floor: int) -> Record | None:
-        return super().marked(base, ballot, NONE)
+class MarkIsOlderThanTheFloor(ReadBack):
+    def with_reader_fence(self, base: Record | None, ballot: int, floor: int) -> Record | None:
+        return super().with_reader_fence(base, ballot, NONE)
 
 
 class PreparedUnderOtherFences(PreparedBallots):
     """Promise and record are what counts."""
 
-    def take(self, key: bytes) -> Prepared | None:
+    def take(self, key: bytes) -> PreparedBallot | None:
         found = self._ballots.pop(key, None)
         state = self.own_state(key)
         if found is None or state is None or state.record is None:
             return None
-        return Prepared(found[0], state.record) if (state.promised, state.ballot) == found[:2] else None
+        return PreparedBallot(found[0], state.record) if (state.promised, state.ballot) == found[:2] else None
 
 
 WEAK_FENCED = PRESETS["fenced and weak"]

@@ -53,7 +53,7 @@ may_skip_prepare = UnpreparedPuts.may_skip_prepare
 
 
 def apply_without_looking(self, base, ballot):
-    with patch.object(retries, "look_up", lambda *_: retries.Status.NEW):
+    with patch.object(retries, "look_up", lambda *_: retries.RequestStatus.NEW):
         return apply_once(self, base, ballot)
 
 
@@ -117,12 +117,12 @@ MUTANTS = {
         PURGED,
         [(Node, "known_floor", lambda self: max(self.floor, self.seal))],
     ),
-    "replicas do not inherit ids": (PUTS, [(Acceptor, "inheriting", lambda self, new, earlier: new)]),
+    "replicas do not inherit ids": (PUTS, [(Acceptor, "with_requests_of", lambda self, new, earlier: new)]),
     "proposers do not inherit ids": (
         PUTS,
-        [(Proposer, "with_all_fences", lambda self, base, promises: base)],
+        [(Proposer, "with_all_fences_and_requests", lambda self, base, promises: base)],
     ),
-    "inherited ids keep their results": (PUTS, [(record, "inheriting", inherit_results)]),
+    "inherited ids keep their results": (PUTS, [(record, "with_requests_of", inherit_results)]),
     "a put without a prepare claims a complete log": (
         PUTS,
         [(retries, "RequestLog", complete_log)],

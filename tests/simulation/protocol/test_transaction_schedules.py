@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cluster.model.intents import Attempt, CommitOrAbort, ResolveIntent, TxnRecord
+from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent, TxnAttempt, TxnRecord
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.transactions import transaction, write_batcher
 from kvstore.cluster.transactions.transaction import Propose, Transaction
@@ -25,7 +25,7 @@ async def _drop_read_locks(self: Transaction, in_order: bool) -> object:
 
     async def dropping(steps: list) -> list:
         outcomes = await propose(steps)
-        await propose([(key, ResolveIntent(self.attempt)) for key, lock in steps if not lock.edits[-1].writes])
+        await propose([(key, ResolveIntent(self.attempt)) for key, lock in steps if not lock.operations[-1].writes])
         return outcomes
 
     self._propose = dropping
@@ -37,7 +37,7 @@ async def _drop_read_locks(self: Transaction, in_order: bool) -> object:
 _lock_all = Transaction._lock_all
 
 
-async def _presume_abort(attempt: Attempt, key: bytes, propose: Propose) -> None:
+async def _presume_abort(attempt: TxnAttempt, key: bytes, propose: Propose) -> None:
     await propose([(key, ResolveIntent(attempt))])
 
 
@@ -53,7 +53,7 @@ MISTAKES = {
     "the decision expires while it is needed": (
         TxnRecord,
         "record",
-        lambda self, ballot: _record(replace(self, is_needed=False), ballot),
+        lambda self, ballot: _record(replace(self, has_open_intents=False), ballot),
     ),
     "a late prepare counts as committed": (ResolveIntent, "commits", lambda self, intent: bool(self.committed)),
     "a group goes over a verdict": (write_batcher, "EMPTY", ALWAYS),
@@ -61,7 +61,7 @@ MISTAKES = {
     "an abort is not noted": (
         CommitOrAbort,
         "apply",
-        lambda self, base, ballot: self.verdict and _decide(self, base, ballot),
+        lambda self, base, ballot: self.outcome and _decide(self, base, ballot),
     ),
 }
 

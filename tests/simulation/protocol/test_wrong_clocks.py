@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from kvstore.cluster.protocol.messages import PeerResult
-from kvstore.cluster.protocol.weak_write import Outrun, Taken, WeakWrite
+from kvstore.cluster.protocol.weak_write import RestartAbove, WeakWrite, WriteAcknowledged
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record
 from tests.simulation.protocol.linearizable import is_linearizable
@@ -54,13 +54,13 @@ class WrongClockWorld(World):
                 horizon=lambda ballot: ballot + (ALLOWED << NODE_ID_BITS),
             )
             end = yield from self._attempts(write.run(), node)
-            if not isinstance(end, Outrun):
+            if not isinstance(end, RestartAbove):
                 break
             WrongClockWorld.begun_anew += 1
             above = end.highest
-        if isinstance(end, Taken):
+        if isinstance(end, WriteAcknowledged):
             self.acknowledged.append(record.version)
-        elif write.must_be_kept:
+        elif write.is_displaced:
             self.replicas[node].kept_aside[record.version] = record
         elif not write.may_be_applied:
             return "fail", None
@@ -89,7 +89,7 @@ class SilenceIsRefusal(WeakWrite):
 
     def _accept(self, yielding: bool) -> Generator[Any, Any, list[tuple[int, PeerResult]]]:
         answers = yield from super()._accept(yielding)
-        if any(self.is_from_afar(answer) for _, answer in answers):
+        if any(self.has_future_version(answer) for _, answer in answers):
             self.may_be_applied = False
         return answers
 

@@ -15,11 +15,11 @@ from random import Random
 from types import coroutine
 from typing import Any
 
-from kvstore.cluster.model.changes import SETTLE
-from kvstore.cluster.model.intents import AllowExpiry, Attempt, TransactionStep, intent_of
-from kvstore.cluster.model.operations import Append, Edit, Get
+from kvstore.cluster.model.changes import READ_BACK
+from kvstore.cluster.model.intents import AllowExpiry, TransactionStep, TxnAttempt, intent_of
+from kvstore.cluster.model.operations import AppendAction, AtomicOperation, GetAction
 from kvstore.cluster.model.requests import Unknown
-from kvstore.cluster.protocol.messages import Settled
+from kvstore.cluster.protocol.messages import ReadBackResult
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
 from kvstore.cluster.transactions.write_batcher import Group, Member
@@ -105,20 +105,22 @@ class World:
     def transact(self, mark: bytes) -> None:
         """Reads all keys and appends to some; the request comes once, or twice."""
         call = Call(self.tick(), mark, self.random.sample(KEYS, self.random.randint(1, 2)))
-        edits = [(key, Edit(Get())) for key in KEYS] + [(key, Edit(Append(mark, "", 99))) for key in call.appends]
+        edits = [(key, AtomicOperation(GetAction())) for key in KEYS] + [
+            (key, AtomicOperation(AppendAction(mark, "", 99))) for key in call.appends
+        ]
         self.calls.append(call)
         for _ in range(self.random.randint(1, 2)):
-            attempt = Attempt(mark, self.tick(), 0, self.now_ms)
+            attempt = TxnAttempt(mark, self.tick(), 0, self.now_ms)
             request = TransactionRequest(edits, 0, 1.0, Once(mark, b""))
             self.go_on(self.coordinate([call], transaction.Transaction(request, attempt, propose, self.check)))
 
-    async def check(self, locked: Mapping[bytes, Settled]) -> bool:
+    async def check(self, locked: Mapping[bytes, ReadBackResult]) -> bool:
         """Looks at one key after the other, with other events in between, or cannot tell."""
         if self.random.random() < 0.3:
             return False
         for key, outcome in locked.items():
-            (found,) = await propose([(key, SETTLE)])
-            if not isinstance(found, Settled) or found.record.ballot != outcome.record.ballot:
+            (found,) = await propose([(key, READ_BACK)])
+            if not isinstance(found, ReadBackResult) or found.record.ballot != outcome.record.ballot:
                 return False
         return True
 
@@ -128,12 +130,14 @@ class World:
         self.calls += calls
         members = []
         for call in calls:
-            request = TransactionRequest([(key, Edit(Append(call.mark, "", 99)))], 0, 1.0, Once(call.mark, b""))
+            request = TransactionRequest(
+                [(key, AtomicOperation(AppendAction(call.mark, "", 99)))], 0, 1.0, Once(call.mark, b"")
+            )
             members.append(Member(request, call.mark, 0))
             if self.random.random() < 0.5:
-                attempt = Attempt(call.mark, self.tick(), 0, self.now_ms)
+                attempt = TxnAttempt(call.mark, self.tick(), 0, self.now_ms)
                 self.go_on(self.coordinate([call], transaction.Transaction(request, attempt, propose, self.check)))
-        attempt = Attempt(b"group", self.tick(), 0, self.now_ms)
+        attempt = TxnAttempt(b"group", self.tick(), 0, self.now_ms)
         self.go_on(self.coordinate(calls, Group(members, attempt, propose, self.check)))
 
     async def coordinate(self, calls: list[Call], one: transaction.Transaction) -> None:
@@ -148,7 +152,7 @@ class World:
         if one.must_finish:
             await one.finish()
         if one.may_close:
-            await propose([(one.attempt.register, AllowExpiry(one.attempt.number))])
+            await propose([(one.attempt.record_key, AllowExpiry(one.attempt.number))])
 
     def go_on(self, work: Coroutine[Any, Any, Any], outcomes: list[Any] | None = None) -> None:
         try:
@@ -168,14 +172,14 @@ class World:
         for place in range(len(steps)):
             self.later(partial(deliver, place))
 
-    def apply(self, key: bytes, step: TransactionStep) -> Settled:
+    def apply(self, key: bytes, step: TransactionStep) -> ReadBackResult:
         base = self.records.get(key)
         if base is None or base.is_expired(self.now_ms):
             base = Record(1, 1, False, None)
         if key not in KEYS and (intent := intent_of(base)) is not None and self.random.random() < 0.5:
             self.go_on(transaction.resolve(intent.attempt, key, propose))
         self.records[key] = step.apply(base, ballot_of(self.now_ms, self.tick(), 0)) or base
-        return Settled(self.records[key], ())
+        return ReadBackResult(self.records[key], ())
 
 
 def has_an_order(calls: Sequence[Call]) -> bool:

@@ -18,28 +18,36 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from kvstore.cluster.model.changes import RENEW, Merge, Put, Settle
-from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Fence, Unavailable, Unknown, Written
-from kvstore.cluster.protocol.acceptor import Acceptor, Decision
+from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge, PutChange, ReadBack
+from kvstore.cluster.model.requests import (
+    ALWAYS,
+    Condition,
+    ConditionKind,
+    FencingToken,
+    ReplicasUnavailable,
+    Unknown,
+    WriteOk,
+)
+from kvstore.cluster.protocol.acceptor import Acceptor, AcceptorDecision
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,
     Change,
-    Held,
-    Outcome,
+    ChangeOutcome,
+    PeerRequest,
     PeerResult,
     Prepare,
-    Read,
+    ReadBackResult,
+    ReadRecord,
+    RecordReply,
     Refused,
-    Request,
-    Settled,
 )
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, Uncertain
+from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.protocol.quorum import Quorum, VoteResult
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
-from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest
-from kvstore.cluster.protocol.weak_write import Taken, WeakWrite
+from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest
+from kvstore.cluster.protocol.weak_write import WeakWrite, WriteAcknowledged
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import holds_back
 from kvstore.cluster.replica.barriers import Barriers
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
@@ -97,8 +105,8 @@ class Rules:
     records_the_floor: bool = True
     seals: bool = True
     settles_expiry: bool = True
-    put: type[Put] = Put
-    settle: type[Settle] = Settle
+    put: type[PutChange] = PutChange
+    settle: type[ReadBack] = ReadBack
     keeps_fenced_tombstones: bool = True
 
 
@@ -115,9 +123,9 @@ class Replica:
         self.is_touched = False
         self.accepts: dict[tuple[int, int], Accept] = {}  # every one that ever came, by ballot and next ballot
 
-    def handle(self, request: Request, acceptor: Acceptor | None = None) -> PeerResult:
-        if isinstance(request, Read):
-            return Held(self.state.record, False)
+    def handle(self, request: PeerRequest, acceptor: Acceptor | None = None) -> PeerResult:
+        if isinstance(request, ReadRecord):
+            return RecordReply(self.state.record, False)
         assert isinstance(request, Prepare | Accept)
         decision = self._decide(request, acceptor or self.rules.acceptor)
         record = decision.state.record
@@ -131,11 +139,11 @@ class Replica:
             self.keep(decision.displaced)
         return decision.reply
 
-    def _decide(self, request: Prepare | Accept, acceptor: Acceptor) -> Decision:
+    def _decide(self, request: Prepare | Accept, acceptor: Acceptor) -> AcceptorDecision:
         if isinstance(request, Prepare):
             return acceptor.prepare(self.state, request)
         self.accepts[request.record.ballot, request.next_ballot] = request
-        if (refusal := acceptor.sealed(self.state, request, self.gates.committed_ballot(0))) is not None:
+        if (refusal := acceptor.refuse_below_barrier(self.state, request, self.gates.committed_ballot(0))) is not None:
             return refusal
         return acceptor.accept(self.state, request)
 
@@ -262,29 +270,29 @@ class World:
         """What the wall clock of that node shows."""
         return self.walls[node] + self.delivered
 
-    def _put(self, node: int, value: str | None, condition: Condition = ALWAYS) -> Put:
+    def _put(self, node: int, value: str | None, condition: Condition = ALWAYS) -> PutChange:
         """The change of a write that `node` coordinates, or hands over to another."""
         moment = self._moment(node, value)
         now_ms = self.wall(node)
         return self.rules.put(_bytes(value), "", condition, moment, now_ms, self._fence())
 
-    def _fence(self) -> Fence | None:
+    def _fence(self) -> FencingToken | None:
         """That of a new holder, of the present one, or of one who does not know yet that it is none any more."""
         if not self.options.fenced or self.random.random() >= self.options.fenced:
             return None
         return self._some_fence()
 
-    def _readers_fence(self) -> Fence | None:
+    def _readers_fence(self) -> FencingToken | None:
         """The same for a read."""
         if not self.options.fenced_reads or self.random.random() >= self.options.fenced_reads:
             return None
         return self._some_fence()
 
-    def _some_fence(self) -> Fence:
+    def _some_fence(self) -> FencingToken:
         if not self.granted or self.random.random() < 0.4:
             self.granted += 1
-            return Fence(LOCK, self.granted)
-        return Fence(LOCK, self.random.randint(1, self.granted))
+            return FencingToken(LOCK, self.granted)
+        return FencingToken(LOCK, self.random.randint(1, self.granted))
 
     def _moment(self, node: int, value: str | None) -> int:
         """When the value expires."""
@@ -320,7 +328,7 @@ class World:
             KEY,
             change,
             majority=MAJORITY,
-            tick=lambda above: self.tick(node, above),
+            new_ballot=lambda above: self.tick(node, above),
             prepared=self.prepared[node],
             now_ms=lambda: self.wall(node),
             clock_offset_max_ms=WALLS_APART,
@@ -330,24 +338,24 @@ class World:
         finally:  # at its end, or when its node dies
             if proposer.sent is not None:
                 self.written.add(proposer.sent)
-                if isinstance(change, Put) and change.fence is not None:
+                if isinstance(change, PutChange) and change.fence is not None:
                     self.fence_of_write[proposer.sent] = change.fence.number
-        if isinstance(end, Chosen | Refuted) and end.record is not None:
+        if isinstance(end, Chosen | ChangeRejected) and end.record is not None:
             self.settled.add(end.record.version)
-        if isinstance(change, Put) and change.fence is not None and isinstance(end, Chosen | Refuted):
+        if isinstance(change, PutChange) and change.fence is not None and isinstance(end, Chosen | ChangeRejected):
             self._note_fence(change, change.fence.number, end)
         if isinstance(end, Chosen):
             return "ok", end.record
-        if isinstance(end, Refuted):
+        if isinstance(end, ChangeRejected):
             return "conflict", end.record
         if isinstance(end, Uncertain):
             return "unknown", None
         return ("fail" if proposer.sent is None else "unknown"), None
 
-    def _note_fence(self, change: Put, number: int, end: Chosen | Refuted) -> None:
+    def _note_fence(self, change: PutChange, number: int, end: Chosen | ChangeRejected) -> None:
         if isinstance(end, Chosen):
             self.fences_told.append((end.record.version, False, number))
-        elif end.record is not None and (seen := change.highest_seen(end.record)) > number:
+        elif end.record is not None and (seen := change.highest_fence_seen(end.record)) > number:
             self.fences_told.append((end.record.version, True, seen))
 
     def keeps_fences(self) -> bool:
@@ -365,7 +373,7 @@ class World:
             highest = max(highest, number)
         return all(_fence_of(replica.state.record) >= highest for replica in self.replicas)
 
-    def _read_fenced(self, node: int, fence: Fence) -> Generator[Any, Any, tuple[str, Any]]:
+    def _read_fenced(self, node: int, fence: FencingToken) -> Generator[Any, Any, tuple[str, Any]]:
         """Some node settles it for the reader, with its fence; a reader that is refused has read nothing."""
         change = self.rules.settle(now_ms=self.wall(node), fence=fence)
         outcome, record = yield from self._change(self.random.randrange(REPLICAS), change)
@@ -379,7 +387,7 @@ class World:
         self._saw(record)
         return "ok", record
 
-    def _read(self, node: int, fence: Fence | None = None) -> Generator[Any, Any, tuple[str, Any]]:
+    def _read(self, node: int, fence: FencingToken | None = None) -> Generator[Any, Any, tuple[str, Any]]:
         if fence is not None:
             return (yield from self._read_fenced(node, fence))
         others = [node_id for node_id in range(REPLICAS) if node_id != node]
@@ -392,7 +400,7 @@ class World:
         is_expired = record is not None and record.is_expired(self.wall(node))
         if not isinstance(end, Agreed) or (is_expired and self.rules.settles_expiry):
             primary = self.random.randrange(REPLICAS) if is_expired else node
-            outcome, record = yield from self._change(primary, Settle(now_ms=self.wall(node)))
+            outcome, record = yield from self._change(primary, ReadBack(now_ms=self.wall(node)))
             if outcome != "conflict":
                 return "fail", None
         elif is_expired:
@@ -417,13 +425,13 @@ class World:
         )
         try:
             end = yield from self._attempts(write.run(), node)
-            if write.must_be_kept and not isinstance(end, Taken):
+            if write.is_displaced and not isinstance(end, WriteAcknowledged):
                 self.replicas[node].keep(record)
         finally:  # at its end, or when its node dies
             under_way.discard(ballot)
-        if isinstance(end, Taken):
+        if isinstance(end, WriteAcknowledged):
             self.acknowledged.append(ballot)
-        elif write.must_be_kept:
+        elif write.is_displaced:
             pass
         elif not write.may_be_applied:
             return "fail", None
@@ -438,26 +446,26 @@ class World:
                 step = steps.send(answers)
             except StopIteration as end:
                 return end.value
-            attempts += isinstance(step, Pause)
+            attempts += isinstance(step, Backoff)
             if attempts >= ATTEMPTS:
                 steps.close()
                 return None
             if isinstance(step, Propose):
                 answers = yield from self._hand_over(self.random.randrange(REPLICAS), step)
             else:
-                answers = [] if isinstance(step, Pause) else (yield step)
+                answers = [] if isinstance(step, Backoff) else (yield step)
                 self._absorb(node, answers)
 
-    def _hand_over(self, node: int, step: Propose) -> Generator[Any, Any, Outcome]:
+    def _hand_over(self, node: int, step: Propose) -> Generator[Any, Any, ChangeOutcome]:
         """Some node proposes; its answer is lost now and then."""
         outcome, record = yield from self._change(node, step.change)
         if self.random.random() < self.options.loss or outcome == "unknown":
             return Unknown(step.needed, 0, (), None)
         if outcome == "fail":
-            return Unavailable(step.needed, 0, ())
+            return ReplicasUnavailable(step.needed, 0, ())
         if outcome == "ok":
-            return Written(record.version, MAJORITY, self._holders(record))
-        return Settled(record, self._holders(record))
+            return WriteOk(record.version, MAJORITY, self._holders(record))
+        return ReadBackResult(record, self._holders(record))
 
     def _holders(self, record: Record | None) -> tuple[str, ...]:
         """The replicas that hold it or something later; a proposer knows of a majority of them."""
@@ -578,7 +586,7 @@ class World:
             return
         node_ids = ask.node_ids or tuple(range(REPLICAS))
         talk.number += 1
-        grant = ask.request.grant
+        grant = ask.request.reply_type
         talk.grants = ask.grants or (lambda answer: type(answer) is grant)
         talk.quorum = Quorum(ask.needed, len(node_ids))
         talk.answers = []
@@ -709,7 +717,7 @@ class World:
         if isinstance(reply, Accepted):
             return
         if record.ballot > target.state.ballot:
-            self._alone(self._change(0, RENEW))  # a promise is in the way
+            self._alone(self._change(0, FORCED_READ_BACK))  # a promise is in the way
         elif record.weak and record.version > target.state.version:
             merge[record.version] = record
 

@@ -16,7 +16,7 @@ from aiohttp import hdrs
 from kvstore.api.error_mapping import rfc3339
 from kvstore.api.paths import KEYS, LIVE
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Fence
+from kvstore.cluster.model.requests import FencingToken
 from kvstore.server.auth.keyring import ROOT, Caller, Keyring
 from kvstore.server.auth.rights import Grant, Right, Span
 from kvstore.server.auth.tokens import SECRET
@@ -166,7 +166,7 @@ class AccessControl:
                 )
             raise refusal
 
-    def require(self, caller: Caller, right: Right, name: bytes, fence: Fence | None = None) -> None:
+    def require(self, caller: Caller, right: Right, name: bytes, fence: FencingToken | None = None) -> None:
         """Raises Problem unless he may do that with the key or name. A fence shuts others out, as its lock does."""
         if not caller.rights.allow(right, name):
             raise self.permission_denied(caller, Grant(right, name.decode()))

@@ -28,7 +28,7 @@ from contextlib import contextmanager
 from enum import Enum, auto
 from functools import lru_cache
 
-from kvstore.cluster.admission.controller import Admission
+from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import QueryParams
@@ -54,7 +54,7 @@ _ID = b"|request id|"
 class OverloadRejection(Exception):
     """There is too much to do for one more request of its kind."""
 
-    def __init__(self, wait_s: float = 0.0, admission: Admission | None = None) -> None:
+    def __init__(self, wait_s: float = 0.0, admission: AdmissionController | None = None) -> None:
         """wait_s: how long those of its kind take. admission: that of its kind, where that is full."""
         super().__init__()
         self.wait_s = wait_s
@@ -88,18 +88,18 @@ class OverloadController:
         """opened: how many connections there ever were."""
         self._requests_max = requests_max
         self.lag = LoopLagMonitor()
-        self.reads = Admission(lag_s=self._lag_s)
-        self.writes = Admission(
+        self.reads = AdmissionController(lag_s=self._lag_s)
+        self.writes = AdmissionController(
             lag_s=self._lag_s, bytes_in_flight=lambda: bodies.bytes_in_flight + bodies.bytes_expected
         )
         bodies.bytes_limit = lambda: self.writes.bytes_limit
-        self.locks = Admission(lag_s=self._lag_s)
-        self.kinds: Mapping[str, Admission] = {
+        self.locks = AdmissionController(lag_s=self._lag_s)
+        self.kinds: Mapping[str, AdmissionController] = {
             "read": self.reads,
             "write": self.writes,
             "lock": self.locks,
-            "page": Admission(target_s=LONG_TARGET_S, lag_s=self._lag_s),
-            "batch": Admission(target_s=LONG_TARGET_S, lag_s=self._lag_s),
+            "page": AdmissionController(target_s=LONG_TARGET_S, lag_s=self._lag_s),
+            "batch": AdmissionController(target_s=LONG_TARGET_S, lag_s=self._lag_s),
         }
         """What is long for one is short for another."""
         self.waiters = LockWaiters(min(WAITERS_MAX, int(connections_max * WAITERS_SHARE)), self.locks)
@@ -116,7 +116,7 @@ class OverloadController:
         """Of so many requests under way, those that don't only wait for a lock or a watch, or with their refusal."""
         return in_flight - self.waiters.count - self.rejection_delay.delayed_count - self.starting_watches
 
-    def admit(self, kind: str, in_flight: int, now_s: float) -> Admission | None:
+    def admit(self, kind: str, in_flight: int, now_s: float) -> AdmissionController | None:
         """Admit a request. Raises OverloadRejection."""
         if kind == VITAL:
             return None
@@ -137,21 +137,21 @@ class OverloadController:
             self.rejected["key"] += 1
             raise OverloadRejection(wait_s)
 
-    def check_deadline(self, admission: Admission, choice: QueryParams) -> None:
+    def check_deadline(self, admission: AdmissionController, choice: QueryParams) -> None:
         """Of a strong request for a key: raises OverloadRejection where it would probably miss it."""
         if admission not in (self.reads, self.writes) or choice.level is not Level.STRONG:
             return
         if not self.can_meet_deadline(admission, choice.timeout_s):
             raise OverloadRejection(admission.expected_s())
 
-    def can_meet_deadline(self, admission: Admission, timeout_s: float, count: int = 1) -> bool:
+    def can_meet_deadline(self, admission: AdmissionController, timeout_s: float, count: int = 1) -> bool:
         """Whether so many strong requests are likely to end in that time; counts them as refused where not."""
-        if admission.can_make(timeout_s):
+        if admission.can_finish_within(timeout_s):
             return True
         self.rejected["deadline"] += count
         return False
 
-    def rejects_again(self, admission: Admission, now_s: float) -> bool:
+    def rejects_again(self, admission: AdmissionController, now_s: float) -> bool:
         """Whether one more of a kind that was full is refused at once, too; counts it if so."""
         if self.rejection_delay.delay_s or not admission.is_full(now_s):
             return False
@@ -195,7 +195,7 @@ class HotKeys:
 class LockWaiters:
     """Those who wait for a lock here, and whether one more may."""
 
-    def __init__(self, count_max: int, admission: Admission) -> None:
+    def __init__(self, count_max: int, admission: AdmissionController) -> None:
         """admission: of requests about locks, of which who waits is none that is under way."""
         self.count_max = count_max
         self._admission = admission

@@ -20,8 +20,8 @@ from kvstore.api import limits
 from kvstore.api.size_limits import bytes_sent, check_transaction
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import Edit, Failed, Get
-from kvstore.cluster.model.requests import Found, ReadRequest
+from kvstore.cluster.model.operations import AtomicOperation, GetAction, OperationFailed
+from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
 from kvstore.cluster.transactions.outcomes import Once
 from kvstore.server.http.backend import NodeBackend, await_outcome
@@ -48,7 +48,7 @@ NO_WAIT_S = 0.01
 """A shorter wait is not taken off the timeout."""
 
 Sizes = dict[bytes, int]
-Edits = Sequence[tuple[bytes, Edit]]
+Edits = Sequence[tuple[bytes, AtomicOperation]]
 
 
 class ValueBudget:
@@ -93,27 +93,29 @@ class ValueBudget:
 
     async def reserve_transaction(
         self, visit: RequestContext, edits: Edits, once: Once | None
-    ) -> tuple[Failed | None, float]:
+    ) -> tuple[OperationFailed | None, float]:
         """Reserve for a transaction. Return the edit that exceeds a size limit, if any, and the seconds left."""
         began_s = monotonic()
         sent = bytes_sent(edit for _, edit in edits)
-        if once is not None and any(edit.action == Get() or getattr(edit.action, "tells_old", 0) for _, edit in edits):
+        if once is not None and any(
+            edit.action == GetAction() or getattr(edit.action, "returns_old", 0) for _, edit in edits
+        ):
             # A retry loads the values that were recorded with the first response, even if the keys are gone by now.
             record = once.register(min(key for key, _ in edits), visit.service.view.topology.partitions)
             sent += (await self._sizes(visit, (record,)))[record]
         if len(edits) == 1:
             return None, await self.reserve_key(visit, edits[0][0], sent)
         known = {key: self._backend.known_size(key) for key, _ in edits}
-        may_exceed = isinstance(check_transaction(edits, lambda _: self._value_bytes_max), Failed)
+        may_exceed = isinstance(check_transaction(edits, lambda _: self._value_bytes_max), OperationFailed)
         unknown = list(known.values()).count(None)
         if unknown and not may_exceed and self._try(visit, sent + sum(filter(None, known.values())), unknown):
             return None, visit.params.timeout_s
         sizes = await self._sizes(visit, known, quorum=may_exceed)
         read = check_transaction(edits, sizes.__getitem__)
-        if isinstance(read, Failed):
+        if isinstance(read, OperationFailed):
             sizes = await self._live_sizes(visit, known, began_s)
             read = check_transaction(edits, sizes.__getitem__)
-        if isinstance(read, Failed):
+        if isinstance(read, OperationFailed):
             return read, _left_s(visit, began_s)
         return None, await self.reserve(visit, sent + max(read, sum(sizes.values())), began_s)
 
@@ -159,7 +161,7 @@ class ValueBudget:
                     raise _busy()
                 left_s = await self.reserve(visit, entry.size, began_s)
                 read = ReadRequest(key, Level.STRONG, service.view.topology.majority, left_s)
-                if not isinstance(found := await await_outcome(self._backend.begin_read, read), Found):
+                if not isinstance(found := await await_outcome(self._backend.begin_read, read), ReadOk):
                     raise _busy()
                 sizes[key] = 0 if found.record is None else len(found.record.value or b"")
         return sizes

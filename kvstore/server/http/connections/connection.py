@@ -22,7 +22,7 @@ from typing import Any, cast
 import structlog
 from aiohttp import hdrs, web
 
-from kvstore.cluster.runtime.tasks import safely
+from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.server.http.access.guard import HEADERS_MAX, LINE_BYTES_MAX, reason
 from kvstore.server.http.connections.header_cache import HeaderCache
 from kvstore.server.http.pipeline.context import ClientInfo, Dispatcher
@@ -64,14 +64,14 @@ class WaitingClient:
         self._is_over = False
 
     @property
-    def is_here(self) -> bool:
+    def is_connected(self) -> bool:
         """Whether it would still get an answer, as far as this node can tell."""
         transport = self._connection.transport
         return not self._is_over and transport is not None and not transport.is_closing()
 
-    def when_gone(self, callback: Callable[[], None]) -> None:
+    def on_disconnect(self, callback: Callable[[], None]) -> None:
         """Calls back once when the connection ends; at once if it has, or if the request is answered."""
-        if self.is_here:
+        if self.is_connected:
             self._callbacks.append(callback)
         else:
             callback()
@@ -82,7 +82,7 @@ class WaitingClient:
         callbacks = self._callbacks
         self._callbacks = []
         for callback in callbacks:
-            safely(callback)
+            call_safely(callback)
 
     def answered(self) -> None:
         """The request is over: nobody is to be told anything of it."""

@@ -20,18 +20,28 @@ from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.api.paths import value_members
 from kvstore.api.validation import bad
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import Add, Append, Edit, Edited, Failed, Get, Set, Touch, fits_request_log
+from kvstore.cluster.model.operations import (
+    AddAction,
+    AppendAction,
+    AtomicOperation,
+    GetAction,
+    OperationFailed,
+    OperationResult,
+    SetAction,
+    TouchAction,
+    fits_request_log,
+)
 from kvstore.cluster.model.requests import (
-    BadFence,
     Condition,
     Conflict,
-    Found,
+    InvalidFence,
     NoDiskSpace,
+    ReadOk,
     ReadRequest,
-    Unavailable,
+    ReplicasUnavailable,
     Unknown,
 )
-from kvstore.cluster.protocol.retries import KEPT_MS
+from kvstore.cluster.protocol.retries import RETENTION_MS
 from kvstore.cluster.transactions.outcomes import (
     Ended,
     NameReused,
@@ -65,7 +75,7 @@ from kvstore.storage.ballot import version_text
 from kvstore.storage.request_log import RequestId
 
 Members = dict[str, Any]
-_OPERATIONS = {Set: b"set", Add: b"add", Append: b"append", Touch: b"touch"}
+_OPERATIONS = {SetAction: b"set", AddAction: b"add", AppendAction: b"append", TouchAction: b"touch"}
 
 
 async def incr(visit: RequestContext) -> Response:
@@ -77,29 +87,29 @@ async def incr(visit: RequestContext) -> Response:
 
 async def append(visit: RequestContext) -> Response:
     """POST."""
-    return await write(visit, Append(*await _value(visit), visit.service.value_bytes_max))
+    return await write(visit, AppendAction(*await _value(visit), visit.service.value_bytes_max))
 
 
 async def touch(visit: RequestContext) -> Response:
     """POST."""
     await visit.read_body(0)
-    return await write(visit, Touch())
+    return await write(visit, TouchAction())
 
 
 async def getset(visit: RequestContext) -> Response:
     """POST."""
-    return await write(visit, Set(*await _value(visit), visit.params.keep_ttl, tells_old=True))
+    return await write(visit, SetAction(*await _value(visit), visit.params.keep_ttl, returns_old=True))
 
 
 async def put(visit: RequestContext) -> Response:
     """Replay a PUT. kv.py serves its first run."""
-    return await write(visit, Set(*await _value(visit), visit.params.keep_ttl))
+    return await write(visit, SetAction(*await _value(visit), visit.params.keep_ttl))
 
 
 async def delete(visit: RequestContext) -> Response:
     """Replay a DELETE. kv.py serves its first run."""
     await visit.read_body(0)
-    return await write(visit, Set(None))
+    return await write(visit, SetAction(None))
 
 
 async def _value(visit: RequestContext) -> tuple[bytes, str]:
@@ -110,20 +120,22 @@ async def _value(visit: RequestContext) -> tuple[bytes, str]:
     return await visit.read_body(visit.value_bytes_max), content_type
 
 
-async def write(visit: RequestContext, action: Set | Add | Append | Touch) -> Response:
+async def write(visit: RequestContext, action: SetAction | AddAction | AppendAction | TouchAction) -> Response:
     """Does that to the key in the path, on the conditions of the headers."""
     key = visit.name
     headers = visit.request.headers
     choice = visit.params
     condition, narrower = write_condition(headers, choice.level)
-    edit = Edit(action, condition, None, fence_from_headers(headers, choice.level, is_read=False), choice.ttl_ms)
+    edit = AtomicOperation(
+        action, condition, None, fence_from_headers(headers, choice.level, is_read=False), choice.ttl_ms
+    )
     request = _request_id_of(visit, action) if narrower is None else None
     fingerprints = None if request else atomic_writes.fingerprints_of_write(visit, key, edit, narrower)
-    if not ((fingerprints or request) and isinstance(action, Set)):
+    if not ((fingerprints or request) and isinstance(action, SetAction)):
         validation.require_strong("change that depends on the value", choice.level, "written")
     if narrower is not None and not visit.is_replay_only:
         condition = await _narrowed(visit, narrower)
-    edit = replace(edit, condition=condition, turn=queue_ticket_from_headers(headers) or 0, request=request)
+    edit = replace(edit, condition=condition, queue_ticket=queue_ticket_from_headers(headers) or 0, request_id=request)
     try:
         (result,), ended = await transact(visit, [(key, edit)], fingerprints)
     except Problem as refusal:
@@ -132,35 +144,39 @@ async def write(visit: RequestContext, action: Set | Add | Append | Touch) -> Re
         (result,), ended = await _getset_as_transaction(visit, edit, request)
     told = members_of(key, edit, result)
     told |= {"consistency": Level.STRONG, "acks": len(ended.replicas), "replicas": visit.service.view.topology.n}
-    etag = "" if action == Set(None) else f'ETag: "{told["version"]}"\r\n'
+    etag = "" if action == SetAction(None) else f'ETag: "{told["version"]}"\r\n'
     return json_response(told, headers=etag + header_lines(visit, ended))
 
 
 def _is_getset(action: object) -> bool:
-    return isinstance(action, Set) and action.tells_old
+    return isinstance(action, SetAction) and action.returns_old
 
 
-def _request_id_of(visit: RequestContext, action: Set | Add | Append | Touch) -> RequestId | None:
+def _request_id_of(
+    visit: RequestContext, action: SetAction | AddAction | AppendAction | TouchAction
+) -> RequestId | None:
     """Return the request id of the write, or None if it has none or must run as a transaction."""
-    if isinstance(action, Set) and action.tells_old:
+    if isinstance(action, SetAction) and action.returns_old:
         # A large value usually replaces a large one. Every attempt has the same body, so all choose the same path.
         is_small = fits_request_log(action.value, action.content_type)
         return batches.request_id_of(visit, b"getset", action.value) if is_small else None
-    operand = action.by.encode() if isinstance(action, Add) else getattr(action, "value", None)
+    operand = action.by.encode() if isinstance(action, AddAction) else getattr(action, "value", None)
     return batches.request_id_of(visit, _OPERATIONS[type(action)], operand)
 
 
-async def _getset_as_transaction(visit: RequestContext, edit: Edit, request: RequestId) -> tuple[list[Edited], Ended]:
+async def _getset_as_transaction(
+    visit: RequestContext, edit: AtomicOperation, request: RequestId
+) -> tuple[list[OperationResult], Ended]:
     """Run a getset that was refused because the previous value does not fit the key's request log.
 
     That refusal is logged, so every attempt of the request ends up here. The transaction's idempotency record then
     ensures that only one of them is applied, and stores the previous value outside the key's record.
     """
     visit.has_idempotency_record = False
-    if visit.service.wall_ms() - request.created_ms > KEPT_MS:  # The log can outlive the idempotency record.
+    if visit.service.wall_ms() - request.created_ms > RETENTION_MS:  # The log can outlive the idempotency record.
         raise failure_problem(Unknown(visit.params.writes_needed, 0, (), None), "written")
     left_s = visit.params.timeout_s - (monotonic() - visit.started_s)
-    edit = replace(edit, request=None)
+    edit = replace(edit, request_id=None)
     fingerprints = atomic_writes.fingerprints_of_write(visit, visit.name, edit, None)
     return await transact(visit, [(visit.name, edit)], fingerprints, timeout_s=left_s)
 
@@ -169,19 +185,19 @@ async def _narrowed(visit: RequestContext, asked: Preconditions) -> Condition:
     """The version that is there, if it is one of those asked for."""
     read = ReadRequest(visit.name, Level.STRONG, visit.service.view.topology.majority, visit.params.timeout_s)
     found = await await_outcome(visit.service.backend.begin_read, read)
-    if not isinstance(found, Found):
-        raise failure_problem(Unavailable(read.needed, 0, ()), "written")
+    if not isinstance(found, ReadOk):
+        raise failure_problem(ReplicasUnavailable(read.needed, 0, ()), "written")
     version = found.record.version if found.record is not None and found.record.value is not None else None
     return retry_condition(asked, Conflict(version, 0, ())) or NEVER
 
 
 async def transact(
     visit: RequestContext,
-    edits: Sequence[tuple[bytes, Edit]],
+    edits: Sequence[tuple[bytes, AtomicOperation]],
     fingerprints: Fingerprints | None,
     places: Sequence[Members] = ({},),
     timeout_s: float = inf,
-) -> tuple[list[Edited], Ended]:
+) -> tuple[list[OperationResult], Ended]:
     """The result of each edit. places: what a refusal says of where each stands. Raises Problem."""
     sessions.attach(visit)
     is_optional = visit.params.idempotency == "auto"
@@ -210,12 +226,12 @@ async def transact(
         case NoDiskSpace() if is_optional and request.only_deletes:
             raise bad("idempotency", "there is no room to remember it, while a deletion needs none; send it without")
         case failure:
-            done = verb_of(edit for _, edit in edits) if isinstance(failure, BadFence) else "written"
+            done = verb_of(edit for _, edit in edits) if isinstance(failure, InvalidFence) else "written"
             problem = failure_problem(failure, done, unknown_advice=batches.ASK_AGAIN if once else READ_BEFORE_RETRY)
             problem.receipt = _receipt(visit, getattr(failure, "replicas", ()))
             raise problem
-    if isinstance(answer, Failed):
-        raise _refusal(visit, edits, answer, ended, places[answer.place])
+    if isinstance(answer, OperationFailed):
+        raise _refusal(visit, edits, answer, ended, places[answer.index])
     if visit.session is not None:
         for (key, _), result in zip(edits, answer.results, strict=True):
             visit.session.note(key, result.version)
@@ -223,14 +239,14 @@ async def transact(
 
 
 def _refusal(
-    visit: RequestContext, edits: atomic_writes.Edits, failed: Failed, ended: Ended, place: Members
+    visit: RequestContext, edits: atomic_writes.Edits, failed: OperationFailed, ended: Ended, place: Members
 ) -> Problem:
-    why = failed.why
-    problem = Problem.from_error(refusal_of_edit(edits[failed.place][1], why, verb_of(edit for _, edit in edits)))
+    why = failed.reason
+    problem = Problem.from_error(refusal_of_edit(edits[failed.index][1], why, verb_of(edit for _, edit in edits)))
     problem.receipt = _receipt(visit, ended.replicas)
     problem.headers = REPLAYED * ended.is_replay
-    if isinstance(why, Conflict) and why.turn:
-        place = place | {"turn": why.turn}
+    if isinstance(why, Conflict) and why.queue_ticket:
+        place = place | {"turn": why.queue_ticket}
         visit.has_waited = True
     problem.fields = {**problem.fields, **place}
     return problem
@@ -245,7 +261,7 @@ def _receipt(visit: RequestContext, replicas: Sequence[str]) -> str:
     return format_receipt(visit.service.view, Level.STRONG, visit.params.writes_needed, len(replicas), replicas)
 
 
-def members_of(key: bytes, edit: Edit, result: Edited) -> Members:
+def members_of(key: bytes, edit: AtomicOperation, result: OperationResult) -> Members:
     """What is told of it. Expiry is a moment, so that the answer to a repetition is the first one, and still true."""
     told: Members = {"key": key.decode(), "version": version_text(result.version)}
     found: Members | None = None
@@ -253,13 +269,13 @@ def members_of(key: bytes, edit: Edit, result: Edited) -> Members:
         found = {"version": version_text(record.version), "content_type": record.content_type}
         found |= value_members(record.value or b"") | _expiry(record.expires_at_ms)
     match edit.action:
-        case Get():
+        case GetAction():
             return told | (found or {"version": None})
-        case Set(tells_old=True):
+        case SetAction(returns_old=True):
             told["old"] = found
-        case Add() if found is not None:
+        case AddAction() if found is not None:
             told["value"] = Raw(found["value"])
-        case Append():
+        case AppendAction():
             told["size"] = result.size
     return told | _expiry(result.expires_at_ms)
 

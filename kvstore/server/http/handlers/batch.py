@@ -33,13 +33,13 @@ from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.requests import (
     ALWAYS,
     Condition,
-    Fence,
-    Found,
-    Overloaded,
+    FencingToken,
+    NodeOverloaded,
+    ReadOk,
     ReadRequest,
+    WriteOk,
     WriteOutcomes,
     WriteRequest,
-    Written,
 )
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.auth.keyring import Caller
@@ -177,7 +177,7 @@ def condition_in(operation: BatchOperation) -> Condition:
         raise bad("if_match", f"{fault}; send the one that was read, or *") from None
 
 
-def fence_in(operation: BatchOperation, level: Level) -> Fence | None:
+def fence_in(operation: BatchOperation, level: Level) -> FencingToken | None:
     """Its fence, if it has one."""
     if operation.fence is UNSET:
         return None
@@ -373,7 +373,7 @@ class BatchRun:
 
         overload = self._service.overload
         if not overload.can_meet_deadline(overload.writes, left_s, len(some)):
-            refusal = Overloaded(overload.writes.expected_s())
+            refusal = NodeOverloaded(overload.writes.expected_s())
             on_outcomes([(place, refusal) for place in range(len(some))])
             return
         try:
@@ -390,7 +390,7 @@ class BatchRun:
         overload = self._service.overload
         admission = overload.reads if isinstance(request, ReadRequest) else overload.writes
         if request.level is Level.STRONG and not overload.can_meet_deadline(admission, request.timeout_s):
-            on_outcome(Overloaded(admission.expected_s()))
+            on_outcome(NodeOverloaded(admission.expected_s()))
             return
         try:
             if isinstance(request, ReadRequest):
@@ -431,13 +431,13 @@ class BatchRun:
     # -- what became of one ------------------------------------------------------------------------------------------
 
     def _result(self, request: Request, outcome: Any) -> Result:
-        if type(outcome) is Written:
+        if type(outcome) is WriteOk:
             version = version_text(outcome.version)
             told: Result = {"status": 200, "key": request.key.decode(), "version": version, "acks": outcome.acks}
             return told | {"hinted": 1} if outcome.hinted else told
         is_read = isinstance(request, ReadRequest)
         try:
-            if isinstance(request, ReadRequest) and isinstance(outcome, Found):
+            if isinstance(request, ReadRequest) and isinstance(outcome, ReadOk):
                 return self._found(request, outcome)
             raise key_problem(self._service.view, request, outcome)
         except Exception as error:
@@ -454,7 +454,7 @@ class BatchRun:
     def _log_fault(self, request: Request, fault: Exception) -> None:
         log.error("batch operation failed", request_id=self._request_id, key=escape_key(request.key), exc_info=fault)
 
-    def _found(self, request: ReadRequest, outcome: Found) -> Result:
+    def _found(self, request: ReadRequest, outcome: ReadOk) -> Result:
         record = outcome.record
         if record is None or record.value is None:
             raise Problem("not-found", "The key has no value.", outcome="none")

@@ -12,21 +12,21 @@ from kvstore.api.error_mapping import expires_in_s
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.paths import value_members
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import Set
+from kvstore.cluster.model.operations import SetAction
 from kvstore.cluster.model.requests import (
     Condition,
     Conflict,
-    Fence,
     FencedReadOutcome,
-    Found,
-    Listed,
+    FencingToken,
+    ListOk,
     ListRequest,
-    Overloaded,
+    NodeOverloaded,
+    ReadOk,
     ReadRequest,
     VersionMissing,
+    WriteOk,
     WriteOutcome,
     WriteRequest,
-    Written,
 )
 from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
 from kvstore.server.auth.rights import Right
@@ -94,7 +94,7 @@ class _Asked(NamedTuple):
     condition: Condition
     narrower: Preconditions | None
     """See write_condition()."""
-    fence: Fence | None
+    fence: FencingToken | None
     content_type: str
     turn: int | None
 
@@ -193,7 +193,7 @@ class KeyValue:
             choice = visit.params
         if choice.keep_ttl or (has_key and request is None):
             visit.body = value or b""
-            visit.run_in_task(atomic_operations.write(visit, Set(value, content_type, choice.keep_ttl)))
+            visit.run_in_task(atomic_operations.write(visit, SetAction(value, content_type, choice.keep_ttl)))
             return
         level = choice.level
         needed = choice.writes_needed
@@ -242,17 +242,17 @@ class KeyValue:
     def _written(self, visit: RequestContext, wanted: WriteRequest, outcome: WriteOutcome) -> Response:
         level = wanted.level
         view = self._view
-        if not isinstance(outcome, Written):
+        if not isinstance(outcome, WriteOk):
             problem = key_problem(view, wanted, outcome)
-            visit.has_idempotency_record = wanted.request is not None and isinstance(outcome, Conflict)
-            if isinstance(outcome, Overloaded) and not wanted.condition.kind:
+            visit.has_idempotency_record = wanted.request_id is not None and isinstance(outcome, Conflict)
+            if isinstance(outcome, NodeOverloaded) and not wanted.condition.kind:
                 self._service.overload.hot_keys.record_rejection(wanted.key, outcome.retry_after_s, wanted.timeout_s)
-            if isinstance(outcome, Conflict) and outcome.turn:
+            if isinstance(outcome, Conflict) and outcome.queue_ticket:
                 if len(visit.client.queue_tickets) >= TURNS_MAX:
                     visit.client.queue_tickets.clear()
-                visit.client.queue_tickets[wanted.key] = outcome.turn
+                visit.client.queue_tickets[wanted.key] = outcome.queue_ticket
                 visit.has_waited = True
-                problem.fields = {**problem.fields, "turn": outcome.turn}
+                problem.fields = {**problem.fields, "turn": outcome.queue_ticket}
             raise problem
         if visit.session is not None:
             visit.session.note(wanted.key, outcome.version)
@@ -267,7 +267,7 @@ class KeyValue:
     def _told(
         self, visit: RequestContext, wanted: ReadRequest, condition: Preconditions | None, found: FencedReadOutcome
     ) -> Response:
-        if not isinstance(found, Found):
+        if not isinstance(found, ReadOk):
             if isinstance(found, VersionMissing):
                 raise version_lost_problem(self._view, wanted, found, has_session=visit.session is not None)
             raise key_problem(self._view, wanted, found)
@@ -363,7 +363,7 @@ async def readable_page(visit: RequestContext, after: bytes, limit: int) -> tupl
         nonlocal told
         wanted = ListRequest(prefix, after or None, limit, choice.values, level, needed, timeout_s)
         outcome = await service.backend.list(wanted)
-        if not isinstance(outcome, Listed):
+        if not isinstance(outcome, ListOk):
             raise key_problem(service.view, wanted, outcome)
         told = format_receipt(service.view, level, needed, outcome.acks, outcome.replicas)
         return [(entry.key, entry) for entry in outcome.entries], outcome.next_after

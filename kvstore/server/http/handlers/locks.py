@@ -18,8 +18,8 @@ from kvstore.api.durations import duration_text
 from kvstore.api.error_mapping import lock_held, lock_lost, rfc3339
 from kvstore.api.validation import bad
 from kvstore.cluster.model.locks import outcomes
-from kvstore.cluster.model.locks.state import Wish, token_digest
-from kvstore.cluster.model.locks.vote import Decision, Voted
+from kvstore.cluster.model.locks.state import LockRequest, token_digest
+from kvstore.cluster.model.locks.vote import VoteDecision, VoteOutcome
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.access.authorization import Page, fetch_permitted_page
@@ -76,20 +76,20 @@ class Leases:
     holder: str
     fence: str
     """How its holder is called, and its fence."""
-    shown: Callable[[outcomes.LockShown], Members]
+    shown: Callable[[outcomes.LockStatus], Members]
 
     async def take(self, visit: RequestContext) -> Response:
         """POST: takes the lease, if need be after waiting as long as its client chose."""
         asked = await visit.read_json(bodies.LOCK_BODY_BYTES_MAX, self.parse)
         token = bodies.new_token(visit.request.headers)
-        wish = Wish(asked.owner, token_digest(token), asked.ttl_ms, asked.permits)
+        wish = LockRequest(asked.owner, token_digest(token), asked.ttl_ms, asked.permits)
         visit.has_waited = asked.wait_s > 0
         if visit.has_waited and visit.is_call:
             raise bad("wait", "a call of a shared request cannot wait; send it as a request of its own")
         with track_client(cast(ServerConnection, visit.client.connection), visit.has_waited) as client:
             outcome = await self._acquire(visit, wish, asked.wait_s, client)
             try:
-                if not client.is_here:
+                if not client.is_connected:
                     raise ConnectionResetError("the client has gone")
                 visit.reauthenticate()
             except (ConnectionResetError, Problem):  # nobody will hear of this grant, so it is not left to run out
@@ -107,7 +107,7 @@ class Leases:
         """PUT: begins the lease of the token in the body anew."""
         token = await visit.read_json(bodies.LOCK_BODY_BYTES_MAX, bodies.parse_token)
         outcome = await visit.service.locks.renew(visit.name, token_digest(token), visit.params.timeout_s)
-        if isinstance(outcome, outcomes.LockLost):
+        if isinstance(outcome, outcomes.LockNotHeld):
             raise lock_lost()
         if not isinstance(outcome, outcomes.LockGranted):
             raise failure_problem(outcome, "changed", unknown_advice=RENEW_UNKNOWN)
@@ -118,7 +118,7 @@ class Leases:
         token = bodies.token_from_header(visit.request.headers)
         await visit.read_body(0)
         outcome = await visit.service.locks.release(visit.name, token_digest(token), visit.params.timeout_s)
-        if isinstance(outcome, outcomes.LockLost):
+        if isinstance(outcome, outcomes.LockNotHeld):
             raise lock_lost()
         if not isinstance(outcome, outcomes.LockReleased):
             raise failure_problem(outcome, "changed", unknown_advice=RELEASE_UNKNOWN)
@@ -127,7 +127,7 @@ class Leases:
     async def show(self, visit: RequestContext) -> Response:
         """GET and HEAD: the lease as it stands."""
         outcome = await visit.service.locks.show(visit.name, visit.params.timeout_s)
-        if not isinstance(outcome, outcomes.LockShown):
+        if not isinstance(outcome, outcomes.LockStatus):
             raise failure_problem(outcome, "read")
         if not outcome.holders:
             raise Problem("not-held", "Nobody holds it now.", outcome="none", fence=outcome.fence)
@@ -137,9 +137,9 @@ class Leases:
         """GET and HEAD of all."""
         choice = visit.params
 
-        async def fetch(prefix: bytes, limit: int) -> Page[outcomes.LockShown]:
+        async def fetch(prefix: bytes, limit: int) -> Page[outcomes.LockStatus]:
             held = await visit.service.locks.list_held(prefix.decode(), choice.after or None, limit, choice.timeout_s)
-            if not isinstance(held, outcomes.LocksListed):
+            if not isinstance(held, outcomes.LockList):
                 raise failure_problem(held, "read")
             return [(lock.name.encode(), lock) for lock in held.locks], (held.next_after or "").encode() or None
 
@@ -155,7 +155,7 @@ class Leases:
         return {"name": name, self.holder: grant.owner, **told}
 
     async def _acquire(
-        self, visit: RequestContext, wish: Wish, wait_s: float, client: WaitingClient
+        self, visit: RequestContext, wish: LockRequest, wait_s: float, client: WaitingClient
     ) -> outcomes.AcquireOutcome:
         timeout_s = visit.params.timeout_s
         now_s = asyncio.get_running_loop().time
@@ -193,7 +193,7 @@ def _grant_unknown(ttl_ms: int) -> str:
     )
 
 
-def _lease(holder: outcomes.HolderShown) -> Members:
+def _lease(holder: outcomes.HolderStatus) -> Members:
     """How long it lasts; `expires_in` in whole tenths, rounded down, null where the node that watches was not heard."""
     left_s = None if holder.left_s is None else int(holder.left_s * 10) / 10
     return {"lease": duration_text(holder.ttl_ms / 1000), "expires_in": left_s}
@@ -202,14 +202,14 @@ def _lease(holder: outcomes.HolderShown) -> Members:
 # -- locks, and semaphores, which are locks with more than one permit --------------------------------------------------
 
 
-def _lock(lock: outcomes.LockShown) -> Members:
+def _lock(lock: outcomes.LockStatus) -> Members:
     first = lock.holders[0]
     holders = [{"owner": one.owner, "fence": one.fence, **_lease(one)} for one in lock.holders]
     told = {"waiters": lock.waiters, "permits": lock.permits, "holders": holders}
     return {"name": lock.name, "holder": first.owner, "fence": lock.fence, **_lease(first), **told}
 
 
-def _detailed(now_ms: int, lock: outcomes.LockShown) -> Members:
+def _detailed(now_ms: int, lock: outcomes.LockStatus) -> Members:
     """With who waits, and for how long all that has lasted: a fence is the time of its grant, or later."""
 
     def seconds_since(then_ms: int) -> float:
@@ -228,7 +228,7 @@ LOCKS = Leases(bodies.parse_acquire, "owner", "fence", _lock)
 # -- elections of one leader at a time ---------------------------------------------------------------------------------
 
 
-def _leader(lock: outcomes.LockShown) -> Members:
+def _leader(lock: outcomes.LockStatus) -> Members:
     if lock.permits > 1:
         detail = f"The lock of this name is held with {lock.permits} permits, so nobody leads by it."
         raise Problem("not-held", detail, outcome="none", permits=lock.permits)
@@ -247,7 +247,7 @@ async def propose_in_vote(visit: RequestContext) -> Response:
     """POST: 201 where this proposal decided the vote, 200 where it was decided before."""
     proposal = await visit.read_json(bodies.VOTE_BODY_BYTES_MAX, bodies.parse_proposal)
     outcome = await visit.service.locks.propose(visit.name, proposal, visit.params.timeout_s)
-    if not isinstance(outcome, Voted):
+    if not isinstance(outcome, VoteOutcome):
         raise failure_problem(outcome, "changed", unknown_advice=PROPOSE_UNKNOWN)
     return json_response(_decided(visit.name, outcome.decision), 201 if outcome.is_new else 200)
 
@@ -257,12 +257,12 @@ async def show_vote(visit: RequestContext) -> Response:
     outcome = await visit.service.locks.decision(visit.name, visit.params.timeout_s)
     if outcome is None:
         raise Problem("not-found", "The vote is not decided yet: nobody has proposed anything.", outcome="none")
-    if not isinstance(outcome, Decision):
+    if not isinstance(outcome, VoteDecision):
         raise failure_problem(outcome, "read")
     return json_response(_decided(visit.name, outcome))
 
 
-def _decided(name: str, decision: Decision) -> Members:
+def _decided(name: str, decision: VoteDecision) -> Members:
     winner = decision.winner
     return {
         "name": name,

@@ -11,10 +11,10 @@ from msgspec import Meta, MsgspecError, Struct
 from kvstore.api import validation
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.api.snapshot_pages import Page
-from kvstore.cluster.model.intents import DECISIONS, decision_of
-from kvstore.cluster.model.keys import KEY_BYTES_MAX, REGISTER, TOKENS_KEY
+from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, txn_record_of
+from kvstore.cluster.model.keys import KEY_BYTES_MAX, REGISTER_PREFIX, TOKENS_KEY
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
-from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Entry, Mark
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.cluster.snapshots.errors import Refusal, TooFew
 from kvstore.cluster.snapshots.restore import LOCKS, STEP_S, VOTES, Part
 from kvstore.cluster.snapshots.service import Gone
@@ -48,7 +48,7 @@ async def read(visit: RequestContext) -> Response:
     with _reading():
         page, absent = await visit.service.backend.snapshots.page(visit.name, place.after)
     lacks = [f"weak writes that only {name} had, which did not take part" for name in absent]
-    if (mark := page.records.get(RESTORE_KEY)) and not Mark.decode(mark.value).is_done:
+    if (mark := page.records.get(RESTORE_KEY)) and not RestoreMarker.decode(mark.value).is_done:
         lacks.append("the keys that an unfinished restore had not written yet")
     shown: tuple[bytes, ...] = ()
     for right, what, prefixes in REGISTERS:
@@ -56,14 +56,16 @@ async def read(visit: RequestContext) -> Response:
             shown += prefixes
         elif any(key.startswith(prefixes) for key in page.records):
             lacks.append(f"{what}, for which its token needs `--allow {right}`")
-    entries = [Entry.of(key, record) for key, record in page.records.items() if _is_shown(key, record, shown)]
+    entries = [
+        SnapshotEntry.from_record(key, record) for key, record in page.records.items() if _is_shown(key, record, shown)
+    ]
     return json_response(Page(entries, page.last, sum(one.value is not None for one in page.records.values()), lacks))
 
 
 def _is_shown(key: bytes, record: Record, registers: tuple[bytes, ...]) -> bool:
-    if not key.startswith(REGISTER):
+    if not key.startswith(REGISTER_PREFIX):
         return record.value is not None or record.fences is not None
-    return decision_of(record).is_needed if key.startswith(DECISIONS) else key.startswith(registers)
+    return txn_record_of(record).has_open_intents if key.startswith(TXN_RECORD_PREFIX) else key.startswith(registers)
 
 
 async def drop(visit: RequestContext) -> Response:
@@ -132,15 +134,15 @@ def _check(part: Part, value_bytes_max: int) -> list[tokens.Token]:
     """Raises KvstoreError for what no application could have written here; the tokens in it."""
     if part.is_last and part.entries:  # it may be refused at its very end, which must mean that nothing was written
         raise validation.bad("entries", "the last part has none; send them in one before it")
-    largest = max([part.value_bytes, *(len(one.value or b"") for one in part.entries if one.is_value)])
+    largest = max([part.value_bytes, *(len(one.value or b"") for one in part.entries if one.is_user_value)])
     if largest > value_bytes_max:
         detail = f"The backup has a value of {largest:,} bytes: raise --value-bytes-max. {_meaning_of_refusal(part)}."
         raise Problem("too-large", detail, limit=value_bytes_max)
     for entry in part.entries:
-        validation.key(entry.key.removeprefix(REGISTER))
+        validation.key(entry.key.removeprefix(REGISTER_PREFIX))
         for name in entry.fences or ():
             validation.lock_name(name.encode())
-    for kind in {one.content_type for one in part.entries if one.content_type or one.is_value}:
+    for kind in {one.content_type for one in part.entries if one.content_type or one.is_user_value}:
         validation.content_type(kind)
     try:
         return tokens.decode(next((one.value for one in part.entries if one.key == TOKENS_KEY), None))

@@ -117,7 +117,7 @@ def _table(visit: RequestContext, done: str, unknown: str = "") -> Iterator[Regi
     try:
         yield visit.service.backend.register(TOKENS_KEY)
     except RegisterError as error:
-        raise failure_problem(cast(Failure, error.why), done, unknown_advice=unknown) from None
+        raise failure_problem(cast(Failure, error.reason), done, unknown_advice=unknown) from None
 
 
 def _shown(token: Token, now_ms: int) -> dict[str, object]:

@@ -10,7 +10,7 @@ from kvstore.api.operation_json import TxnBody, TxnComparison, TxnOperation
 from kvstore.api.size_limits import bytes_sent, check_sent
 from kvstore.api.validation import bad
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import Add, Append, Edit, Get, Set, Touch
+from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, SetAction, TouchAction
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.rights import Right
@@ -37,44 +37,46 @@ _FIELDS = {
 _NOT_FOR = {op: tuple(sorted(set().union(*_FIELDS.values()) - set(own))) for op, own in _FIELDS.items()}
 
 
-def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> Edit:
+def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> AtomicOperation:
     if [comparison.version, comparison.exists, comparison.value, comparison.value_base64].count(UNSET) != 3:
         raise bad("compare", "each has one of version, exists, value and value_base64")
     if comparison.exists is not UNSET or comparison.version is None:
-        return Edit(None, IF_EXISTS if comparison.exists is True else IF_ABSENT)
+        return AtomicOperation(None, IF_EXISTS if comparison.exists is True else IF_ABSENT)
     if comparison.version is UNSET:
-        return Edit(None, ALWAYS, value_in(comparison.value, comparison.value_base64, value_bytes_max))
+        return AtomicOperation(None, ALWAYS, value_in(comparison.value, comparison.value_base64, value_bytes_max))
     try:
-        return Edit(None, parse_if_match(comparison.version))
+        return AtomicOperation(None, parse_if_match(comparison.version))
     except ValueError as wrong:
         raise bad("version", f"{wrong}; send the one that was read") from None
 
 
-def _parse_operation(operation: TxnOperation, value_bytes_max: int) -> Edit:
+def _parse_operation(operation: TxnOperation, value_bytes_max: int) -> AtomicOperation:
     refuse_fields(operation, _NOT_FOR[operation.op])
     ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl, may_be_never=operation.op == "touch")
     action = _parse_action(operation, value_bytes_max)
-    return Edit(action, condition_in(operation), None, fence_in(operation, Level.STRONG), ttl_ms)
+    return AtomicOperation(action, condition_in(operation), None, fence_in(operation, Level.STRONG), ttl_ms)
 
 
-def _parse_action(operation: TxnOperation, value_bytes_max: int) -> Get | Set | Add | Append | Touch:
+def _parse_action(
+    operation: TxnOperation, value_bytes_max: int
+) -> GetAction | SetAction | AddAction | AppendAction | TouchAction:
     match operation.op:
         case "get":
-            return Get()
+            return GetAction()
         case "delete":
-            return Set(None)
+            return SetAction(None)
         case "touch" if operation.ttl is UNSET:
             raise bad("ttl", "a touch needs it: a time, or never")
         case "touch":
-            return Touch()
+            return TouchAction()
         case "incr":
             least, most = (None if limit is UNSET else limit for limit in (operation.min, operation.max))
             return validation.addition(1 if operation.by is UNSET else operation.by, least, most)
     value = value_in(operation.value, operation.value_base64, value_bytes_max)
     content_type = validation.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
     if operation.op == "append":
-        return Append(value, content_type, value_bytes_max)
-    return Set(value, content_type, operation.keep_ttl is True, tells_old=operation.op == "getset")
+        return AppendAction(value, content_type, value_bytes_max)
+    return SetAction(value, content_type, operation.keep_ttl is True, returns_old=operation.op == "getset")
 
 
 async def post_txn(visit: RequestContext) -> Response:
@@ -87,7 +89,7 @@ async def post_txn(visit: RequestContext) -> Response:
     return json_response({"results": told}, headers=header_lines(visit, ended))
 
 
-def _parse(visit: RequestContext, body: bytes) -> tuple[list[tuple[bytes, Edit]], list[Members]]:
+def _parse(visit: RequestContext, body: bytes) -> tuple[list[tuple[bytes, AtomicOperation]], list[Members]]:
     """Return the checked edits and the position of each. Nothing keeps the parsed body, which has the values again."""
     said = decode_strictly(body, TxnBody)
     written: list[TxnComparison | TxnOperation] = [*said.compare, *said.operations]
@@ -109,7 +111,9 @@ def _parse(visit: RequestContext, body: bytes) -> tuple[list[tuple[bytes, Edit]]
     return edits, places
 
 
-def _edit(visit: RequestContext, written: TxnComparison | TxnOperation, place: Members) -> tuple[bytes, Edit]:
+def _edit(
+    visit: RequestContext, written: TxnComparison | TxnOperation, place: Members
+) -> tuple[bytes, AtomicOperation]:
     try:
         key = validation.key(written.key.encode())
         if isinstance(written, TxnComparison):

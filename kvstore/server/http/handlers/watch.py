@@ -157,7 +157,7 @@ class Stream(Response):
         assert self.watch is not None
         try:
             with track_client(self._connection, waits=True) as client:
-                client.when_gone(lambda: self.end("its client has gone"))
+                client.on_disconnect(lambda: self.end("its client has gone"))
                 framing = "Transfer-Encoding: chunked\r\n" if self._is_chunked else ""
                 self._write(
                     f"HTTP/1.1 200 OK\r\n{self.headers}{framing}Connection: close\r\n{self.common_headers}\r\n".encode()

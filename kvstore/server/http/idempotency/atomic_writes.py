@@ -12,8 +12,8 @@ from kvstore.api.idempotency.fingerprints import (
     atomic_write_fingerprint,
     incomparable_record_error,
 )
-from kvstore.cluster.model.intents import Applied, decision_of
-from kvstore.cluster.model.operations import Edit
+from kvstore.cluster.model.intents import TxnApplied, txn_record_of
+from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.transactions.outcomes import Ended, NameReused
 from kvstore.server.http.idempotency import batches
 from kvstore.server.http.idempotency.replays import NoRecord, read_record
@@ -21,11 +21,11 @@ from kvstore.server.http.parsing.conditions import Preconditions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.response import Problem, idempotency_key_reused
 
-Edits = Sequence[tuple[bytes, Edit]]
+Edits = Sequence[tuple[bytes, AtomicOperation]]
 
 
 def fingerprints_of_write(
-    visit: RequestContext, key: bytes, edit: Edit, headers: Preconditions | None
+    visit: RequestContext, key: bytes, edit: AtomicOperation, headers: Preconditions | None
 ) -> Fingerprints | None:
     """Fingerprint a single-key write; return None if it has no idempotency key."""
     conditions = None if headers is None else (headers.match, headers.unmodified_since_s, headers.none_match)
@@ -52,7 +52,7 @@ def _fingerprints(
 async def read(visit: RequestContext, first_key: bytes) -> NameReused:
     """Read the verdict without locking any key. Raises NoRecord or Unreadable."""
     found = await read_record(visit, batches.once_of(visit).register(first_key, visit.service.view.topology.partitions))
-    if (verdict := decision_of(found.record).verdict) is None:  # the register lists only aborted attempts
+    if (verdict := txn_record_of(found.record).outcome) is None:  # the register lists only aborted attempts
         raise NoRecord
     visit.has_idempotency_record = True
     return NameReused(verdict, found.replicas)
@@ -61,12 +61,12 @@ async def read(visit: RequestContext, first_key: bytes) -> NameReused:
 def replay(visit: RequestContext, found: NameReused, request: Fingerprints, edit_count: int) -> Ended:
     """Return the recorded outcome if the verdict belongs to this request. Raises Problem otherwise."""
     verdict = found.verdict
-    answer = found.verdict.answer
+    answer = found.verdict.result
     visit.has_idempotency_record = visit.is_fingerprint_compared = True
     match = request.match(verdict.versioned_fingerprint, verdict.fingerprint)
     if match is FingerprintMatch.SAME:
         return Ended(answer, found.replicas, is_replay=True)
-    if match is FingerprintMatch.UNSURE and isinstance(answer, Applied) and len(answer.results) == edit_count:
+    if match is FingerprintMatch.UNSURE and isinstance(answer, TxnApplied) and len(answer.results) == edit_count:
         error = incomparable_record_error()
         raise Problem(error.code, error.detail, outcome="unknown")
     raise idempotency_key_reused()

@@ -25,8 +25,8 @@ from kvstore.api.paths import BATCH, GETSET, LISTING, RANDOM_KEY
 from kvstore.api.validation import bad
 from kvstore.cluster.model import requests
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.intents import DECISION_TYPE, VERDICT_KEPT_MS
-from kvstore.cluster.model.keys import REGISTER
+from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS, TXN_RECORD_TYPE
+from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.transactions.outcomes import Once
 from kvstore.errors import KvstoreError
 from kvstore.server.http.access.authorization import secret_from_authorization
@@ -144,7 +144,7 @@ class _Memory:
         self._visit = visit
         self._request = request
         self._backend = visit.service.backend
-        self.key = REGISTER + b"answer/" + blake2b(once_of(visit).name, digest_size=16).hexdigest().encode()
+        self.key = REGISTER_PREFIX + b"answer/" + blake2b(once_of(visit).name, digest_size=16).hexdigest().encode()
         visit.traced_keys = (self.key,)
         run = secrets.token_bytes(8) + b"".join(self._node_ids("self"))
         self._running = _Note(request.legacy, run, versioned_fingerprint=request.versioned)
@@ -188,9 +188,9 @@ class _Memory:
             await asyncio.sleep(LOOK_S)
         if isinstance(claimed, requests.Unknown):  # of the note: the request itself was not begun
             self._end(None, None)
-            claimed = requests.Unavailable(claimed.needed, claimed.got, claimed.replicas)
-        if not isinstance(claimed, requests.Written):
-            if visit.params.idempotency == "auto" and not isinstance(claimed, requests.Overloaded):
+            claimed = requests.ReplicasUnavailable(claimed.needed, claimed.got, claimed.replicas)
+        if not isinstance(claimed, requests.WriteOk):
+            if visit.params.idempotency == "auto" and not isinstance(claimed, requests.NodeOverloaded):
                 raise bad("idempotency", "it can't be remembered now, while its keys may be in reach; send it without")
             raise failure_problem(claimed, "changed")
         self._claimed = requests.Condition(requests.ConditionKind.IF_VERSION, claimed.version)
@@ -221,8 +221,8 @@ class _Memory:
 
         async def insist(condition: requests.Condition | None) -> None:
             now_s = asyncio.get_running_loop().time
-            until_s = now_s() + VERDICT_KEPT_MS / 1000
-            while condition is None or not isinstance(await self._write(note, condition), requests.Written):
+            until_s = now_s() + OUTCOME_RETENTION_MS / 1000
+            while condition is None or not isinstance(await self._write(note, condition), requests.WriteOk):
                 await asyncio.sleep(INSIST_S)
                 found, condition = await self._read()
                 if found not in (None, self._running) or now_s() > until_s:
@@ -236,7 +236,7 @@ class _Memory:
     async def _read(self) -> tuple[_Note | None, requests.Condition | None]:
         """The note, and the condition that it is still so; no condition where it can't be read."""
         found = await await_outcome(self._backend.begin_read, requests.ReadRequest(self.key, *self._terms))
-        if not isinstance(found, requests.Found):
+        if not isinstance(found, requests.ReadOk):
             return None, None
         if found.record is None or found.record.value is None:
             return None, IF_ABSENT
@@ -244,6 +244,6 @@ class _Memory:
         return msgpack.decode(found.record.value, type=_Note), still
 
     async def _write(self, note: _Note | None, condition: requests.Condition) -> Any:
-        value, kind = (None, "") if note is None else (msgpack.encode(note), DECISION_TYPE)
-        write = requests.WriteRequest(self.key, value, kind, *self._terms, condition, VERDICT_KEPT_MS)
+        value, kind = (None, "") if note is None else (msgpack.encode(note), TXN_RECORD_TYPE)
+        write = requests.WriteRequest(self.key, value, kind, *self._terms, condition, OUTCOME_RETENTION_MS)
         return await await_outcome(self._backend.begin_write, write)

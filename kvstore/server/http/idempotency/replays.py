@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Found, ReadRequest
+from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.errors import KvstoreError
 from kvstore.server.http.backend import await_outcome
 from kvstore.server.http.pipeline.context import RequestContext
@@ -80,7 +80,7 @@ def replaying(serve: Serve) -> Callable[[RequestContext, KvstoreError], Awaitabl
     return replay
 
 
-async def read_record(visit: RequestContext, register: bytes) -> Found:
+async def read_record(visit: RequestContext, register: bytes) -> ReadOk:
     """Read an idempotency record from a quorum. Raises NoRecord or Unreadable."""
     if not visit.service.budget.try_reserve(visit, register):
         raise Unreadable
@@ -89,7 +89,7 @@ async def read_record(visit: RequestContext, register: bytes) -> Found:
     found = await await_outcome(
         visit.service.backend.begin_read, ReadRequest(register, Level.STRONG, majority, timeout_s)
     )
-    if not isinstance(found, Found):
+    if not isinstance(found, ReadOk):
         raise Unreadable
     if found.record is None or found.record.value is None:
         raise NoRecord

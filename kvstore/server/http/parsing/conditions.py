@@ -20,7 +20,7 @@ from multidict import CIMultiDictProxy, istr
 from kvstore.api import validation
 from kvstore.api.validation import bad
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, Fence, WriteOutcome
+from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, FencingToken, WriteOutcome
 from kvstore.errors import BadFence
 from kvstore.server.http.parsing.parameters import percent_decode
 from kvstore.storage.ballot import NONE, parse_version, unix_ms_of
@@ -136,7 +136,7 @@ def parse_if_match(text: str) -> Condition:
     return Condition(ConditionKind.IF_VERSION, parse_version(text[1:-1] if text[:1] == text[-1:] == '"' else text))
 
 
-def fence_from_headers(headers: Headers, level: Level, *, is_read: bool) -> Fence | None:
+def fence_from_headers(headers: Headers, level: Level, *, is_read: bool) -> FencingToken | None:
     """The fence of a request for one key, None when it has none. Raises BadFence or NeedsStrong."""
     if KV_FENCE not in headers:
         return None
@@ -147,7 +147,7 @@ def fence_from_headers(headers: Headers, level: Level, *, is_read: bool) -> Fenc
     return parse_fence(found[0], level, is_read=is_read)
 
 
-def parse_fence(text: str, level: Level, *, is_read: bool) -> Fence:
+def parse_fence(text: str, level: Level, *, is_read: bool) -> FencingToken:
     """`<lock>=<fence>`, the lock's name percent-encoded. Raises BadFence or NeedsStrong."""
     parts = _FENCE.fullmatch(text)
     done = _done(is_read)

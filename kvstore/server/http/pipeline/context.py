@@ -24,10 +24,10 @@ from multidict import CIMultiDictProxy, istr
 from kvstore.api import request_ids, sessions
 from kvstore.api.limits import VALUE_BYTES_MAX_MAX
 from kvstore.api.paths import BATCH, KEYS, LISTING, TOKENS, UNKNOWN_PATH_DETAIL
-from kvstore.cluster.admission.controller import FEW, Admission
+from kvstore.cluster.admission.controller import FEW, AdmissionController
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.byte_pool import Reservation
-from kvstore.cluster.runtime.tasks import Tasks, safely
+from kvstore.cluster.runtime.tasks import Tasks, call_safely
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.audit import AuditLog
@@ -439,7 +439,7 @@ class Dispatcher:
         took_s = visit.over_s - visit.started_s
         self._metrics.count_request(head.method, visit.level, answer.status, None if visit.has_waited else took_s)
         if self.onlooker is not None and took_s >= self.onlooker.from_s:
-            safely(self.onlooker.over, visit, answer)
+            call_safely(self.onlooker.over, visit, answer)
         if self._log_requests:
             log.debug(
                 "request", method=head.method, path=loggable_path(head), status=answer.status, id=visit.request_id
@@ -471,7 +471,7 @@ class Dispatcher:
 class _Refused(NamedTuple):
     """What was told to a request of a kind that was full."""
 
-    admission: Admission
+    admission: AdmissionController
     parts: list[bytes]
     """All that went over the wire, without the request's id, which is as long as any other."""
     until_s: float
@@ -542,7 +542,7 @@ class RequestContext:
         self._reservation: Reservation | None = None
         self.route: Route | None = None
         """Once it was let in."""
-        self.admission: Admission | None = None
+        self.admission: AdmissionController | None = None
         self.started_s = self.over_s = dispatcher.clock()
         self._began_s: float | None = None
         self.level = ""

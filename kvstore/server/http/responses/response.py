@@ -314,7 +314,13 @@ def age_field(written_ms: int, now_ms: int) -> str:
 # -- what became of a request ------------------------------------------------------------------------------------------
 # One place that says which status, and what the client may conclude.
 
-_Refusal = requests.Conflict | requests.BadFence | requests.Overloaded | requests.NoDiskSpace | requests.Unavailable
+_Refusal = (
+    requests.Conflict
+    | requests.InvalidFence
+    | requests.NodeOverloaded
+    | requests.NoDiskSpace
+    | requests.ReplicasUnavailable
+)
 Failure = _Refusal | requests.TimedOut | requests.Unknown
 KeyRequest = requests.ReadRequest | requests.WriteRequest | requests.ListRequest
 READ_BEFORE_RETRY = "It may be applied, now or later: read before you repeat it."
@@ -334,16 +340,16 @@ def failure_problem(
     match outcome:
         case Exception():
             raise outcome
-        case requests.Conflict() | requests.BadFence():
+        case requests.Conflict() | requests.InvalidFence():
             return Problem.from_error(refusal_of(outcome, verb, condition))
-        case requests.Overloaded(retry_after_s=wait_s):
+        case requests.NodeOverloaded(retry_after_s=wait_s):
             detail = f"Too much waits already for this to be done in time; nothing was {verb}. Try again later."
             problem = overloaded(detail, wait_s)
             problem.explicit_outcome = applied
             return problem
         case requests.NoDiskSpace(reason=reason):
             return Problem("disk-full", f"Nothing was {verb}: {reason}. Other nodes may have room.", outcome=applied)
-        case requests.Unavailable(needed=needed, got=got, reason=reason):
+        case requests.ReplicasUnavailable(needed=needed, got=got, reason=reason):
             wanted = "1 replica is" if needed == 1 else f"{needed} replicas are"
             detail = f"{wanted} needed and {got} could be reached in the time there was; nothing was {verb}. "
             detail += "Try another node, or wait until nodes return."

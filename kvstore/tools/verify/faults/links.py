@@ -28,7 +28,7 @@ from kvstore.api.addresses import Address
 from kvstore.cluster.link.frames import FRAME_BYTES_MAX, LENGTH_BYTES, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, decode_handshake
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
-from kvstore.cluster.protocol.messages import Accept, Prepare, Read
+from kvstore.cluster.protocol.messages import Accept, Prepare, ReadRecord
 
 HANDSHAKE_FRAMES = 2
 """In each direction: Hello and Proof, Welcome and Ready. They are neither doubled nor moved."""
@@ -41,7 +41,7 @@ REPEATED_S = 0.05
 LOOK_AGAIN_S = 0.01
 """How often a direction that is held up looks whether it still is."""
 CLOSE_WITHIN_S = 5.0
-REPEATABLE = (Read, Prepare, Accept, Heartbeat)
+REPEATABLE = (ReadRecord, Prepare, Accept, Heartbeat)
 
 Pair = tuple[str, str]
 """(from, to)"""

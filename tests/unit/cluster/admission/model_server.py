@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from math import inf
 
-from kvstore.cluster.admission.controller import Admission
+from kvstore.cluster.admission.controller import AdmissionController
 
 
 @dataclass
 class Served:
     """Whom the admission let in, and when each was through."""
 
-    admission: Admission
+    admission: AdmissionController
     rate: float
     """Requests per second that the server does."""
     patience_s: float = inf

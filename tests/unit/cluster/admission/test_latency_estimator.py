@@ -6,14 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cluster.admission.latency_estimator import FADING, FADING_S, GROUP, Expectation
+from kvstore.cluster.admission.latency_estimator import FADING, FADING_S, GROUP, LatencyEstimator
 
 WAITS_S = st.floats(0.001, 10.0)
 COUNTS = st.integers(0, 5_000)
 
 
-def seen(*waits_s: float, in_flight: int = 100, rate: float = 1_000.0) -> Expectation:
-    expectation = Expectation()
+def seen(*waits_s: float, in_flight: int = 100, rate: float = 1_000.0) -> LatencyEstimator:
+    expectation = LatencyEstimator()
     for wait_s in waits_s:
         for _ in range(20):  # so that the rate is known
             expectation.seen(wait_s, in_flight, rate)
@@ -21,7 +21,7 @@ def seen(*waits_s: float, in_flight: int = 100, rate: float = 1_000.0) -> Expect
 
 
 def test_nothing_is_expected_before_anything_was_seen() -> None:
-    assert (Expectation().shorter_s(5_000), Expectation().longer_s(5_000)) == (0.0, 0.0)
+    assert (LatencyEstimator().shorter_s(5_000), LatencyEstimator().longer_s(5_000)) == (0.0, 0.0)
 
 
 def test_of_two_windows_one_is_for_the_queue_and_one_for_deadlines() -> None:

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from kvstore.cluster.model.locks.state import RECENT_MAX, LockState, Wish, acquired, decode, encode, released
+from kvstore.cluster.model.locks.state import (
+    RECENT_MAX,
+    LockRequest,
+    LockState,
+    after_acquire,
+    after_release,
+    decode,
+    encode,
+)
 
 
 def granted(count: int) -> tuple[LockState, list[int]]:
@@ -11,10 +19,10 @@ def granted(count: int) -> tuple[LockState, list[int]]:
     fences = []
     for number in range(count):
         token = b"%d" % number
-        taken = acquired(state, Wish("owner", token, 1_000), (), 10 * number + 10)
+        taken = after_acquire(state, LockRequest("owner", token, 1_000), (), 10 * number + 10)
         assert taken is not None
         fences.append(taken.fence)
-        left = released(taken, token)
+        left = after_release(taken, token)
         assert left is not None
         state = decode(encode(left))
     return state, fences

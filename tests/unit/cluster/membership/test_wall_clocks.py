@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cluster.membership.wall_clocks import SAMPLES_MAX, ClockStatus, WallClocks
-from kvstore.cluster.runtime.skewed_clock import LOOK_AGAIN_S, BentClock
+from kvstore.cluster.runtime.skewed_clock import RELOAD_INTERVAL_S, SkewedClock
 from tests.unit.cluster.runtime.test_ballot_clock import HandClock
 
 ALLOWED_MS = 5_000
@@ -133,10 +133,10 @@ def test_a_clock_is_bent_by_its_file_while_it_runs(tmp_path: Path) -> None:
     """Missing, empty: straight. Anything but a number: as it was before. The monotonic clock is never bent."""
     file = tmp_path / "offset"
     straight = HandClock()
-    bent = BentClock(file, straight)
+    bent = SkewedClock(file, straight)
 
     def offset_ms() -> int:
-        straight.run(2 * LOOK_AGAIN_S)
+        straight.run(2 * RELOAD_INTERVAL_S)
         return bent.wall_ms() - straight.wall_ms()
 
     assert offset_ms() == 0
@@ -158,9 +158,9 @@ def test_a_bent_clock_reads_its_file_now_and_then_only(tmp_path: Path) -> None:
     file = tmp_path / "offset"
     straight = HandClock()
     file.write_text("1000")
-    bent = BentClock(file, straight)
+    bent = SkewedClock(file, straight)
     assert bent.wall_ms() == straight.wall_ms() + 1000
     file.write_text("2000")
     assert bent.wall_ms() == straight.wall_ms() + 1000
-    straight.run(2 * LOOK_AGAIN_S)
+    straight.run(2 * RELOAD_INTERVAL_S)
     assert bent.wall_ms() == straight.wall_ms() + 2000

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.cluster.model.placement import rearranged, replica_set
+from kvstore.cluster.model.placement import rebalance_replica_sets, replica_set
 
 PARTITIONS = 16
 NAMES = st.sampled_from("abcdefgh")
@@ -36,14 +36,16 @@ def gained(before, after):
 @briefly
 @given(SETS, ZONES, REPLICAS, st.sets(NAMES), st.booleans())
 def test_sets_are_whole_with_zones_apart_and_the_same_on_every_node(sets, zones, replicas, joining, balance):
-    after = rearranged(sets, zones, replicas, joining=joining, balance=balance)
+    after = rebalance_replica_sets(sets, zones, replicas, joining=joining, balance=balance)
 
     for old, new in zip(sets, after, strict=True):
         assert len(new) == len(set(new))
         assert crowding(replica_set(0, zones, replicas), zones) == crowding(new, zones)
         assert set(old) != set(new) or tuple(old) == new
-    assert after == rearranged(sets, dict(reversed(zones.items())), replicas, joining=joining, balance=balance)
-    assert after == rearranged(after, zones, replicas, balance=balance)
+    assert after == rebalance_replica_sets(
+        sets, dict(reversed(zones.items())), replicas, joining=joining, balance=balance
+    )
+    assert after == rebalance_replica_sets(after, zones, replicas, balance=balance)
 
 
 @briefly
@@ -52,7 +54,7 @@ def test_unless_somebody_joins_no_allowed_set_would_move_less(sets, zones, repli
     best = crowding(replica_set(0, zones, replicas), zones)
     allowed = [set(names) for names in combinations(zones, sum(best)) if crowding(names, zones) == best]
 
-    for old, new in zip(sets, rearranged(sets, zones, replicas), strict=True):
+    for old, new in zip(sets, rebalance_replica_sets(sets, zones, replicas), strict=True):
         assert min(len(names - set(old)) for names in allowed) == len(set(new) - set(old))
 
 
@@ -62,13 +64,13 @@ def test_a_join_moves_replicas_only_to_those_who_join(zones, more, replicas):
     before = founded(zones, replicas)
     joining = more.keys() - zones.keys()
 
-    assert gained(before, rearranged(before, more | zones, replicas, joining=joining)).keys() <= joining
+    assert gained(before, rebalance_replica_sets(before, more | zones, replicas, joining=joining)).keys() <= joining
 
 
 @briefly
 @given(ZONES, REPLICAS)
 def test_balance_leaves_the_nodes_of_a_zone_one_replica_apart_at_most(zones, replicas):
-    held = Counter(chain(*rearranged(founded(zones, replicas), zones, replicas, balance=True)))
+    held = Counter(chain(*rebalance_replica_sets(founded(zones, replicas), zones, replicas, balance=True)))
 
     assert all(abs(held[a] - held[b]) <= 1 for a, b in combinations(zones, 2) if zones[a] == zones[b])
 
@@ -78,7 +80,7 @@ def test_who_joins_gets_the_share_that_its_zone_allows_rounded_down(count, zones
     before = founded(nodes(count - 1, zones), partitions=64)
     name = f"n{count - 1}"
 
-    assert {name: share} == gained(before, rearranged(before, nodes(count, zones), 3, joining=[name]))
+    assert {name: share} == gained(before, rebalance_replica_sets(before, nodes(count, zones), 3, joining=[name]))
 
 
 @pytest.mark.parametrize("counts", [(1, 3), (1, 5), (1, 12), (1, 50), (1, 2, 3, 4, 5, 4, 3), (3, 12, 5)])
@@ -86,7 +88,7 @@ def test_replicas_and_primaries_stay_even_as_a_cluster_grows_and_shrinks(counts)
     sets = founded(nodes(counts[0]), partitions=64)
     for count in counts[1:]:
         zones = nodes(count)
-        sets = rearranged(sets, zones, 3, joining=zones.keys() - chain(*sets))
+        sets = rebalance_replica_sets(sets, zones, 3, joining=zones.keys() - chain(*sets))
 
         held = Counter(chain(*sets))
         firsts = Counter(names[0] for names in sets)

@@ -7,12 +7,21 @@ from itertools import count
 
 import pytest
 
-from kvstore.cluster.model.changes import RENEW, SETTLE, Merge, Put, Settle
-from kvstore.cluster.model.requests import FENCES_MAX, Condition, ConditionKind, Conflict, Fence
+from kvstore.cluster.model.changes import FORCED_READ_BACK, READ_BACK, Merge, PutChange, ReadBack
+from kvstore.cluster.model.requests import FENCES_MAX, Condition, ConditionKind, Conflict, FencingToken
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.messages import Accept, Accepted, Change, Held, Prepare, Promised, Read, Refused
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    Accepted,
+    Change,
+    Prepare,
+    Promised,
+    ReadRecord,
+    RecordReply,
+    Refused,
+)
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted
+from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer
 from kvstore.cluster.protocol.steps import SendRequest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.fences import fences_digest, merge_fences
@@ -130,9 +139,9 @@ def test_restoring_joins(held: Record, settled: Record, ballot: int) -> None:
 # -- the changes -------------------------------------------------------------------------------------------------
 
 
-def put(number: int, lock: str = "lock", *, value: bytes | None = b"new", if_absent: bool = False) -> Put:
+def put(number: int, lock: str = "lock", *, value: bytes | None = b"new", if_absent: bool = False) -> PutChange:
     condition = Condition(ConditionKind.IF_ABSENT) if if_absent else Condition()
-    return Put(value, "", condition, fence=Fence(lock, number))
+    return PutChange(value, "", condition, fence=FencingToken(lock, number))
 
 
 @pytest.mark.parametrize("value", [b"new", None])
@@ -149,7 +158,7 @@ def test_a_fenced_write_bears_the_higher_of_both(value: bytes | None) -> None:
 
 
 def test_a_deletion_and_an_expired_value_keep_their_fences() -> None:
-    deleted = Put(None, "").apply(record(5, lock=7), 20)
+    deleted = PutChange(None, "").apply(record(5, lock=7), 20)
     assert deleted is not None
     assert deleted.fences == {"lock": 7}
     assert put(6).apply(deleted, 30) is None
@@ -176,7 +185,7 @@ def test_a_conflict_says_whether_it_was_the_fence() -> None:
 def test_a_key_bears_so_many_locks_and_no_more() -> None:
     full = record(5, **{f"lock{number}": number + 1 for number in range(FENCES_MAX)})
     assert put(9, "one more").apply(full, 20) is None
-    assert put(9, "one more").conflict(full, ()) == Conflict(5, 0, (), is_full=True)
+    assert put(9, "one more").conflict(full, ()) == Conflict(5, 0, (), too_many_fences=True)
     known = put(9, "lock3").apply(full, 20)
     assert known is not None
     assert known.fences is not None
@@ -189,7 +198,7 @@ def test_a_key_bears_so_many_locks_and_no_more() -> None:
 def propose(change: Change, prepared: PreparedBallots | None = None) -> Proposer:
     ballots = count(100, 10)
     prepared = prepared or PreparedBallots(lambda _: None)
-    return Proposer(b"k", change, majority=2, tick=lambda above: max(next(ballots), above + 1), prepared=prepared)
+    return Proposer(b"k", change, majority=2, new_ballot=lambda above: max(next(ballots), above + 1), prepared=prepared)
 
 
 def after_promises(
@@ -200,8 +209,8 @@ def after_promises(
     steps = proposer.run()
     next(steps)
     step = steps.send([(node_id, Promised(one)) for node_id, one in enumerate(promised)])
-    if isinstance(step, SendRequest) and isinstance(step.request, Read):  # does a majority agree by now?
-        step = steps.send([(node_id, Held(one, False)) for node_id, one in enumerate(promised)])
+    if isinstance(step, SendRequest) and isinstance(step.request, ReadRecord):  # does a majority agree by now?
+        step = steps.send([(node_id, RecordReply(one, False)) for node_id, one in enumerate(promised)])
     assert isinstance(step, SendRequest)
     return proposer, steps.send, step  # type: ignore[return-value]
 
@@ -213,11 +222,11 @@ def ended_by(send: Callable[[object], object], answers: object) -> object:
 
 
 PROPOSED: dict[str, tuple[Change, bytes | None]] = {
-    "a put": (Put(b"new", ""), b"new"),
-    "a deletion": (Put(None, ""), None),
+    "a put": (PutChange(b"new", ""), b"new"),
+    "a deletion": (PutChange(None, ""), None),
     "a merge": (Merge(record(50, b"weak", weak=True)), b"weak"),
-    "a settle, of what they don't agree on": (SETTLE, b"v"),
-    "a settle that renews": (RENEW, b"v"),
+    "a settle, of what they don't agree on": (READ_BACK, b"v"),
+    "a settle that renews": (FORCED_READ_BACK, b"v"),
 }
 
 
@@ -238,7 +247,7 @@ def test_replicas_of_one_ballot_with_other_fences_do_not_agree() -> None:
     assert ask.request.record.fences == {"lock": 7}
     assert ask.request.record.version == 9
     end = ended_by(send, [(node_id, Accepted(True)) for node_id in range(2)])
-    assert isinstance(end, Refuted)
+    assert isinstance(end, ChangeRejected)
     assert end.record is not None
     assert end.record.fences == {"lock": 7}
 
@@ -248,7 +257,7 @@ def test_a_lower_fence_that_all_know_to_be_lower_is_refused_at_once() -> None:
     steps = proposer.run()
     next(steps)
     end = ended_by(steps.send, [(node_id, Promised(record(9, lock=7))) for node_id in range(2)])
-    assert isinstance(end, Refuted)
+    assert isinstance(end, ChangeRejected)
     assert proposer.sent is None
 
 
@@ -260,10 +269,10 @@ def test_out_of_a_prepared_ballot_a_fence_is_reported_once_a_majority_shows_it(f
     steps = propose(put(6), prepared).run()
     ask = next(steps)
     assert isinstance(ask, SendRequest)
-    assert isinstance(ask.request, Read)
-    answers = [(0, Held(own, False)), (1, Held(record(9, **fences), False))]
+    assert isinstance(ask.request, ReadRecord)
+    answers = [(0, RecordReply(own, False)), (1, RecordReply(record(9, **fences), False))]
     if fences:
-        assert isinstance(ended_by(steps.send, answers), Refuted)
+        assert isinstance(ended_by(steps.send, answers), ChangeRejected)
     else:
         ask = steps.send(answers)
         assert isinstance(ask, SendRequest)
@@ -287,8 +296,8 @@ def test_its_own_write_that_it_meets_again_bears_what_was_seen_meanwhile() -> No
 # -- reading under a fence -----------------------------------------------------------------------------------------
 
 
-def under(number: int, lock: str = "lock") -> Settle:
-    return Settle(fence=Fence(lock, number))
+def under(number: int, lock: str = "lock") -> ReadBack:
+    return ReadBack(fence=FencingToken(lock, number))
 
 
 MARKED: dict[str, Record] = {
@@ -309,7 +318,7 @@ def test_a_fenced_read_proposes_what_is_there_with_the_fence(what: str) -> None:
     assert ask.request.record == base.with_ballot(100, base.weak).with_fences({"lock": 7})
     assert proposer.sent is None, "it is nobody's write"
     end = ended_by(send, [(node_id, Accepted(True)) for node_id in range(2)])
-    assert isinstance(end, Refuted)
+    assert isinstance(end, ChangeRejected)
     assert end.record == ask.request.record
 
 
@@ -319,7 +328,7 @@ def test_what_has_seen_the_fence_is_not_proposed_again(seen: int) -> None:
     steps = propose(under(7)).run()
     next(steps)
     end = ended_by(steps.send, [(node_id, Promised(base)) for node_id in range(2)])
-    assert isinstance(end, Refuted)
+    assert isinstance(end, ChangeRejected)
     assert end.record is base
 
 
@@ -346,7 +355,7 @@ def test_the_mark_of_a_key_that_holds_nothing_is_older_than_all_writes_and_as_ol
 def test_an_expired_value_becomes_the_tombstone_that_bears_the_fence() -> None:
     base = Record(9, 9, False, b"v", "text/plain", 1, {"other": 2})
     proposer = Proposer(
-        b"k", under(7), majority=2, tick=lambda _: 100, prepared=PreparedBallots(lambda _: None), now_ms=lambda: 2
+        b"k", under(7), majority=2, new_ballot=lambda _: 100, prepared=PreparedBallots(lambda _: None), now_ms=lambda: 2
     )
     steps = proposer.run()
     next(steps)
@@ -394,13 +403,15 @@ def test_a_ballot_that_was_promised_and_not_spent_serves_the_next_change() -> No
     prepared = PreparedBallots(lambda _: ReplicaState(100, own))
     steps = propose(under(7), prepared).run()
     next(steps)
-    assert isinstance(ended_by(steps.send, [(node_id, Promised(own)) for node_id in range(2)]), Refuted)
+    assert isinstance(ended_by(steps.send, [(node_id, Promised(own)) for node_id in range(2)]), ChangeRejected)
     for _ in range(3):
         steps = propose(under(7), prepared).run()
         ask = next(steps)
         assert isinstance(ask, SendRequest)
-        assert isinstance(ask.request, Read)
-        assert isinstance(ended_by(steps.send, [(node_id, Held(own, False)) for node_id in range(2)]), Refuted)
+        assert isinstance(ask.request, ReadRecord)
+        assert isinstance(
+            ended_by(steps.send, [(node_id, RecordReply(own, False)) for node_id in range(2)]), ChangeRejected
+        )
 
 
 def test_a_reader_is_told_why_it_must_not_go_by_what_it_read() -> None:
@@ -409,6 +420,6 @@ def test_a_reader_is_told_why_it_must_not_go_by_what_it_read() -> None:
     assert under(7).conflict(record(9, lock=8), names) == Conflict(9, 2, names, fence=8)
     assert under(7).conflict(record(9, None, lock=8), names) == Conflict(None, 2, names, fence=8)
     full = record(5, **{f"lock{number}": number + 1 for number in range(FENCES_MAX)})
-    assert under(7, "one more").marked(full, 20, NONE) is full
-    assert under(7, "one more").conflict(full, names) == Conflict(5, 2, names, is_full=True)
-    assert SETTLE.conflict(full, names) is None
+    assert under(7, "one more").with_reader_fence(full, 20, NONE) is full
+    assert under(7, "one more").conflict(full, names) == Conflict(5, 2, names, too_many_fences=True)
+    assert READ_BACK.conflict(full, names) is None

@@ -6,12 +6,12 @@ from itertools import count
 
 import pytest
 
-from kvstore.cluster.model.changes import Put
+from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.requests import Condition, ConditionKind
 from kvstore.cluster.protocol.messages import Accept, NoReply, Prepare, Promised, Refused
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Proposer, Uncertain
-from kvstore.cluster.protocol.steps import Pause, SendRequest
+from kvstore.cluster.protocol.steps import Backoff, SendRequest
 from kvstore.storage.record import Record
 
 
@@ -22,9 +22,13 @@ def test_an_accept_that_may_have_been_chosen_is_not_ruled_out_by_a_later_one() -
     than that third accept, and so the client was told of a conflict. A strong read had seen its value.
     """
     ballots = count(10, 10)
-    change = Put(b"ours", "", Condition(ConditionKind.IF_ABSENT))
+    change = PutChange(b"ours", "", Condition(ConditionKind.IF_ABSENT))
     proposer = Proposer(
-        b"k", change, majority=2, tick=lambda above: max(next(ballots), above), prepared=PreparedBallots(lambda _: None)
+        b"k",
+        change,
+        majority=2,
+        new_ballot=lambda above: max(next(ballots), above),
+        prepared=PreparedBallots(lambda _: None),
     )
     steps = proposer.run()
 
@@ -35,7 +39,7 @@ def test_an_accept_that_may_have_been_chosen_is_not_ruled_out_by_a_later_one() -
         return ask.request
 
     def prepares_again(first: object) -> None:
-        assert isinstance(first, Pause)
+        assert isinstance(first, Backoff)
         ask = steps.send([])
         assert isinstance(ask, SendRequest)
         assert isinstance(ask.request, Prepare)

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.model.changes import Merge, Put
+from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.messages import Accept, Accepted, Change, Prepare, Promised, Refused, Settled
+from kvstore.cluster.protocol.messages import Accept, Accepted, Change, Prepare, Promised, ReadBackResult, Refused
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.proposer import Proposer, Refuted, Uncertain
-from kvstore.cluster.protocol.steps import Pause, Propose, SendRequest
-from kvstore.cluster.protocol.weak_write import WeakWrite, is_taken
+from kvstore.cluster.protocol.proposer import ChangeRejected, Proposer, Uncertain
+from kvstore.cluster.protocol.steps import Backoff, Propose, SendRequest
+from kvstore.cluster.protocol.weak_write import WeakWrite, is_acknowledged
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 
@@ -44,14 +44,18 @@ def propose(change: Change, states: list[ReplicaState]) -> Any:
 
 def proposer(change: Change) -> Proposer:
     return Proposer(
-        b"k", change, majority=2, tick=lambda above: max(above, 1_000) + 1, prepared=PreparedBallots(lambda _: None)
+        b"k",
+        change,
+        majority=2,
+        new_ballot=lambda above: max(above, 1_000) + 1,
+        prepared=PreparedBallots(lambda _: None),
     )
 
 
 @pytest.mark.parametrize("version", [FLOOR - 1, FLOOR])
 def test_a_weak_write_as_old_as_the_floor_is_superseded_by_it(version: int) -> None:
     end = propose(Merge(weak(version)), [ABSENT, ABSENT, ReplicaState()])
-    assert isinstance(end, Refuted)
+    assert isinstance(end, ChangeRejected)
     assert end.record is None
 
 
@@ -70,21 +74,21 @@ def test_a_floor_never_stands_against_a_record() -> None:
 
 
 def test_a_strong_write_goes_over_a_floor() -> None:
-    accept = propose(Put(b"new", ""), [ABSENT] * 3)
+    accept = propose(PutChange(b"new", ""), [ABSENT] * 3)
     assert isinstance(accept, Accept)
     assert accept.record.version == accept.record.ballot > FLOOR
 
 
 def test_a_retry_that_meets_a_floor_does_not_know_what_became_of_its_accept() -> None:
     """It may have been chosen, deleted by somebody, and purged: to do it again would be a second time."""
-    steps = proposer(Put(b"new", "")).run()
+    steps = proposer(PutChange(b"new", "")).run()
     prepare = next(steps)
     accept = steps.send([(node_id, Promised(None)) for node_id in range(3)])
     assert isinstance(prepare, SendRequest)
     assert isinstance(accept, SendRequest)
     assert isinstance(accept.request, Accept)
     floor = accept.request.record.ballot + 5
-    assert isinstance(steps.send([(node_id, Refused(floor, NONE, floor, True)) for node_id in range(3)]), Pause)
+    assert isinstance(steps.send([(node_id, Refused(floor, NONE, floor, True)) for node_id in range(3)]), Backoff)
     steps.send([])
     with pytest.raises(StopIteration) as end:
         steps.send([(node_id, Promised(None, floor)) for node_id in range(3)])
@@ -93,7 +97,7 @@ def test_a_retry_that_meets_a_floor_does_not_know_what_became_of_its_accept() ->
 
 def test_what_a_floor_refuses_is_taken_for_superseded() -> None:
     refusal = Acceptor().accept(ABSENT, Accept(b"k", weak(FLOOR - 1), NONE, True)).reply
-    assert is_taken(refusal, weak(FLOOR - 1))
+    assert is_acknowledged(refusal, weak(FLOOR - 1))
 
 
 def test_a_record_is_taken_over_a_floor_and_has_none_then() -> None:
@@ -111,9 +115,9 @@ def test_a_promise_keeps_the_floor() -> None:
 def test_a_seal_refuses_what_is_new_and_old_and_nothing_else() -> None:
     held = ReplicaState(50, Record(50, 50, False, b"held"))
     again = Accept(b"k", Record(50, 50, False, b"held"), NONE)
-    assert Acceptor().sealed(held, again, FLOOR) is None
-    assert Acceptor().sealed(held, Accept(b"k", weak(FLOOR + 1), NONE), FLOOR) is None
-    refusal = Acceptor().sealed(held, Accept(b"k", weak(FLOOR), NONE), FLOOR)
+    assert Acceptor().refuse_below_barrier(held, again, FLOOR) is None
+    assert Acceptor().refuse_below_barrier(held, Accept(b"k", weak(FLOOR + 1), NONE), FLOOR) is None
+    refusal = Acceptor().refuse_below_barrier(held, Accept(b"k", weak(FLOOR), NONE), FLOOR)
     assert refusal is not None
     assert refusal.state is held
     assert refusal.reply == Refused(FLOOR, 50, 50, False)
@@ -126,6 +130,6 @@ def test_a_weak_write_that_merging_finds_superseded_by_a_floor_is_written() -> N
     hand_over = steps.send([(node_id, Refused(FLOOR + 9, NONE, NONE, False)) for node_id in range(3)])
     assert isinstance(hand_over, Propose)
     with pytest.raises(StopIteration):
-        steps.send(Settled(None, ("n0", "n1")))
-    assert write.taken == {"n0", "n1"}
-    assert not write.must_be_kept
+        steps.send(ReadBackResult(None, ("n0", "n1")))
+    assert write.acknowledged_by == {"n0", "n1"}
+    assert not write.is_displaced

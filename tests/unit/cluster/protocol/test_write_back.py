@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.messages import Accept, Held, Promised, Refused
-from kvstore.cluster.protocol.reader import NeedsSettling, StrongRead
+from kvstore.cluster.protocol.messages import Accept, Promised, RecordReply, Refused
+from kvstore.cluster.protocol.reader import NeedsReadBack, StrongRead
 from kvstore.cluster.protocol.steps import SendRequest
 from kvstore.storage.record import Record, ReplicaState
 
@@ -18,8 +18,8 @@ def test_a_weak_record_is_written_back_only_where_no_strong_proposer_is_at_work(
     new = Record(9, 9, weak, b"new")
     steps = StrongRead(b"k", majority=2, needed=2, first=(0, 1)).run()
     next(steps)
-    steps.send([(0, Held(new, False)), (1, Held(old, True))])
-    write_back = steps.send([(0, Held(new, False)), (1, Held(old, False))])
+    steps.send([(0, RecordReply(new, False)), (1, RecordReply(old, True))])
+    write_back = steps.send([(0, RecordReply(new, False)), (1, RecordReply(old, False))])
 
     assert isinstance(write_back, SendRequest)
     assert isinstance(write_back.request, Accept)
@@ -28,4 +28,4 @@ def test_a_weak_record_is_written_back_only_where_no_strong_proposer_is_at_work(
     assert refuses == weak
     with pytest.raises(StopIteration) as end:
         steps.send([(0, Promised(None)), (1, Promised(None))])  # nobody accepted
-    assert isinstance(end.value.value, NeedsSettling)
+    assert isinstance(end.value.value, NeedsReadBack)

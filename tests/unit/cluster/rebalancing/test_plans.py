@@ -19,7 +19,7 @@ from kvstore.cluster.membership.steps import (
     add_step,
 )
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
-from kvstore.cluster.protocol.rebalancing_messages import Weighed
+from kvstore.cluster.protocol.rebalancing_messages import MeasurePartitionReply
 from kvstore.cluster.rebalancing.outcomes import Plan
 from kvstore.cluster.rebalancing.plans import loss_of, plan_of
 
@@ -32,7 +32,7 @@ def cluster(nodes: int, replicas: int = 3, zones: str = "") -> Topology:
 
 
 def plan(topology: Topology, *steps: MembershipStep, dead: Collection[int] = ()) -> Plan:
-    weights = dict.fromkeys(range(64), Weighed(10, 1_000))
+    weights = dict.fromkeys(range(64), MeasurePartitionReply(10, 1_000))
     return plan_of(topology, epochs.begin_change(topology, steps, WAITING, dead), dead, weights)
 
 

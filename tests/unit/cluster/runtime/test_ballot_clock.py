@@ -51,7 +51,7 @@ class Disk:
 def test_ballots_only_grow_and_carry_their_slot() -> None:
     """Also within one millisecond, beyond its counters, and while the time stands still."""
     ballots = BallotClock(HandClock(), NODE_ID, 0, Disk().reserve)
-    given = [ballots.tick() for _ in range(3 * COUNTERS_MAX)]
+    given = [ballots.next_ballot() for _ in range(3 * COUNTERS_MAX)]
     assert given == sorted(set(given))
     assert {node_id_of(ballot) for ballot in given} == {NODE_ID}
     assert unix_ms_of(given[0]) == WALL_START_MS
@@ -62,9 +62,9 @@ def test_a_ballot_is_above_what_was_absorbed_and_asked_for() -> None:
     ballots = BallotClock(HandClock(), NODE_ID, 0, Disk().reserve)
     absorbed = ballot_of(WALL_START_MS + 40, 5, 1000)
     ballots.absorb(absorbed)
-    first = ballots.tick()
+    first = ballots.next_ballot()
     assert first > absorbed
-    assert ballots.tick(above := ballot_of(WALL_START_MS + 90, 0, 1000)) > above
+    assert ballots.next_ballot(above := ballot_of(WALL_START_MS + 90, 0, 1000)) > above
 
 
 def test_nothing_leaves_before_its_ceiling_is_on_disk() -> None:
@@ -72,7 +72,7 @@ def test_nothing_leaves_before_its_ceiling_is_on_disk() -> None:
     disk = Disk()
     called = []
     ballots = BallotClock(HandClock(), NODE_ID, 0, disk.reserve)
-    ballots.tick()
+    ballots.next_ballot()
     assert not ballots.check_durable()
     ballots.when_durable(lambda: called.append("first"))
     ballots.when_durable(lambda: called.append("second"))
@@ -92,10 +92,10 @@ def test_ballots_that_ran_ahead_of_the_new_ceiling_wait_for_the_next() -> None:
     called = []
     clock = HandClock()
     ballots = BallotClock(clock, NODE_ID, 0, disk.reserve)
-    early = ballots.tick()
+    early = ballots.next_ballot()
     ballots.when_durable(lambda: called.append(early))
     clock.run(2 * RESERVE_MS / 1000)
-    late = ballots.tick()
+    late = ballots.next_ballot()
     disk.commit(1)
     assert called == [], "one that waits is held up by any ballot that left meanwhile"
     disk.commit(1)
@@ -108,12 +108,12 @@ def test_the_next_ceiling_is_asked_for_before_it_is_needed() -> None:
     disk = Disk()
     clock = HandClock()
     ballots = BallotClock(clock, NODE_ID, 0, disk.reserve)
-    ballots.tick()
+    ballots.next_ballot()
     ballots.check_durable()
     disk.commit()
     for _ in range(200):
         clock.run(0.1)
-        ballots.tick()
+        ballots.next_ballot()
         assert ballots.check_durable()
         disk.commit()
 
@@ -122,11 +122,11 @@ def test_ballots_grow_over_a_restart_with_the_wall_clock_set_back() -> None:
     """A killed node starts from its ceiling, which lies above all it ever gave out."""
     disk = Disk()
     before = BallotClock(HandClock(), NODE_ID, 0, disk.reserve)
-    last = before.tick()
+    last = before.next_ballot()
     before.check_durable()
     disk.commit()
     after = BallotClock(HandClock(WALL_START_MS - 3_600_000), NODE_ID, disk.ceiling_ms, disk.reserve)
-    assert after.tick() > last
+    assert after.next_ballot() > last
     assert not after.check_durable(), "above the old ceiling, so it needs a new one"
 
 
@@ -139,29 +139,29 @@ def test_after_the_seal_no_ballot_counts_as_durable() -> None:
     clock = HandClock()
     called = []
     ballots = BallotClock(clock, NODE_ID, 0, disk.reserve)
-    given = ballots.tick()
+    given = ballots.next_ballot()
     ballots.check_durable()
     disk.commit()
-    sealed_ms = ballots.seal()
+    sealed_ms = ballots.close()
     clock.run(1.0)
-    late = ballots.tick()
+    late = ballots.next_ballot()
     assert not ballots.check_durable()
     ballots.when_durable(lambda: called.append(late))
     disk.commit()
     assert called == []
     again = BallotClock(HandClock(WALL_START_MS - 1000), NODE_ID, sealed_ms, disk.reserve)
-    assert again.tick() > given
+    assert again.next_ballot() > given
 
 
 def test_a_ceiling_that_arrives_after_the_seal_opens_nothing() -> None:
     """It was asked for before, and the seal's lower ceiling is written over it."""
     disk = Disk()
     ballots = BallotClock(HandClock(), NODE_ID, 0, disk.reserve)
-    ballots.tick()
+    ballots.next_ballot()
     ballots.check_durable()
-    ballots.seal()
+    ballots.close()
     disk.commit()
-    ballots.tick(ballot_of(WALL_START_MS + RESERVE_MS // 2, 0, 0))
+    ballots.next_ballot(ballot_of(WALL_START_MS + RESERVE_MS // 2, 0, 0))
     assert not ballots.check_durable()
 
 
@@ -170,7 +170,7 @@ def test_a_failing_callback_drops_no_other() -> None:
     disk = Disk()
     called = []
     ballots = BallotClock(HandClock(), NODE_ID, 0, disk.reserve)
-    ballots.tick()
+    ballots.next_ballot()
     ballots.when_durable(lambda: called.append(1 // 0))
     ballots.when_durable(lambda: called.append(1))
     disk.commit()
@@ -180,11 +180,11 @@ def test_a_failing_callback_drops_no_other() -> None:
 def test_a_ballot_far_ahead_is_not_credible() -> None:
     """One ballot at the end of the numbers, once absorbed, left this node none to give out: it died for good."""
     ballots = BallotClock(HandClock(), NODE_ID, 0, Disk().reserve)
-    year_ahead = ballots.tick() + ((AHEAD_MS_MAX + 1) << BALLOT_MS_SHIFT)
+    year_ahead = ballots.next_ballot() + ((AHEAD_MS_MAX + 1) << BALLOT_MS_SHIFT)
     assert ballots.credible_max < BALLOT_MAX
     assert year_ahead >= ballots.credible_max
     assert year_ahead - (2000 << BALLOT_MS_SHIFT) < ballots.credible_max
-    assert ballots.tick() < BALLOT_MAX
+    assert ballots.next_ballot() < BALLOT_MAX
 
 
 def test_a_small_step_of_the_wall_is_followed_and_a_large_one_is_not() -> None:
@@ -192,47 +192,47 @@ def test_a_small_step_of_the_wall_is_followed_and_a_large_one_is_not() -> None:
     clock = HandClock()
     ballots = BallotClock(clock, NODE_ID, 0, Disk().reserve)
     clock.wall += 2_000
-    assert ballots.follow_wall(5.0) == 2.0
+    assert ballots.sync_with_wall_clock(5.0) == 2.0
     assert ballots.now_ms() == clock.wall_ms()
     for step_ms in (5_001, -3_600_000):
         before_ms = ballots.now_ms()
         wall_ms = clock.wall
         clock.wall += step_ms
-        assert ballots.follow_wall(5.0) == step_ms / 1000
+        assert ballots.sync_with_wall_clock(5.0) == step_ms / 1000
         assert ballots.now_ms() == before_ms
         clock.wall = wall_ms
     clock.run(10)
     assert ballots.now_ms() == clock.wall_ms()
     clock.wall -= 5_000
-    last = ballots.tick()
-    assert ballots.follow_wall(5.0) == -5.0
-    assert ballots.tick() > last, "a wall that went back takes no ballot back"
+    last = ballots.next_ballot()
+    assert ballots.sync_with_wall_clock(5.0) == -5.0
+    assert ballots.next_ballot() > last, "a wall that went back takes no ballot back"
 
 
 def test_a_large_step_is_followed_once_a_majority_shares_it() -> None:
     """A node that had started with the wrong time kept it until it was started again."""
     clock = HandClock(WALL_START_MS + 3_600_000)
     ballots = BallotClock(clock, NODE_ID, 0, Disk().reserve)
-    last = ballots.tick()
+    last = ballots.next_ballot()
     clock.wall -= 3_600_000
-    assert ballots.follow_wall(5.0) == -3600.0
+    assert ballots.sync_with_wall_clock(5.0) == -3600.0
     assert ballots.now_ms() == WALL_START_MS + 3_600_000
-    assert ballots.follow_wall(5.0, is_shared=True) == -3600.0
+    assert ballots.sync_with_wall_clock(5.0, is_shared=True) == -3600.0
     assert ballots.now_ms() == WALL_START_MS
-    assert ballots.tick() > last, "ballots go on from where they were"
+    assert ballots.next_ballot() > last, "ballots go on from where they were"
 
 
 def test_what_is_not_credible_is_not_absorbed() -> None:
     """A refusal that told of a ballot at the end of the numbers would have left none to give out."""
     ballots = BallotClock(HandClock(), NODE_ID, 0, Disk().reserve)
     ballots.absorb(BALLOT_MAX)
-    assert unix_ms_of(ballots.tick()) == WALL_START_MS
+    assert unix_ms_of(ballots.next_ballot()) == WALL_START_MS
 
 
 def test_the_horizon_lies_beyond_what_clocks_that_are_right_give_out() -> None:
     """As far ahead as is allowed, of this clock or of the ballot in question, whichever is the later."""
     ballots = BallotClock(HandClock(), NODE_ID, 0, Disk().reserve)
-    ballot = ballots.tick()
+    ballot = ballots.next_ballot()
     assert ballot_of(WALL_START_MS + 5_000, COUNTERS_MAX - 1, 1023) < ballots.horizon(ballot, 5.0)
     assert ballot_of(WALL_START_MS + 5_002, 0, 0) > ballots.horizon(ballot, 5.0)
     ahead = ballot_of(WALL_START_MS + 3_600_000, 0, NODE_ID)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.cluster.link.span_recorder import FORWARD, RecordedWait
-from kvstore.cluster.protocol.trace_messages import Cause
+from kvstore.cluster.protocol.trace_messages import DelayCause
 from kvstore.cluster.tracing.attribution import TimeShare, critical_path, slowest_node
 
 
@@ -14,7 +14,7 @@ from kvstore.cluster.tracing.attribution import TimeShare, critical_path, slowes
     [({"bc": 600, "ab": 300}, "b"), ({"ba": 600, "ab": 300}, "b"), ({"bc": 600, "ab": 40}, "c")],
 )
 def test_the_far_node_is_at_an_end_of_all_slow_links(links: dict[str, int], far: str) -> None:
-    shares = [TimeShare(Cause.NETWORK, node=ends[1], asked_by=ends[0], ms=ms) for ends, ms in links.items()]
+    shares = [TimeShare(DelayCause.NETWORK, node=ends[1], asked_by=ends[0], ms=ms) for ends, ms in links.items()]
     assert slowest_node(shares, coordinator="a") == far
 
 

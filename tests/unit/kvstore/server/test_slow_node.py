@@ -5,17 +5,19 @@ from __future__ import annotations
 import pytest
 
 from kvstore.api.stats_report import MemberStats
-from kvstore.cluster.model.stats import Figures, Times, Traffic
+from kvstore.cluster.model.stats import LatencyStats, StatsSample, TrafficStats
 from kvstore.server.stats.slow_node import judge
 
 
 def member(name: str, commit: float = 2, lag: float = 0, stalled: float = 0, **trips: float) -> MemberStats:
-    def times(ms: float) -> Times:
-        return Times(ms, ms, ms)
+    def times(ms: float) -> LatencyStats:
+        return LatencyStats(ms, ms, ms)
 
     round_trips = {peer: times(trips.get(peer, 1)) for peer in "abc" if peer != name}
-    idle = Traffic("all", "", 0, 0, 0, None, None)
-    return MemberStats(name, "", "ok", Figures(10, idle, [], round_trips, times(commit), times(lag), stalled, 0, 0, []))
+    idle = TrafficStats("all", "", 0, 0, 0, None, None)
+    return MemberStats(
+        name, "", "ok", StatsSample(10, idle, [], round_trips, times(commit), times(lag), stalled, 0, 0, [])
+    )
 
 
 A, B, C = map(member, "abc")

@@ -13,7 +13,7 @@ from kvstore.backends.file import register
 from kvstore.backends.file.register import LockMetadata, monotonic_clock_id
 from kvstore.backends.file.store import FileStore
 from kvstore.client.async_client import AsyncClient
-from kvstore.cluster.model.locks.state import Grant, LockState, token_digest
+from kvstore.cluster.model.locks.state import LockGrant, LockState, token_digest
 from kvstore.storage.shared_file.file import SharedFile
 from tests.integration.kvstore.backends.file.conftest import Opened, ShiftedClock
 
@@ -330,11 +330,11 @@ TOKENS = [token_digest(str(number)) for number in range(4)]
 
 
 def test_a_grant_stands_since_it_was_first_noted_and_a_renewal_begins_anew() -> None:
-    grant = Grant("me", TOKENS[0], 5, 10_000)
+    grant = LockGrant("me", TOKENS[0], 5, 10_000)
     state = LockState(5, 1, (grant,))
     first = register.decode_metadata(None, "era", 100).with_grants(state, 100)
     assert first.with_grants(state, 900) == first
-    renewed = LockState(5, 1, (Grant("me", TOKENS[0], 5, 10_000, 1),))
+    renewed = LockState(5, 1, (LockGrant("me", TOKENS[0], 5, 10_000, 1),))
     assert first.with_grants(renewed, 900).lease_starts_ms() == {(5, 1): 900}
     assert first.with_grants(LockState(5), 900).lease_starts_ms() == {}
     kept = register.decode_metadata(register.encode_metadata(first), "era", 2_000)

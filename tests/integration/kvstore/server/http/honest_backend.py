@@ -16,22 +16,22 @@ from msgspec.structs import replace
 from kvstore.api.stats_report import Report
 from kvstore.cluster.coordination.reading.replica_inspector import ComparisonPage, KeyComparison
 from kvstore.cluster.membership.topology import Member, Topology
-from kvstore.cluster.model.changes import Put, Settle
-from kvstore.cluster.model.intents import Applied
-from kvstore.cluster.model.operations import Failed, run
+from kvstore.cluster.model.changes import PutChange, ReadBack
+from kvstore.cluster.model.intents import TxnApplied
+from kvstore.cluster.model.operations import OperationFailed, evaluate
 from kvstore.cluster.model.requests import (
-    BadFence,
     FencedReadOutcome,
-    Found,
-    Listed,
+    InvalidFence,
+    ListOk,
     ListOutcome,
     ListRequest,
+    ReadOk,
     ReadOutcome,
     ReadRequest,
+    WriteOk,
     WriteOutcome,
     WriteOutcomes,
     WriteRequest,
-    Written,
 )
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.rebalancing.outcomes import Plan
@@ -107,13 +107,13 @@ class HonestBackend:
         results = []
         names = self._names(request.needed)
         for place, (key, edit) in enumerate(request.edits):
-            ran = run([replace(edit, now_ms=NOW_MS)], records.get(key), self._ballot())
-            if isinstance(ran, Failed):
-                return Ended(Failed(place, ran.why), names)
+            ran = evaluate([replace(edit, now_ms=NOW_MS)], records.get(key), self._ballot())
+            if isinstance(ran, OperationFailed):
+                return Ended(OperationFailed(place, ran.reason), names)
             records[key] = ran.record
             results = results + ran.results
         self.records.update(records)
-        return Ended(Applied(results), names)
+        return Ended(TxnApplied(results), names)
 
     def write_above(self, version: int) -> None:
         """Its versions only grow."""
@@ -126,15 +126,15 @@ class HonestBackend:
         fence = request.fence
         if fence is not None:
             if fence.number > self.granted.get(fence.lock, 0):
-                return BadFence(self.granted.get(fence.lock, 0))
-            settle = Settle(fence=fence)
+                return InvalidFence(self.granted.get(fence.lock, 0))
+            settle = ReadBack(fence=fence)
             base = self.records.get(request.key)
-            marked = settle.marked(base, self._ballot() if base is None else base.ballot, NONE)
+            marked = settle.with_reader_fence(base, self._ballot() if base is None else base.ballot, NONE)
             if (refusal := settle.conflict(marked, names)) is not None:
                 return refusal
             assert marked is not None
             self.records[request.key] = marked
-        return Found(self.records.get(request.key), len(names), names)
+        return ReadOk(self.records.get(request.key), len(names), names)
 
     async def write(self, request: WriteRequest) -> WriteOutcome:
         await self._arrive(request)
@@ -144,16 +144,16 @@ class HonestBackend:
         names = self._names(request.needed)
         fence = request.fence
         if fence is not None and fence.number > self.granted.get(fence.lock, 0):
-            return BadFence(self.granted.get(fence.lock, 0))
+            return InvalidFence(self.granted.get(fence.lock, 0))
         expires_at_ms = request.expires_at_ms(NOW_MS)
-        change = Put(request.value, request.content_type, request.condition, expires_at_ms, NOW_MS, fence)
+        change = PutChange(request.value, request.content_type, request.condition, expires_at_ms, NOW_MS, fence)
         ballot = self._ballot()
         record = change.apply(base, ballot)
         if record is None:
             return change.conflict(base, names)
         self._count += 1
         self.records[request.key] = record
-        return Written(ballot, len(names), names)
+        return WriteOk(ballot, len(names), names)
 
     @property
     def snapshots(self) -> None:
@@ -191,7 +191,7 @@ class HonestBackend:
         page = keys[: request.limit]
         names = self._names(request.needed)
         entries = [self._entry(key, request.values) for key in page]
-        return Listed(entries, page[-1] if len(keys) > len(page) else None, len(names), names)
+        return ListOk(entries, page[-1] if len(keys) > len(page) else None, len(names), names)
 
     async def watch(self, prefix: bytes, after: str, watcher: Watcher, timeout_s: float) -> Watch:
         """Streams are tested with real nodes."""

@@ -10,26 +10,26 @@ import asyncio
 from collections import defaultdict
 from typing import Any
 
-from kvstore.cluster.model.locks.lease_tracker import LeaseWatch
-from kvstore.cluster.model.locks.lock import Lock
+from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
+from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.outcomes import (
     AcquireOutcome,
-    Client,
-    HolderShown,
+    HolderStatus,
     LockBusy,
     LockFailure,
     LockGranted,
-    LockLost,
+    LockList,
+    LockNotHeld,
+    LockReadFailure,
     LockReleased,
-    LockShown,
-    LocksListed,
-    LookFailure,
+    LockStatus,
     ReleaseOutcome,
     RenewOutcome,
+    WaiterConnection,
 )
-from kvstore.cluster.model.locks.state import Grant, LockState, Wish, lock_key, name_of_lock
-from kvstore.cluster.model.locks.vote import Decision, Proposal, Vote, Voted, vote_key
-from kvstore.cluster.model.requests import Unavailable
+from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, lock_key, lock_name_of
+from kvstore.cluster.model.locks.vote import Proposal, Vote, VoteDecision, VoteOutcome, vote_key
+from kvstore.cluster.model.requests import ReplicasUnavailable
 from tests.integration.kvstore.server.http.honest_backend import NOW_MS
 from tests.support.memory_register import MemoryRegister
 
@@ -51,18 +51,24 @@ class HonestLocks:
 
     def __init__(self) -> None:
         self._clock = LoopClock()
-        self._watch = LeaseWatch(self._clock)
+        self._watch = LeaseTracker(self._clock)
         self._registers: dict[bytes, MemoryRegister] = {}
         self._waiting: dict[str, list[asyncio.Event]] = defaultdict(list)
         self._is_stopping = False
         self._news = asyncio.Event()
         self.seen: list[tuple[Any, ...]] = []
-        self.clients: list[Client] = []
+        self.clients: list[WaiterConnection] = []
         self.next_outcome: Any = None
         """Answered once, instead of the truth; an exception is raised."""
 
     async def acquire(
-        self, name: str, wish: Wish, wait_s: float, timeout_s: float, client: Client, waited_s: float = 0.0
+        self,
+        name: str,
+        wish: LockRequest,
+        wait_s: float,
+        timeout_s: float,
+        client: WaiterConnection,
+        waited_s: float = 0.0,
     ) -> AcquireOutcome:
         self._saw("acquire", name, wish, wait_s, timeout_s)
         self.clients.append(client)
@@ -70,15 +76,15 @@ class HonestLocks:
             return self._staged()  # type: ignore[no-any-return]
         ends_s = self._clock.monotonic_s() + wait_s
         my_turn = asyncio.Event()
-        client.when_gone(my_turn.set)
+        client.on_disconnect(my_turn.set)
         line = self._waiting[name]
         line.append(my_turn)
         self._news.set()
         try:
             while True:
                 if self._is_stopping:
-                    return Unavailable(2, 0, (), STOPPING)
-                if not client.is_here:
+                    return ReplicasUnavailable(2, 0, (), STOPPING)
+                if not client.is_connected:
                     return LockBusy("", 0.0, 1)
                 outcome = await self._try(name, wish, timeout_s) if line[0] is my_turn or not wait_s else None
                 if isinstance(outcome, LockGranted):
@@ -87,7 +93,7 @@ class HonestLocks:
                 if left_s <= 0:
                     return outcome or await self._try(name, wish, timeout_s)
                 my_turn.clear()
-                end_s = self._watch.next_end_s(lock_key(name))
+                end_s = self._watch.next_expiry_s(lock_key(name))
                 await self._rest(my_turn, left_s if end_s is None else min(left_s, end_s))
         finally:
             line.remove(my_turn)
@@ -98,7 +104,7 @@ class HonestLocks:
         if self.next_outcome is not None:
             return self._staged()  # type: ignore[no-any-return]
         grant = await self._lock(name).renew(token, timeout_s)
-        return LockLost() if grant is None else self._granted(grant, await self._lock(name).look(timeout_s))
+        return LockNotHeld() if grant is None else self._granted(grant, await self._lock(name).read_state(timeout_s))
 
     async def release(self, name: str, token: bytes, timeout_s: float) -> ReleaseOutcome:
         self._saw("release", name, token, timeout_s)
@@ -106,11 +112,11 @@ class HonestLocks:
             return self._staged()  # type: ignore[no-any-return]
         grant = await self._lock(name).release(token, timeout_s)
         if grant is None:
-            return LockLost()
+            return LockNotHeld()
         self._changed(name)
         return LockReleased(grant.fence)
 
-    async def show(self, name: str, timeout_s: float) -> LockShown | LookFailure:
+    async def show(self, name: str, timeout_s: float) -> LockStatus | LockReadFailure:
         self._saw("show", name, timeout_s)
         if self.next_outcome is not None:
             return self._staged()  # type: ignore[no-any-return]
@@ -118,22 +124,22 @@ class HonestLocks:
 
     async def list_held(
         self, prefix: str, after: str | None, limit: int, timeout_s: float
-    ) -> LocksListed | LookFailure:
+    ) -> LockList | LockReadFailure:
         self._saw("list", prefix, after, limit, timeout_s)
         if self.next_outcome is not None:
             return self._staged()  # type: ignore[no-any-return]
-        names = sorted(name_of_lock(key) for key in self._registers if key.startswith(lock_key(prefix)))
+        names = sorted(lock_name_of(key) for key in self._registers if key.startswith(lock_key(prefix)))
         locks = [await self._shown(name, timeout_s) for name in names if after is None or name > after]
         held = [lock for lock in locks if lock.holders]
-        return LocksListed(held[:limit], held[limit - 1].name if len(held) > limit else None)
+        return LockList(held[:limit], held[limit - 1].name if len(held) > limit else None)
 
-    async def propose(self, name: str, proposal: Proposal, timeout_s: float) -> Voted | LockFailure:
+    async def propose(self, name: str, proposal: Proposal, timeout_s: float) -> VoteOutcome | LockFailure:
         self._saw("propose", name, proposal, timeout_s)
         if self.next_outcome is not None:
             return self._staged()  # type: ignore[no-any-return]
         return await Vote(self._register(vote_key(name))).propose(proposal, timeout_s)
 
-    async def decision(self, name: str, timeout_s: float) -> Decision | LookFailure | None:
+    async def decision(self, name: str, timeout_s: float) -> VoteDecision | LockReadFailure | None:
         self._saw("decision", name, timeout_s)
         if self.next_outcome is not None:
             return self._staged()  # type: ignore[no-any-return]
@@ -156,12 +162,12 @@ class HonestLocks:
                 self._news.clear()
                 await self._news.wait()
 
-    async def _try(self, name: str, wish: Wish, timeout_s: float) -> LockGranted | LockBusy:
+    async def _try(self, name: str, wish: LockRequest, timeout_s: float) -> LockGranted | LockBusy:
         grant = await self._lock(name).acquire(wish, timeout_s)
-        state = await self._lock(name).look(timeout_s)
+        state = await self._lock(name).read_state(timeout_s)
         if grant is not None:
             return self._granted(grant, state)
-        left_s = self._watch.next_end_s(self._lock(name).key) or 0.0
+        left_s = self._watch.next_expiry_s(self._lock(name).key) or 0.0
         return LockBusy(state.grants[0].owner, left_s, state.permits)
 
     async def _rest(self, until: asyncio.Event, seconds: float) -> None:
@@ -176,21 +182,21 @@ class HonestLocks:
         if self._waiting[name]:
             self._waiting[name][0].set()
 
-    async def _shown(self, name: str, timeout_s: float) -> LockShown:
-        state = await self._lock(name).look(timeout_s)
+    async def _shown(self, name: str, timeout_s: float) -> LockStatus:
+        state = await self._lock(name).read_state(timeout_s)
         key = lock_key(name)
         holders = tuple(
-            HolderShown(grant.owner, grant.fence, grant.ttl_ms, self._watch.left_s(key, grant))
+            HolderStatus(grant.owner, grant.fence, grant.ttl_ms, self._watch.remaining_s(key, grant))
             for grant in state.grants
         )
-        return LockShown(name, state.fence, state.permits, holders, self.waiters(name))
+        return LockStatus(name, state.fence, state.permits, holders, self.waiters(name))
 
-    def _granted(self, grant: Grant, state: LockState) -> LockGranted:
+    def _granted(self, grant: LockGrant, state: LockState) -> LockGranted:
         return LockGranted(grant.owner, grant.fence, grant.ttl_ms, state.permits)
 
-    def _lock(self, name: str) -> Lock:
+    def _lock(self, name: str) -> RegisterLock:
         key = lock_key(name)
-        return Lock(key, self._register(key), self._watch)
+        return RegisterLock(key, self._register(key), self._watch)
 
     def _register(self, key: bytes) -> MemoryRegister:
         return self._registers.setdefault(key, MemoryRegister(self._clock))

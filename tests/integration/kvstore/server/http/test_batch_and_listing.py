@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.model.requests import Listed, TimedOut, Unknown, Written
+from kvstore.cluster.model.requests import ListOk, TimedOut, Unknown, WriteOk
 from kvstore.server.http.handlers import batch
 from tests.integration.kvstore.server.http.conftest import Node, Reply
 
@@ -43,7 +43,7 @@ async def test_results_stand_in_the_order_of_operations(node: Node) -> None:
 
 
 async def test_the_receipt_tells_of_a_hint_and_the_results_of_which(node: Node) -> None:
-    node.backend.next_outcome = Written(7 << 22, 1, ("n1",), hinted=True)
+    node.backend.next_outcome = WriteOk(7 << 22, 1, ("n1",), hinted=True)
     answer = await post(
         node,
         {"op": "put", "key": "a", "value": "kept for others"},
@@ -288,5 +288,5 @@ async def test_a_listing_that_got_no_answer(node: Node) -> None:
     node.backend.next_outcome = TimedOut(2, 1, ("n1",))
     answer = await node.ask("GET", "/v1/kv")
     assert (answer.status, answer.json["code"], answer.json["got"]) == (504, "timeout", 1)
-    node.backend.next_outcome = Listed([], None, 2, ("n1", "n2"))
+    node.backend.next_outcome = ListOk([], None, 2, ("n1", "n2"))
     assert (await node.ask("GET", "/v1/kv")).json == {"keys": []}

@@ -109,9 +109,9 @@ async def test_one_that_would_come_too_late_is_refused_though_there_is_room(node
     now_s = asyncio.get_running_loop().time()
     for _ in range(FEW + 1):
         writes.begin()
-    writes.look(now_s)
+    writes.advance(now_s)
     writes.end(2.0, True)
-    writes.look(now_s + 1.0)
+    writes.advance(now_s + 1.0)
     writes._ends_s = now_s + 60.0
     assert [(await ask(stream, TIMED))[0] for _ in range(2)] == [503] * 2
     assert sample(node, 'kvstore_requests_refused_total{reason="deadline"}') == 2

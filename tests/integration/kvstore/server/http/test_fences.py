@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.model.requests import FENCES_MAX, Conflict, TimedOut, Unavailable
+from kvstore.cluster.model.requests import FENCES_MAX, Conflict, ReplicasUnavailable, TimedOut
 from tests.integration.kvstore.server.http.conftest import Node, Reply
 
 MAX = (1 << 63) - 1
@@ -288,9 +288,14 @@ async def test_as_many_replicas_as_were_asked_for_are_told_in_the_receipt(node: 
 @pytest.mark.parametrize(
     ("outcome", "status", "code", "words"),
     [
-        (Conflict(None, 2, ("n1", "n3"), is_full=True), 400, "bad-fence", "100 locks"),
-        (Unavailable(2, 1, ("n1",), "the lock's register can't be read"), 503, "quorum-unavailable", "register"),
-        (Unavailable(2, 1, ("n1",)), 503, "quorum-unavailable", "Try another node, or wait"),
+        (Conflict(None, 2, ("n1", "n3"), too_many_fences=True), 400, "bad-fence", "100 locks"),
+        (
+            ReplicasUnavailable(2, 1, ("n1",), "the lock's register can't be read"),
+            503,
+            "quorum-unavailable",
+            "register",
+        ),
+        (ReplicasUnavailable(2, 1, ("n1",)), 503, "quorum-unavailable", "Try another node, or wait"),
         (TimedOut(2, 1, ("n1",)), 504, "timeout", "Reading again is safe"),
     ],
 )
@@ -305,7 +310,7 @@ async def test_a_read_under_a_fence_that_has_no_answer(
 
 async def test_a_key_with_too_many_locks_takes_no_other(node: Node) -> None:
     node.backend.granted["lock"] = 9
-    node.backend.next_outcome = Conflict(None, 2, ("n1", "n3"), is_full=True)
+    node.backend.next_outcome = Conflict(None, 2, ("n1", "n3"), too_many_fences=True)
     answer = await put(node, "lock=7")
     assert (answer.status, answer.json["code"], answer.json["outcome"]) == (400, "bad-fence", "not-applied")
     assert answer.json["limit"] == FENCES_MAX
@@ -313,7 +318,7 @@ async def test_a_key_with_too_many_locks_takes_no_other(node: Node) -> None:
 
 
 async def test_a_fence_that_can_not_be_checked_leaves_the_write_not_applied(node: Node) -> None:
-    node.backend.next_outcome = Unavailable(2, 1, ("n1",), "the lock's register can't be read")
+    node.backend.next_outcome = ReplicasUnavailable(2, 1, ("n1",), "the lock's register can't be read")
     answer = await put(node, "lock=7")
     assert (answer.status, answer.json["code"], answer.json["outcome"]) == (503, "quorum-unavailable", "not-applied")
     assert "register" in answer.json["detail"]

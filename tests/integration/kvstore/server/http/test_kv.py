@@ -10,13 +10,13 @@ import pytest
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
     Conflict,
-    Found,
+    NodeOverloaded,
     NoDiskSpace,
-    Overloaded,
+    ReadOk,
+    ReplicasUnavailable,
     TimedOut,
-    Unavailable,
     Unknown,
-    Written,
+    WriteOk,
 )
 from kvstore.server.http.admission import overload
 from kvstore.storage.record import Record
@@ -189,16 +189,16 @@ UNKNOWN_VERSION = 0x016A40D100000000
 @pytest.mark.parametrize(
     ("outcome", "status", "expected"),
     [
-        (Unavailable(2, 1, ("n1",)), 503,
+        (ReplicasUnavailable(2, 1, ("n1",)), 503,
          {"code": "quorum-unavailable", "outcome": "not-applied", "needed": 2, "got": 1}),
         (Unknown(2, 1, ("n1",), UNKNOWN_VERSION), 504,
          {"code": "outcome-unknown", "outcome": "unknown", "needed": 2, "got": 1, "version": VERSION}),
         (Unknown(2, 0, (), None), 504, {"code": "outcome-unknown", "outcome": "unknown", "version": None}),
-        (Overloaded(1.5), 503, {"code": "overloaded", "outcome": "not-applied"}),
+        (NodeOverloaded(1.5), 503, {"code": "overloaded", "outcome": "not-applied"}),
         (NoDiskSpace("the disk is full"), 507,
          {"code": "disk-full", "outcome": "not-applied",
           "detail": "Nothing was written: the disk is full. Other nodes may have room."}),
-        (Unavailable(2, 0, (), "this node's wall clock is off"), 503,
+        (ReplicasUnavailable(2, 0, (), "this node's wall clock is off"), 503,
          {"code": "quorum-unavailable", "outcome": "not-applied", "needed": 2, "got": 0,
           "detail": "This node can't take part now, and nothing was written: this node's wall clock is off. "
           "Ask another node."}),
@@ -213,16 +213,20 @@ async def test_write_outcomes(node: Node, outcome: Any, status: int, expected: d
     assert expected.items() <= answer.json.items()
     assert b"boom" not in answer.body
     assert b"Traceback" not in answer.body
-    assert ("Retry-After" in answer.headers) == isinstance(outcome, Overloaded)
+    assert ("Retry-After" in answer.headers) == isinstance(outcome, NodeOverloaded)
     assert 'coordinator="n1", epoch=4' in answer.headers["KV-Receipt"]
 
 
 @pytest.mark.parametrize(
     ("outcome", "status", "expected"),
     [
-        (Unavailable(2, 1, ("n1",)), 503, {"code": "quorum-unavailable", "outcome": "none", "needed": 2, "got": 1}),
+        (
+            ReplicasUnavailable(2, 1, ("n1",)),
+            503,
+            {"code": "quorum-unavailable", "outcome": "none", "needed": 2, "got": 1},
+        ),
         (TimedOut(2, 1, ("n1",)), 504, {"code": "timeout", "outcome": "none", "needed": 2, "got": 1}),
-        (Overloaded(0.2), 503, {"code": "overloaded", "outcome": "none"}),
+        (NodeOverloaded(0.2), 503, {"code": "overloaded", "outcome": "none"}),
         (RuntimeError("boom"), 500, {"code": "internal", "outcome": "none"}),
     ],
 )
@@ -231,16 +235,19 @@ async def test_read_outcomes(node: Node, outcome: Any, status: int, expected: di
     answer = await node.ask("GET", "/v1/kv/k")
     assert answer.status == status
     assert expected.items() <= answer.json.items()
-    if not isinstance(outcome, Overloaded | Exception):
+    if not isinstance(outcome, NodeOverloaded | Exception):
         assert 'acks=1, replicas="n1"' in answer.headers["KV-Receipt"]
 
 
 @pytest.mark.parametrize(
     ("method", "outcome", "words"),
     [
-        ("PUT", Unavailable(2, 1, ()), "2 replicas are needed and 1 could be reached in the time there was; nothing"),
-        ("PUT", Unavailable(1, 0, ()), "1 replica is needed and 0 could be reached in the time there was; nothing"),
-        ("GET", Unavailable(1, 0, ()), "1 replica is needed and 0 could be reached in the time there was; nothing"),
+        ("PUT", ReplicasUnavailable(2, 1, ()),
+         "2 replicas are needed and 1 could be reached in the time there was; nothing"),
+        ("PUT", ReplicasUnavailable(1, 0, ()),
+         "1 replica is needed and 0 could be reached in the time there was; nothing"),
+        ("GET", ReplicasUnavailable(1, 0, ()),
+         "1 replica is needed and 0 could be reached in the time there was; nothing"),
         ("GET", TimedOut(1, 0, ()), "0 of 1 needed replica answered in time."),
         ("PUT", Unknown(2, 1, (), None), "1 of 2 needed replicas acknowledged the write. It may be applied, now or "
          "later: read before you repeat it."),
@@ -253,7 +260,7 @@ async def test_outcomes_in_words(node: Node, method: str, outcome: Any, words: s
 
 
 async def test_receipt_counts_who_acknowledged(node: Node) -> None:
-    node.backend.next_outcome = Written(UNKNOWN_VERSION, 3, ("n1", "n2", "n3"))
+    node.backend.next_outcome = WriteOk(UNKNOWN_VERSION, 3, ("n1", "n2", "n3"))
     answer = await node.ask("PUT", "/v1/kv/k?consistency=weak&w=1", data=b"v")
     assert answer.json["acks"] == 3
     assert answer.headers["KV-Receipt"] == (
@@ -263,7 +270,7 @@ async def test_receipt_counts_who_acknowledged(node: Node) -> None:
 
 async def test_a_tombstone_is_absent_and_still_has_an_age(node: Node) -> None:
     ballot = UNKNOWN_VERSION
-    node.backend.next_outcome = Found(Record(ballot, ballot, True, None), 1, ("n2",))
+    node.backend.next_outcome = ReadOk(Record(ballot, ballot, True, None), 1, ("n2",))
     answer = await node.ask("GET", "/v1/kv/k?consistency=weak")
     assert answer.status == 404
     assert answer.headers["KV-Receipt"].endswith("age=12.345")
@@ -321,7 +328,7 @@ async def test_a_large_value_round_trips(start: Start) -> None:
 
 
 async def test_receipt_tells_of_a_hint(node: Node) -> None:
-    node.backend.next_outcome = Written(UNKNOWN_VERSION, 1, ("n1",), hinted=True)
+    node.backend.next_outcome = WriteOk(UNKNOWN_VERSION, 1, ("n1",), hinted=True)
     answer = await node.ask("PUT", "/v1/kv/k?consistency=eventual", data=b"v")
     assert answer.headers["KV-Receipt"] == (
         'consistency=eventual, n=3, needed=1, acks=1, replicas="n1", coordinator="n1", epoch=4, hinted=1'
@@ -335,7 +342,7 @@ async def test_a_hot_key_is_refused_without_asking_its_primary_each_time(
     monkeypatch.setattr(overload, "HOT_S", 3600.0)
     monkeypatch.setattr(overload, "HOT_SHARE", 3600.0)
     for wait_s, then in ((60.0, 200), (1.0, 503)):  # of the first its own timeout was the shorter
-        node.backend.next_outcome = Overloaded(wait_s)
+        node.backend.next_outcome = NodeOverloaded(wait_s)
         assert (await node.ask("PUT", "/v1/kv/hot", data=b"v")).status == 503
         answer = await node.ask("PUT", "/v1/kv/hot", data=b"v")
         assert answer.status == then
@@ -346,7 +353,7 @@ async def test_a_hot_key_is_refused_without_asking_its_primary_each_time(
 
 
 async def test_a_hot_key_is_asked_for_again_after_a_moment(node: Node) -> None:
-    node.backend.next_outcome = Overloaded(1.0)
+    node.backend.next_outcome = NodeOverloaded(1.0)
     assert (await node.ask("PUT", "/v1/kv/hot", data=b"v")).status == 503
     while (await node.ask("PUT", "/v1/kv/hot", data=b"v")).status != 200:
         pass

@@ -12,8 +12,8 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore.cluster.model.locks.outcomes import AcquireOutcome, Client
-from kvstore.cluster.model.locks.state import Wish
+from kvstore.cluster.model.locks.outcomes import AcquireOutcome, WaiterConnection
+from kvstore.cluster.model.locks.state import LockRequest
 from kvstore.server.http.connections.connection import TCP_KEEPALIVE_OPTIONS, ServerConnection, WaitingClient
 from tests.integration.kvstore.server.http.conftest import Node, Reply, Start
 from tests.integration.kvstore.server.http.test_wire import sample
@@ -91,16 +91,18 @@ async def test_who_hangs_up_is_noticed_at_once(node: Node, leave: Callable[[asyn
 async def test_a_grant_that_nobody_hears_of_is_taken_back(node: Node) -> None:
     honest = node.locks.acquire
 
-    async def blind(name: str, wish: Wish, wait_s: float, timeout_s: float, client: Client, *_) -> AcquireOutcome:
+    async def blind(
+        name: str, wish: LockRequest, wait_s: float, timeout_s: float, client: WaiterConnection, *_
+    ) -> AcquireOutcome:
         left = asyncio.Event()
-        client.when_gone(left.set)
+        client.on_disconnect(left.set)
         await left.wait()
-        return await honest(name, wish, 0, timeout_s, cast(Client, Deaf()))
+        return await honest(name, wish, 0, timeout_s, cast(WaiterConnection, Deaf()))
 
     class Deaf:
-        is_here = True
+        is_connected = True
 
-        def when_gone(self, callback: Callable[[], None]) -> None: ...
+        def on_disconnect(self, callback: Callable[[], None]) -> None: ...
 
     node.locks.acquire = blind  # type: ignore[method-assign]
     _, writer = await asyncio.open_connection("127.0.0.1", node.port)
@@ -118,27 +120,27 @@ async def test_a_connection_carries_nothing_over_to_its_next_request(node: Node)
     writer.write(post("w1"))
     assert (await answer_of(reader))[0] == 201
     first = node.locks.clients[0]
-    assert not first.is_here
-    first.when_gone(lambda: calls.append("told at once, for its request is over"))
+    assert not first.is_connected
+    first.on_disconnect(lambda: calls.append("told at once, for its request is over"))
     connection = cast(ServerConnection, next(iter(node.server._listener.connections)))  # type: ignore[union-attr]
     assert connection.waiting_client is None
     writer.write(post("w2"))
     await node.locks.waited_for("l", 1)
     second = cast(WaitingClient, node.locks.clients[1])
-    second.when_gone(lambda: calls.append("the connection of the second ended"))
-    assert second.is_here
+    second.on_disconnect(lambda: calls.append("the connection of the second ended"))
+    assert second.is_connected
     assert connection.waiting_client is second
     writer.close()
     await until(lambda: len(calls) == 2)
     assert calls == ["told at once, for its request is over", "the connection of the second ended"]
-    assert not second.is_here
+    assert not second.is_connected
 
 
 async def test_who_was_answered_is_not_told_of_the_end(node: Node) -> None:
     held = (await acquire(node)).json
     reader, writer = await wait_in_line(node, "w2")
     calls: list[int] = []
-    node.locks.clients[-1].when_gone(lambda: calls.append(1))
+    node.locks.clients[-1].on_disconnect(lambda: calls.append(1))
     await release(node, held["token"])
     assert (await answer_of(reader))[0] == 201
     writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
@@ -153,8 +155,8 @@ async def test_a_callback_that_fails_harms_nobody(node: Node) -> None:
     await acquire(node)
     _, writer = await wait_in_line(node, "w2")
     calls: list[int] = []
-    node.locks.clients[-1].when_gone(lambda: 1 / 0)  # type: ignore[arg-type, return-value]
-    node.locks.clients[-1].when_gone(lambda: calls.append(1))
+    node.locks.clients[-1].on_disconnect(lambda: 1 / 0)  # type: ignore[arg-type, return-value]
+    node.locks.clients[-1].on_disconnect(lambda: calls.append(1))
     writer.close()
     await until(lambda: calls == [1])
     await until(lambda: sample(node, "kvstore_http_connections") == 1)

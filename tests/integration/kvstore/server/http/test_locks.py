@@ -10,7 +10,7 @@ import pytest
 import structlog
 
 from kvstore.cluster.model.locks.state import TOKEN_DIGEST_BYTES, token_digest
-from kvstore.cluster.model.requests import NoDiskSpace, Overloaded, TimedOut, Unavailable, Unknown
+from kvstore.cluster.model.requests import NodeOverloaded, NoDiskSpace, ReplicasUnavailable, TimedOut, Unknown
 from kvstore.server.http.parsing.bodies import TOKEN_BYTES
 from tests.integration.kvstore.server.http.conftest import Node, Reply, Start
 from tests.integration.kvstore.server.http.test_wire import sample
@@ -331,14 +331,20 @@ async def test_other_methods(node: Node, path: str, method: str, allow: str) -> 
 
 FAILURES = [
     (
-        Unavailable(2, 1, ("n1",)),
+        ReplicasUnavailable(2, 1, ("n1",)),
         503,
         "quorum-unavailable",
         "not-applied",
         "2 replicas are needed and 1 could be reached",
     ),
-    (Unavailable(2, 0, (), "its clock is off"), 503, "quorum-unavailable", "not-applied", "its clock is off. Ask"),
-    (Overloaded(2.5), 503, "overloaded", "not-applied", "nothing was changed"),
+    (
+        ReplicasUnavailable(2, 0, (), "its clock is off"),
+        503,
+        "quorum-unavailable",
+        "not-applied",
+        "its clock is off. Ask",
+    ),
+    (NodeOverloaded(2.5), 503, "overloaded", "not-applied", "nothing was changed"),
     (NoDiskSpace("64 MiB are left"), 507, "disk-full", "not-applied", "64 MiB are left"),
 ]
 
@@ -374,8 +380,8 @@ async def test_a_renewal_or_release_that_fails(
 
 
 @pytest.mark.parametrize(("outcome", "status", "code"), [
-    (Unavailable(2, 1, ("n1",)), 503, "quorum-unavailable"),
-    (Overloaded(1.0), 503, "overloaded"),
+    (ReplicasUnavailable(2, 1, ("n1",)), 503, "quorum-unavailable"),
+    (NodeOverloaded(1.0), 503, "overloaded"),
     (TimedOut(2, 1, ("n1",)), 504, "timeout"),
 ])  # fmt: skip
 async def test_a_look_that_fails(node: Node, outcome: Any, status: int, code: str) -> None:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvstore.cluster.admission import controller
-from kvstore.cluster.admission.controller import WINDOW_S, Admission
+from kvstore.cluster.admission.controller import WINDOW_S, AdmissionController
 from kvstore.server.http.admission.overload import (
     LAG_INTERVAL_S,
     LAG_SAMPLES,
@@ -124,14 +124,14 @@ async def test_who_waits_for_a_lock_takes_nobodys_place(start: Start) -> None:
     waiting.cancel()
 
 
-def slow(kind: Admission, took_s: float) -> None:
+def slow(kind: AdmissionController, took_s: float) -> None:
     """The last of its kind took so long, and as many as make a queue are under way."""
     now_s = asyncio.get_running_loop().time()
     for _ in range(controller.FEW + 1):
         kind.begin()
-    kind.look(now_s)
+    kind.advance(now_s)
     kind.end(took_s, True)
-    kind.look(now_s + WINDOW_S)
+    kind.advance(now_s + WINDOW_S)
     kind._ends_s = now_s + 60.0  # nothing else is learned meanwhile
 
 

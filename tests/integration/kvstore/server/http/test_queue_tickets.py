@@ -11,7 +11,7 @@ from kvstore.cluster.model.requests import Conflict
 from tests.integration.kvstore.server.http.conftest import Node
 
 STALE = "0000000000000001"
-REFUSED = Conflict(7, 2, ("n1", "n2"), turn=1234)
+REFUSED = Conflict(7, 2, ("n1", "n2"), queue_ticket=1234)
 PATH = "/v1/kv/k"
 
 
@@ -21,9 +21,9 @@ async def test_the_next_try_on_a_connection_has_the_turn_that_the_last_was_told(
     assert (refusal.status, refusal.json["turn"]) == (412, 1234)
     for expected in (1234, 0):
         await node.ask("PUT", "/v1/kv/other", data="a", headers={"If-Match": f'"{STALE}"'})
-        assert node.backend.seen[-1].turn == 0, "a turn is for one key"
+        assert node.backend.seen[-1].queue_ticket == 0, "a turn is for one key"
         await node.ask("PUT", PATH, data="a", headers={"If-Match": f'"{STALE}"'})
-        assert node.backend.seen[-1].turn == expected
+        assert node.backend.seen[-1].queue_ticket == expected
 
 
 async def test_what_the_client_says_of_its_turn_counts(node: Node) -> None:
@@ -32,7 +32,7 @@ async def test_what_the_client_says_of_its_turn_counts(node: Node) -> None:
     await node.ask("PUT", PATH, data="a", headers={"If-Match": f'"{STALE}"'})
     for text in ("0", "99"):
         await node.ask("PUT", PATH, data="a", headers={"If-Match": f'"{STALE}"', "KV-Turn": text})
-        assert node.backend.seen[-1].turn == int(text)
+        assert node.backend.seen[-1].queue_ticket == int(text)
     refusal = await node.ask("PUT", PATH, data="a", headers={"If-Match": f'"{STALE}"', "KV-Turn": "first"})
     assert (refusal.status, refusal.json["outcome"]) == (400, "not-applied")
 
@@ -43,7 +43,7 @@ async def test_each_task_and_each_thread_of_a_client_has_its_own(node: Node) -> 
 
     def refuse() -> int:
         turn = next(turns)
-        node.backend.next_outcome = Conflict(7, 2, ("n1",), turn=turn)
+        node.backend.next_outcome = Conflict(7, 2, ("n1",), queue_ticket=turn)
         return turn
 
     async def try_twice(client: kvstore.AsyncClient, refused: asyncio.Event, others: asyncio.Event) -> None:
@@ -69,4 +69,4 @@ async def test_each_task_and_each_thread_of_a_client_has_its_own(node: Node) -> 
         await asyncio.gather(first, try_twice(client, other, other))
     with kvstore.connect(f"127.0.0.1:{node.port}", idempotent=False) as blocking:
         await asyncio.to_thread(try_here, blocking)
-    assert {request.value: request.turn for request in seen} == {b"": 0, b"5": 5, b"6": 6, b"7": 7}
+    assert {request.value: request.queue_ticket for request in seen} == {b"": 0, b"5": 5, b"6": 6, b"7": 7}

@@ -12,8 +12,8 @@ import pytest
 from kvstore.api.addresses import Address
 from kvstore.cluster.link.frames import RequestFrame, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, NodeIdentity, encode_handshake
-from kvstore.cluster.model.changes import Settle
-from kvstore.cluster.protocol.messages import Forward, Prepare, Read
+from kvstore.cluster.model.changes import ReadBack
+from kvstore.cluster.protocol.messages import Forward, Prepare, ReadRecord
 from kvstore.tools.verify.faults.links import Links, Post, repeatable
 from tests.support.ports import PortBlock
 
@@ -191,8 +191,8 @@ async def test_noise_is_let_go(wire: Wire) -> None:
 
 
 def test_what_is_handed_to_a_primary_never_comes_twice() -> None:
-    forward = Forward(b"k", Settle(), 2, 1000)
-    both = RequestFrame(4, 5, 6, [(1, forward), (2, Prepare(b"k", 7)), (3, Read(b"k", True))])
+    forward = Forward(b"k", ReadBack(), 2, 1000)
+    both = RequestFrame(4, 5, 6, [(1, forward), (2, Prepare(b"k", 7)), (3, ReadRecord(b"k", True))])
     twice = repeatable(framed(encode(both)))
     assert twice is not None
     requests = decode_requests(twice[4:])

@@ -14,10 +14,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from kvstore.cluster.model.locks.lease_tracker import RATE_MARGIN, LeaseWatch
-from kvstore.cluster.model.locks.lock import Lock
+from kvstore.cluster.model.locks.lease_tracker import RATE_MARGIN, LeaseTracker
+from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
-from kvstore.cluster.model.locks.state import LockState, Wish, decode
+from kvstore.cluster.model.locks.state import LockRequest, LockState, decode
 from tests.support.memory_register import FakeClock, MemoryRegister
 from tests.support.virtual_time import VirtualTimeLoop
 
@@ -25,8 +25,8 @@ KEY = b"k"
 TIMEOUT_S = 5.0
 
 
-def wish(name: str, ttl_s: float = 10, permits: int = 1) -> Wish:
-    return Wish(name, name.encode(), int(ttl_s * 1000), permits)
+def wish(name: str, ttl_s: float = 10, permits: int = 1) -> LockRequest:
+    return LockRequest(name, name.encode(), int(ttl_s * 1000), permits)
 
 
 @dataclass
@@ -38,8 +38,8 @@ class World:
     def __post_init__(self) -> None:
         self.register = MemoryRegister(self.clock)
 
-    def lock(self) -> Lock:
-        return Lock(KEY, self.register, LeaseWatch(self.clock))
+    def lock(self) -> RegisterLock:
+        return RegisterLock(KEY, self.register, LeaseTracker(self.clock))
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ async def test_handing_on_is_one_change(world: World) -> None:
     held = await lock.acquire(wish("a"), TIMEOUT_S)
     assert held is not None
     changes = world.register.changes
-    given_back, heir = await lock.hand_on(b"a", wish("b"), TIMEOUT_S)
+    given_back, heir = await lock.release_to_next(b"a", wish("b"), TIMEOUT_S)
     assert given_back == held
     assert heir is not None
     assert heir.fence > held.fence
@@ -87,17 +87,17 @@ async def test_what_was_renewed_meanwhile_is_neither_given_back_nor_handed_on(wo
     assert held is not None
     await world.lock().renew(b"a", TIMEOUT_S)
     assert await lock.release(b"a", TIMEOUT_S, held.identity) is None
-    given_back, heir = await lock.hand_on(b"a", wish("b"), TIMEOUT_S, held.identity)
+    given_back, heir = await lock.release_to_next(b"a", wish("b"), TIMEOUT_S, held.identity)
     assert given_back is None
     assert heir is None
-    (standing,) = (await lock.look(TIMEOUT_S)).grants
+    (standing,) = (await lock.read_state(TIMEOUT_S)).grants
     assert await lock.release(b"a", TIMEOUT_S, standing.identity) == standing
 
 
 async def test_who_holds_nothing_hands_nothing_on(world: World) -> None:
     lock = world.lock()
     await lock.acquire(wish("a"), TIMEOUT_S)
-    given_back, heir = await lock.hand_on(b"x", wish("b"), TIMEOUT_S)
+    given_back, heir = await lock.release_to_next(b"x", wish("b"), TIMEOUT_S)
     assert given_back is None
     assert heir is None
     assert await lock.release(b"x", TIMEOUT_S) is None
@@ -108,10 +108,10 @@ async def test_handing_on_to_who_wants_other_permits_only_releases(world: World)
     lock = world.lock()
     for name in ("a", "b"):
         await lock.acquire(wish(name, permits=2), TIMEOUT_S)
-    given_back, heir = await lock.hand_on(b"a", wish("c"), TIMEOUT_S)
+    given_back, heir = await lock.release_to_next(b"a", wish("c"), TIMEOUT_S)
     assert given_back is not None
     assert heir is None
-    assert [grant.owner for grant in (await lock.look(TIMEOUT_S)).grants] == ["b"]
+    assert [grant.owner for grant in (await lock.read_state(TIMEOUT_S)).grants] == ["b"]
 
 
 async def test_what_surely_failed_is_told(world: World) -> None:
@@ -119,7 +119,7 @@ async def test_what_surely_failed_is_told(world: World) -> None:
     world.register.next_failure = NotChanged("too few")
     with pytest.raises(NotChanged):
         await lock.acquire(wish("a"), TIMEOUT_S)
-    assert (await lock.look(TIMEOUT_S)).is_free
+    assert (await lock.read_state(TIMEOUT_S)).is_free
 
 
 RATES = (1.0, 0.996, 1.004)
@@ -160,7 +160,7 @@ class Locking(RuleBasedStateMachine):
         self.true = FakeClock()
         self.register = MemoryRegister(self.true)
         self.clocks = [Process(self.true, rate) for rate in RATES]
-        self.locks = [Lock(KEY, self.register, LeaseWatch(clock)) for clock in self.clocks]
+        self.locks = [RegisterLock(KEY, self.register, LeaseTracker(clock)) for clock in self.clocks]
         self.grants: list[TwinGrant] = []
         self.permits = 1
         self.fence = 0
@@ -266,7 +266,7 @@ class Locking(RuleBasedStateMachine):
             ttl_s = before.ttl_s if before is not None else ttl_s
             self.grant(process, heir, ttl_s, self.permits, self.true.now_s)
         given_back, result = self.loop.run_until_complete(
-            self.locks[process].hand_on(token.encode(), wish(heir, ttl_s, self.permits), TIMEOUT_S),
+            self.locks[process].release_to_next(token.encode(), wish(heir, ttl_s, self.permits), TIMEOUT_S),
         )
         self.saw(process)
         assert (None if given_back is None else given_back.fence) == (None if own is None else own.fence)
@@ -280,7 +280,7 @@ class Locking(RuleBasedStateMachine):
 
     @rule(process=st.integers(0, 2))
     def look(self, process: int) -> None:
-        self.loop.run_until_complete(self.locks[process].look(TIMEOUT_S))
+        self.loop.run_until_complete(self.locks[process].read_state(TIMEOUT_S))
         self.saw(process)
 
     @rule(process=st.integers(0, 2), token=st.sampled_from(TOKENS))
@@ -329,11 +329,11 @@ async def test_a_step_of_which_nobody_knows_is_safe_to_repeat(world: World, is_a
 
     held = await twice("acquire", wish("a", permits=2))
     assert held is not None
-    state: LockState = await lock.look(TIMEOUT_S)
+    state: LockState = await lock.read_state(TIMEOUT_S)
     assert [grant.fence for grant in state.grants] == [held.fence]
     await twice("renew", b"a")
     await twice("release", b"a")
-    assert (await lock.look(TIMEOUT_S)).is_free
+    assert (await lock.read_state(TIMEOUT_S)).is_free
 
 
 def test_the_twin_would_notice() -> None:
