@@ -37,7 +37,7 @@ TARGET_S = 0.2
 welcome. The shortest patience among common clients is a second, and a request waits at either end of it, too."""
 BURST = 640
 """So many may be under way at once while nothing stands against it; clients that start together are as many."""
-LONG_S = 2.5
+LONG_WAIT_S = 2.5
 """Half of the time that a request tries, unless it names another. Who waits longer is likely to wait in vain."""
 COUNT_MIN = 256
 """So many may be under way whatever the target, if that makes no long wait: they are work for a tenth of a second, and
@@ -45,21 +45,21 @@ a machine on which they are much more is not to refuse the few clients that it h
 BYTES_MIN = 64 << 20
 """The same of bytes: values large enough to take long by themselves. Some dozens of clients that each write a megabyte
 and wait for their answer are no overload."""
-FEW = 16
+SHORT_QUEUE = 16
 """So few under way are no queue: whose time was up among them hung on something else, on a peer that is paused, say."""
-BYTES_FEW = 16 << 20
+SHORT_QUEUE_BYTES = 16 << 20
 """The largest value there can be is let in, too."""
 SAFE_SHARE = 0.6
 """Of its time, what the expected wait may be: it is an average, and half of them take longer."""
-SHORTEST_S = 0.0015
+NO_WAIT_S = 0.0015
 """What took less did not wait for anything, and says nothing of those that do. (Clocks of loops stand still in a turn.)
 """
 STALE_S = 2.0
 """What was seen so long ago says nothing."""
-FORGOTTEN_AFTER = 1.5
+STALE_WAIT_FACTOR = 1.5
 """Nor does what was seen so many times its own wait ago: until then nobody may have had the time to end."""
 GROWTH = 1.1
-SETTLE_S_MIN = 0.1
+ADJUST_INTERVAL_S_MIN = 0.1
 
 
 class AdmissionController:
@@ -85,7 +85,7 @@ class AdmissionController:
         """How many may be under way now."""
         self.bytes_limit = inf
         """How many bytes of bodies may be."""
-        self._ends_s = -inf
+        self._window_ends_s = -inf
         self._count = 0
         self._quick = 0
         self._total_s = 0.0
@@ -96,15 +96,15 @@ class AdmissionController:
         self._seen_in_time_s = -inf
         """What those took that were last in time, and when that was."""
         self._sampled_s = -inf
-        self._settled_s = self._needed_s = -inf
+        self._next_adjustment_s = self._needed_s = -inf
         self._history: deque[tuple[float, int]] = deque()
         self._delays: deque[float] = deque(maxlen=STANDING_QUEUE_WINDOWS)
-        self._expectation = LatencyEstimator()
+        self._estimator = LatencyEstimator()
 
     def advance(self, now_s: float) -> None:
         """To be called before each question: what was seen in the last window counts from its end on."""
-        if now_s >= self._ends_s:
-            self._close(now_s)
+        if now_s >= self._window_ends_s:
+            self._close_window(now_s)
 
     def is_full(self, now_s: float) -> bool:
         """Whether one more had better not begin."""
@@ -126,11 +126,11 @@ class AdmissionController:
         is_late: it failed because its time was up; see _late_ones().
         """
         self.in_flight -= 1
-        if is_late and self.in_flight >= FEW:
+        if is_late and self.in_flight >= SHORT_QUEUE:
             self._late += 1
             self._late_total_s += took_s
         elif is_done:
-            if took_s >= SHORTEST_S:
+            if took_s >= NO_WAIT_S:
                 self._count += 1
                 self._total_s += took_s
             else:
@@ -138,22 +138,22 @@ class AdmissionController:
 
     def expected_s(self) -> float:
         """How long one that begins now will take; 0 where nothing is known."""
-        return self._expectation.shorter_s(self.in_flight)
+        return self._estimator.low_estimate_s(self.in_flight)
 
     def can_finish_within(self, timeout_s: float) -> bool:
         """Whether one that begins now is likely to end in that time. Behind few there is no queue to wait in: what took
         long among them hung on something that may be over, and a refusal would be all that is left of it."""
-        return self.in_flight < FEW or self._expectation.longer_s(self.in_flight) <= SAFE_SHARE * timeout_s
+        return self.in_flight < SHORT_QUEUE or self._estimator.high_estimate_s(self.in_flight) <= SAFE_SHARE * timeout_s
 
-    def _close(self, now_s: float) -> None:
+    def _close_window(self, now_s: float) -> None:
         """The end of a window: what was seen in it."""
         count = self._count
         total_s = self._total_s
         quick = self._quick
-        if now_s - self._ends_s > STALE_S:  # nobody came: those that ended in between say nothing of now
+        if now_s - self._window_ends_s > STALE_S:  # nobody came: those that ended in between say nothing of now
             count = self._late = 0
-        elapsed_s = now_s - self._ends_s + WINDOW_S
-        self._ends_s = now_s + WINDOW_S
+        elapsed_s = now_s - self._window_ends_s + WINDOW_S
+        self._window_ends_s = now_s + WINDOW_S
         self._count = 0
         self._total_s = 0.0
         self._quick = 0
@@ -163,7 +163,7 @@ class AdmissionController:
         elif quick:
             self._in_time_s = 0.0
             self._seen_in_time_s = now_s
-        late, late_total_s = self._late_ones(now_s)
+        late, late_total_s = self._take_timeouts(now_s)
         count = count + late
         total_s = total_s + late_total_s
         self._history.append((now_s, self.in_flight))
@@ -171,9 +171,9 @@ class AdmissionController:
             self._history.popleft()
         if not count:
             last_s = self._delays[-1] if self._delays else 0.0
-            if now_s - self._sampled_s > max(STALE_S, FORGOTTEN_AFTER * last_s):
+            if now_s - self._sampled_s > max(STALE_S, STALE_WAIT_FACTOR * last_s):
                 self._forget()
-            self._expectation.nothing_seen()
+            self._estimator.record_empty_window()
             if quick and not self.is_overloaded:  # whatever the others hang on, it is no queue
                 self.limit = max(self.limit, self.in_flight + BURST)
             return
@@ -183,13 +183,13 @@ class AdmissionController:
         group = GROUP
         if took_s > self._target_s and self.in_flight <= COUNT_MIN:  # each takes long: few wait for one another, too
             began_s = began_s + WINDOW_S
-            group = FEW
-        then = max(self._under_way_at(began_s), group)
-        self._delays.append(took_s * max(self.in_flight, group) / then + self._lag_s())
-        self._expectation.seen(self._delays[-1], self.in_flight, (count + quick) / elapsed_s)
+            group = SHORT_QUEUE
+        in_flight_at_start = max(self._in_flight_at(began_s), group)
+        self._delays.append(took_s * max(self.in_flight, group) / in_flight_at_start + self._lag_s())
+        self._estimator.record_window(self._delays[-1], self.in_flight, (count + quick) / elapsed_s)
         self._adjust(now_s)
 
-    def _late_ones(self, now_s: float) -> tuple[int, float]:
+    def _take_timeouts(self, now_s: float) -> tuple[int, float]:
         """How many ran out of time in this window, and what they count for together.
 
         Were they left out, the others, who all made it, would always seem to show that there is time enough. But they
@@ -204,7 +204,7 @@ class AdmissionController:
             total_s = min(total_s, late * max(self._target_s, self._in_time_s))
         return late, total_s
 
-    def _under_way_at(self, moment_s: float) -> int:
+    def _in_flight_at(self, moment_s: float) -> int:
         for at_s, in_flight in reversed(self._history):
             if at_s <= moment_s:
                 return in_flight
@@ -213,45 +213,45 @@ class AdmissionController:
     def _adjust(self, now_s: float) -> None:
         standing_s = min(self._delays) if len(self._delays) == STANDING_QUEUE_WINDOWS else 0.0
         if standing_s > self._target_s:
-            if now_s >= self._settled_s:
-                self._shorten(standing_s)
-                self._settled_s = now_s + standing_s
+            if now_s >= self._next_adjustment_s:
+                self._lower_limits(standing_s)
+                self._next_adjustment_s = now_s + standing_s
             self._needed_s = now_s
         elif self.is_overloaded:
             if self.in_flight >= self.limit / 2 or self._bytes_in_flight() >= self.bytes_limit / 2:
                 self._needed_s = now_s
             if now_s - self._needed_s > STALE_S:
-                self._open()
-            elif now_s >= self._settled_s:
-                count_min, bytes_min = self._least(max(self._delays))
+                self._reset_limits()
+            elif now_s >= self._next_adjustment_s:
+                count_min, bytes_min = self._minimum_limits(max(self._delays))
                 self.limit = max(self.limit * GROWTH, count_min)
                 self.bytes_limit = max(self.bytes_limit * GROWTH, bytes_min)
-                self._settled_s = now_s + max(SETTLE_S_MIN, self._delays[-1])
+                self._next_adjustment_s = now_s + max(ADJUST_INTERVAL_S_MIN, self._delays[-1])
         else:
             self.limit = max(BURST, self.in_flight * self._target_s / self.expected_s())
 
-    def _shorten(self, standing_s: float) -> None:
+    def _lower_limits(self, standing_s: float) -> None:
         """A share of what is under way makes a wait of the target; what is under way may be above the limit still."""
         share = self._target_s / standing_s
-        (count_min, bytes_min) = self._least(standing_s)
+        count_min, bytes_min = self._minimum_limits(standing_s)
         self.is_overloaded = True
         self.limit = max(count_min, min(self.in_flight, self.limit) * share)
         self.bytes_limit = max(bytes_min, min(self._bytes_in_flight(), self.bytes_limit) * share)
 
-    def _least(self, wait_s: float) -> tuple[float, float]:
+    def _minimum_limits(self, wait_s: float) -> tuple[float, float]:
         """How many, and how many bytes, may be under way in any case, where what is there now waits so long."""
-        share = LONG_S / wait_s
+        share = LONG_WAIT_S / wait_s
         return (
-            min(COUNT_MIN, max(FEW, self.in_flight * share)),
-            min(BYTES_MIN, max(BYTES_FEW, self._bytes_in_flight() * share)),
+            min(COUNT_MIN, max(SHORT_QUEUE, self.in_flight * share)),
+            min(BYTES_MIN, max(SHORT_QUEUE_BYTES, self._bytes_in_flight() * share)),
         )
 
-    def _open(self) -> None:
+    def _reset_limits(self) -> None:
         self.is_overloaded = False
         self.limit = float(BURST)
         self.bytes_limit = inf
 
     def _forget(self) -> None:
         self._delays.clear()
-        self._expectation.forget()
-        self._open()
+        self._estimator.forget()
+        self._reset_limits()

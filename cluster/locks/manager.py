@@ -58,8 +58,8 @@ from kvstore.cluster.protocol.lock_messages import (
     LockStepReply,
     LockWaiterReply,
     LockWithdraw,
-    QueuedWaiter,
     RegisterWaiters,
+    WaiterEntry,
 )
 from kvstore.cluster.protocol.messages import NoReply, PeerResult, Respond
 from kvstore.cluster.runtime.clock import Clock
@@ -206,7 +206,7 @@ class Keeper:
         for node_id in list(asked):
             transport.send(node_id, CollectWaiters(partition), answered)
 
-    async def confirm(self, waiting: QueuedWaiter) -> bool | None:
+    async def confirm(self, waiting: WaiterEntry) -> bool | None:
         """Whether its client is still there; None where its node does not say."""
         answer = await send_request(self._context.transport, waiting.node_id, LockConfirm(waiting.number), CONFIRM_S)
         if isinstance(answer, LockWaiterReply):
@@ -214,12 +214,12 @@ class Keeper:
         self._silent_until_s[waiting.node_id] = self._clock.monotonic_s() + SILENT_S
         return None
 
-    def offer(self, waiting: QueuedWaiter, grant: LockGrant) -> None:
+    def offer(self, waiting: WaiterEntry, grant: LockGrant) -> None:
         """Tells its desk that its wish is granted; a grant that surely nobody is or was told of is given back."""
         offer = LockOffer(waiting.number, granted(grant, waiting.request))
         self._context.transport.send(waiting.node_id, offer, partial(self._offered, waiting, grant))
 
-    def _offered(self, waiting: QueuedWaiter, grant: LockGrant, node_id: int, answer: PeerResult) -> None:
+    def _offered(self, waiting: WaiterEntry, grant: LockGrant, node_id: int, answer: PeerResult) -> None:
         is_told = answer.yes if isinstance(answer, LockWaiterReply) else None
         if is_told:
             return
@@ -304,7 +304,7 @@ class KeptLock:
 
     # -- what is asked of it -----------------------------------------------------------------------------------
 
-    def add(self, waiting: QueuedWaiter) -> int:
+    def add(self, waiting: WaiterEntry) -> int:
         """Somebody waits; its stamp."""
         stamp = self.line.add(waiting, self._clock.monotonic_s(), self._clock.wall_ms())
         self._begin()
@@ -320,7 +320,7 @@ class KeptLock:
         self._steps.append(step)
         self._begin()
 
-    async def acquire(self, waiting: QueuedWaiter, waits: bool, timeout_s: float) -> LockStepOutcome:
+    async def acquire(self, waiting: WaiterEntry, waits: bool, timeout_s: float) -> LockStepOutcome:
         """A step: grants the wish, or puts it in the line. Raises RegisterError."""
         if not self.line:
             grant = await self._lock.acquire(waiting.request, timeout_s)
@@ -417,7 +417,7 @@ class KeptLock:
             self._give(waiting, grant)
         return grant is not None
 
-    async def _next_confirmed(self) -> QueuedWaiter | None:
+    async def _next_confirmed(self) -> WaiterEntry | None:
         """The first in the line whose client is there; None where there is none just now."""
         while (waiting := self.line.first(self._clock.monotonic_s(), self._keeper.silent())) is not None:
             is_there = await self._keeper.confirm(waiting)
@@ -440,7 +440,7 @@ class KeptLock:
             async with asyncio.timeout(max(longest_s, REST_S_MIN)):
                 await self._wake.wait()
 
-    def _give(self, waiting: QueuedWaiter, grant: LockGrant) -> None:
+    def _give(self, waiting: WaiterEntry, grant: LockGrant) -> None:
         self.line.remove(waiting.node_id, waiting.number)
         self._keeper.offer(waiting, grant)
 

@@ -47,8 +47,8 @@ from kvstore.cluster.protocol.lock_messages import (
     LockStepReply,
     LockWaiterReply,
     LockWithdraw,
-    QueuedWaiter,
     RegisterWaiters,
+    WaiterEntry,
 )
 from kvstore.cluster.protocol.messages import NoReply, PeerResult, Respond
 from kvstore.cluster.runtime.tasks import Tasks, await_with_timer, set_result_once
@@ -75,7 +75,7 @@ DeskRequest = LockConfirm | LockOffer | CollectWaiters
 class _Waiter:
     """One client that asks for a lock."""
 
-    def __init__(self, waiting: QueuedWaiter, client: WaiterConnection, waits: bool, now_s: float) -> None:
+    def __init__(self, waiting: WaiterEntry, client: WaiterConnection, waits: bool, now_s: float) -> None:
         self.waiting = waiting
         self.client = client
         self.waits = waits
@@ -130,7 +130,7 @@ class LockDesk:
         deadline_s = self._clock.monotonic_s() + wait_s
         self._numbers += 1
         stamp = max(1, self._clock.wall_ms() - round(waited_s * 1000)) * STAMPS_PER_MS if waited_s else 0
-        waiting = QueuedWaiter(key, self._own_id, self._numbers, stamp, wish)
+        waiting = WaiterEntry(key, self._own_id, self._numbers, stamp, wish)
         while True:
             waiter = _Waiter(waiting, client, wait_s > 0, self._clock.monotonic_s())
             left_s = deadline_s - waiter.confirmed_s if waiter.waits else timeout_s
@@ -278,7 +278,7 @@ class LockDesk:
 
     def _placed(self, waiter: _Waiter, stamp: int) -> None:
         one = waiter.waiting
-        waiter.waiting = QueuedWaiter(one.key, one.node_id, one.number, stamp, one.request)
+        waiter.waiting = WaiterEntry(one.key, one.node_id, one.number, stamp, one.request)
 
     def _keepers(self, key: bytes) -> list[int] | ReplicasUnavailable:
         """Whom to ask, in this order; why there is no use in asking."""
@@ -359,7 +359,7 @@ class LockDesk:
         waiter = self._waiters.get(number)
         return self._was_told(number, granted) if waiter is None else self._tell(waiter, granted)
 
-    def _muster(self, partition: int) -> list[QueuedWaiter]:
+    def _muster(self, partition: int) -> list[WaiterEntry]:
         partitions = self._topology().partitions
         return [
             waiter.waiting

@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import insort
 from collections.abc import Collection, Iterator
 
-from kvstore.cluster.protocol.lock_messages import QueuedWaiter
+from kvstore.cluster.protocol.lock_messages import WaiterEntry
 
 HEARD_S_MAX = 6.0
 """Three times as long as desks take between two announcements."""
@@ -20,16 +20,16 @@ class Line:
     """Those who wait for one lock."""
 
     def __init__(self) -> None:
-        self._waiting: list[QueuedWaiter] = []
+        self._waiting: list[WaiterEntry] = []
         self._heard_s: dict[tuple[int, int], float] = {}
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def __iter__(self) -> Iterator[QueuedWaiter]:
+    def __iter__(self) -> Iterator[WaiterEntry]:
         return iter(self._waiting)
 
-    def add(self, waiting: QueuedWaiter, now_s: float, now_ms: int) -> int:
+    def add(self, waiting: WaiterEntry, now_s: float, now_ms: int) -> int:
         """Puts somebody in at its place, or at the end if it has none yet; its stamp. Adding twice changes nothing."""
         name = waiting.node_id, waiting.number
         if name in self._heard_s:
@@ -42,7 +42,7 @@ class Line:
         self._heard_s[name] = now_s
         insort(
             self._waiting,
-            QueuedWaiter(waiting.key, waiting.node_id, waiting.number, stamp, waiting.request),
+            WaiterEntry(waiting.key, waiting.node_id, waiting.number, stamp, waiting.request),
             key=lambda one: one.sort_key,
         )
         return stamp
@@ -52,7 +52,7 @@ class Line:
         if self._heard_s.pop((node_id, number), None) is not None:
             self._waiting = [one for one in self._waiting if (one.node_id, one.number) != (node_id, number)]
 
-    def first(self, now_s: float, silent: Collection[int]) -> QueuedWaiter | None:
+    def first(self, now_s: float, silent: Collection[int]) -> WaiterEntry | None:
         """Whose turn it is: the first whose node is not silent. Forgets those who were not heard of for long."""
         while self._waiting:
             found = next((one for one in self._waiting if one.node_id not in silent), None)

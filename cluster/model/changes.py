@@ -59,15 +59,15 @@ class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
         """Whether the key would bear the fence of one lock more than it may."""
         return self.fence is not None and exceeds_fence_limit(base, self.fence)
 
-    def conflict(self, settled: Record | None, replicas: tuple[str, ...]) -> Conflict:
+    def conflict(self, committed: Record | None, replicas: tuple[str, ...]) -> Conflict:
         """Why it was not applied to this record, which is on a majority, and so are its fences."""
-        is_there = settled is not None and settled.value is not None
-        version = settled.version if settled is not None and is_there else None
-        seen = self.highest_fence_seen(settled)
+        exists = committed is not None and committed.value is not None
+        version = committed.version if committed is not None and exists else None
+        seen = self.highest_fence_seen(committed)
         if self.fence is not None and seen > self.fence.number:
             return Conflict(version, len(replicas), replicas, fence=seen)
-        is_full = self.condition.holds(settled) and self.exceeds_fence_limit(settled)
-        return Conflict(version, len(replicas), replicas, too_many_fences=is_full)
+        too_many_fences = self.condition.holds(committed) and self.exceeds_fence_limit(committed)
+        return Conflict(version, len(replicas), replicas, too_many_fences=too_many_fences)
 
 
 class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
@@ -119,7 +119,7 @@ class ReadBack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
         """Always None: there is nothing to propose but what is there."""
         return None
 
-    def with_reader_fence(self, base: Record | None, ballot: int, floor: int) -> Record | None:
+    def with_reader_fence(self, base: Record | None, ballot: int, watermark: int) -> Record | None:
         """What is there, bearing the fence; itself (`is`) where it does, has seen a higher one, or can take no more.
 
         A key that holds nothing is given a tombstone, to bear it. That is no write of anybody's, so it is older than
@@ -130,19 +130,19 @@ class ReadBack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
         if fence is None or highest_fence_seen(base, fence) >= fence.number or exceeds_fence_limit(base, fence):
             return base
         if base is None:
-            base = Record(ballot, max(floor, LOWEST_BALLOT), False, None)
+            base = Record(ballot, max(watermark, LOWEST_BALLOT), False, None)
         return base.with_fences({fence.lock: fence.number})
 
-    def has_reader_fence(self, settled: Record | None) -> bool:
+    def has_reader_fence(self, committed: Record | None) -> bool:
         """Whether what was settled bears the reader's fence, and no higher one of that lock."""
-        return self.fence is not None and highest_fence_seen(settled, self.fence) == self.fence.number
+        return self.fence is not None and highest_fence_seen(committed, self.fence) == self.fence.number
 
-    def conflict(self, settled: Record | None, replicas: tuple[str, ...]) -> Conflict | None:
+    def conflict(self, committed: Record | None, replicas: tuple[str, ...]) -> Conflict | None:
         """Why the reader must not go by this record, which is on a majority, and so are its fences; None if it may."""
-        if self.fence is None or self.has_reader_fence(settled):
+        if self.fence is None or self.has_reader_fence(committed):
             return None
-        version = settled.version if settled is not None and settled.value is not None else None
-        seen = highest_fence_seen(settled, self.fence)
+        version = committed.version if committed is not None and committed.value is not None else None
+        seen = highest_fence_seen(committed, self.fence)
         if seen > self.fence.number:
             return Conflict(version, len(replicas), replicas, fence=seen)
         return Conflict(version, len(replicas), replicas, too_many_fences=True)

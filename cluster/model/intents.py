@@ -138,13 +138,15 @@ class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """base: where the key is absent a tombstone, as old as the floor."""
         assert base is not None
-        if is_intent(base) or not isinstance(ran := evaluate(self.operations, base, ballot), Evaluated):
+        if is_intent(base) or not isinstance(evaluated := evaluate(self.operations, base, ballot), Evaluated):
             return None
         after = (
-            with_lineage(ran.record, base, self.operations) if any(edit.writes for edit in self.operations) else None
+            with_lineage(evaluated.record, base, self.operations)
+            if any(operation.writes for operation in self.operations)
+            else None
         )
         intent = _encode(Intent(self.attempt, ballot, replace(base, requests=None), after))
-        return Record(ballot, base.version, False, intent, INTENT_TYPE, 0, ran.record.fences)
+        return Record(ballot, base.version, False, intent, INTENT_TYPE, 0, evaluated.record.fences)
 
 
 class ResolveIntent(Struct, frozen=True, array_like=True, tag=6):
@@ -178,19 +180,19 @@ class CommitOrAbort(Struct, frozen=True, array_like=True, tag=7):
         """An attempt that has lost is remembered for as long as it could win where all is forgotten."""
         if is_intent(base):  # a group's
             return None
-        was = txn_record_of(base)
+        current = txn_record_of(base)
         number = self.attempt.number
         began_ms = self.attempt.began_ms
-        until_ms = max(was.kept_until_ms, began_ms + ABORT_RETENTION_MS)
-        if was.outcome is not None or number in was.aborted:
-            now = TxnRecord(was.outcome, was.aborted, until_ms, was.has_open_intents)
+        until_ms = max(current.kept_until_ms, began_ms + ABORT_RETENTION_MS)
+        if current.outcome is not None or number in current.aborted:
+            updated = TxnRecord(current.outcome, current.aborted, until_ms, current.has_open_intents)
         elif self.outcome is None or self.is_too_late(ballot):
-            now = TxnRecord(None, (*was.aborted, number), until_ms)
+            updated = TxnRecord(None, (*current.aborted, number), until_ms)
         else:
-            now = TxnRecord(
+            updated = TxnRecord(
                 self.outcome, (), max(until_ms, began_ms + OUTCOME_RETENTION_MS), bool(self.outcome.versions)
             )
-        return None if now == was else now.record(ballot)
+        return None if updated == current else updated.record(ballot)
 
     def is_too_late(self, ballot: int) -> bool:
         """By the ballot, which is above all that the register has forgotten, however long its proposer was paused."""
@@ -205,10 +207,10 @@ class AllowExpiry(Struct, frozen=True, array_like=True, tag=8):
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """None where that is known."""
-        was = txn_record_of(base)
-        if not was.has_open_intents or was.outcome is None or was.outcome.number != self.number:
+        current = txn_record_of(base)
+        if not current.has_open_intents or current.outcome is None or current.outcome.number != self.number:
             return None
-        return TxnRecord(was.outcome, (), was.kept_until_ms).record(ballot)
+        return TxnRecord(current.outcome, (), current.kept_until_ms).record(ballot)
 
 
 TransactionStep = WriteIntent | ResolveIntent | CommitOrAbort | AllowExpiry

@@ -117,19 +117,19 @@ class AtomicOperation(Struct, frozen=True, array_like=True, tag=4):
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """As a change by itself: the record to propose, or None."""
-        ran = None if is_intent(base) else evaluate([self], base, ballot)
-        return with_lineage(ran.record, base, [self]) if isinstance(ran, Evaluated) else None
+        evaluated = None if is_intent(base) else evaluate([self], base, ballot)
+        return with_lineage(evaluated.record, base, [self]) if isinstance(evaluated, Evaluated) else None
 
     def outcome(
         self, base: Record | None, version: int, replicas: tuple[str, ...]
     ) -> OperationResult | Conflict | InvalidValue:
         """What is told of it, once these replicas have settled what it makes of that record."""
-        ran = evaluate([self], base, version)
-        if isinstance(ran, Evaluated):
-            return replace(ran.results[0], replicas=replicas)
-        if isinstance(ran.reason, Conflict):
-            return replace(ran.reason, acks=len(replicas), replicas=replicas)
-        return replace(ran.reason, replicas=replicas)
+        evaluated = evaluate([self], base, version)
+        if isinstance(evaluated, Evaluated):
+            return replace(evaluated.results[0], replicas=replicas)
+        if isinstance(evaluated.reason, Conflict):
+            return replace(evaluated.reason, acks=len(replicas), replicas=replicas)
+        return replace(evaluated.reason, replicas=replicas)
 
 
 class Evaluated(NamedTuple):
@@ -147,29 +147,29 @@ class OperationFailed(Struct, frozen=True, array_like=True, tag=2):
     reason: Conflict | InvalidValue
 
 
-def evaluate(edits: Iterable[AtomicOperation], base: Record | None, version: int) -> Evaluated | OperationFailed:
+def evaluate(operations: Iterable[AtomicOperation], base: Record | None, version: int) -> Evaluated | OperationFailed:
     """Each on what the one before has left. base: a tombstone, if it has expired. version: of what is written."""
     record = base or _ABSENT
     results = []
-    for place, edit in enumerate(edits):
-        after = _check_conditions(edit, record) or _apply_action(edit, record, version)
+    for index, operation in enumerate(operations):
+        after = _check_conditions(operation, record) or _apply_action(operation, record, version)
         if not isinstance(after, Record):
-            return OperationFailed(place, after)
-        results.append(_result(edit, record, after))
-        record = after if edit.fence is None else after.with_fences({edit.fence.lock: edit.fence.number})
+            return OperationFailed(index, after)
+        results.append(_result(operation, record, after))
+        record = after if operation.fence is None else after.with_fences({operation.fence.lock: operation.fence.number})
     return Evaluated(record, results)
 
 
-def with_lineage(record: Record, base: Record | None, edits: Sequence[AtomicOperation]) -> Record:
+def with_lineage(record: Record, base: Record | None, operations: Sequence[AtomicOperation]) -> Record:
     """Return `record`, which the edits made of `base`, marked with the writes that it derives from."""
-    if not any(edit.reads for edit in edits):
+    if not any(operation.reads for operation in operations):
         return record
-    return record.derived_from(base, keeps_value=is_touch_only(edits))
+    return record.derived_from(base, keeps_value=is_touch_only(operations))
 
 
-def is_touch_only(edits: Iterable[AtomicOperation]) -> bool:
+def is_touch_only(operations: Iterable[AtomicOperation]) -> bool:
     """Return True if none of the edits changes the value."""
-    return all(type(edit.action) is TouchAction for edit in edits if edit.writes)
+    return all(type(operation.action) is TouchAction for operation in operations if operation.writes)
 
 
 def fits_request_log(value: bytes | None, content_type: str) -> bool:
@@ -177,14 +177,14 @@ def fits_request_log(value: bytes | None, content_type: str) -> bool:
     return value is None or len(value) + len(content_type) <= LOGGED_VALUE_BYTES_MAX
 
 
-def _check_conditions(edit: AtomicOperation, record: Record) -> Conflict | InvalidValue | None:
-    fence = edit.fence
+def _check_conditions(operation: AtomicOperation, record: Record) -> Conflict | InvalidValue | None:
+    fence = operation.fence
     version = _version(record)
     if fence is not None and (seen := highest_fence_seen(record, fence)) > fence.number:
         return Conflict(version, 0, (), fence=seen)
-    if not edit.condition.holds(record):
+    if not operation.condition.holds(record):
         return Conflict(version, 0, ())
-    if edit.equals not in (None, record.value):
+    if operation.equals not in (None, record.value):
         return InvalidValue("value-mismatch", version)
     return (
         Conflict(version, 0, (), too_many_fences=True)
@@ -193,32 +193,36 @@ def _check_conditions(edit: AtomicOperation, record: Record) -> Conflict | Inval
     )
 
 
-def _apply_action(edit: AtomicOperation, record: Record, version: int) -> Record | InvalidValue:
+def _apply_action(operation: AtomicOperation, record: Record, version: int) -> Record | InvalidValue:
     old = record.value
-    anew_ms = edit.ttl_ms and edit.now_ms + edit.ttl_ms
-    kept_ms = anew_ms if old is None else record.expires_at_ms
+    new_expiry_ms = operation.ttl_ms and operation.now_ms + operation.ttl_ms
+    kept_expiry_ms = new_expiry_ms if old is None else record.expires_at_ms
 
     def written(value: bytes | None, content_type: str, expires_at_ms: int) -> Record:
         return Record(version, version, False, value, content_type, expires_at_ms, record.fences)
 
-    match edit.action:
-        case SetAction(returns_old=True) if edit.request_id is not None and not fits_request_log(
+    match operation.action:
+        case SetAction(returns_old=True) if operation.request_id is not None and not fits_request_log(
             old, record.content_type
         ):
             return InvalidValue("too-large", record.version)
         case SetAction(None):
             return written(None, "", 0)
         case SetAction(value, content_type, keeps_ttl):
-            return written(value, content_type, kept_ms if keeps_ttl else anew_ms)
+            return written(value, content_type, kept_expiry_ms if keeps_ttl else new_expiry_ms)
         case AddAction() as add:
             total = _sum(add, record)
-            return written(total, record.content_type or COUNTER_TYPE, kept_ms) if isinstance(total, bytes) else total
-        case AppendAction(more, _, bytes_max) if len(old or b"") + len(more) > bytes_max:
+            return (
+                written(total, record.content_type or COUNTER_TYPE, kept_expiry_ms)
+                if isinstance(total, bytes)
+                else total
+            )
+        case AppendAction(suffix, _, bytes_max) if len(old or b"") + len(suffix) > bytes_max:
             return InvalidValue("too-large", _version(record))
-        case AppendAction(more, content_type):
-            return written((old or b"") + more, record.content_type or content_type, kept_ms)
+        case AppendAction(suffix, content_type):
+            return written((old or b"") + suffix, record.content_type or content_type, kept_expiry_ms)
         case TouchAction():
-            return InvalidValue("not-found", None) if old is None else written(old, record.content_type, anew_ms)
+            return InvalidValue("not-found", None) if old is None else written(old, record.content_type, new_expiry_ms)
     return record
 
 
@@ -232,14 +236,14 @@ def _sum(add: AddAction, record: Record) -> bytes | InvalidValue:
     return InvalidValue("out-of-range", _version(record), str(number))
 
 
-def _result(edit: AtomicOperation, before: Record, after: Record) -> OperationResult:
-    told = None
-    match edit.action:
+def _result(operation: AtomicOperation, before: Record, after: Record) -> OperationResult:
+    returned_value = None
+    match operation.action:
         case AddAction():
-            told = after.without_fences()
+            returned_value = after.without_fences()
         case GetAction() | SetAction(returns_old=True) if before.value is not None:
-            told = before.without_fences()
-    return OperationResult(after.version, len(after.value or b""), after.expires_at_ms, told)
+            returned_value = before.without_fences()
+    return OperationResult(after.version, len(after.value or b""), after.expires_at_ms, returned_value)
 
 
 def _version(record: Record) -> int | None:

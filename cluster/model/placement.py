@@ -19,7 +19,7 @@ from itertools import islice
 _CHOICES_MAX = 4
 """Of so many equal choices the scores pick one: enough to mix the sets, and no dearer with a thousand nodes."""
 
-_WHOLE = 1 << 32
+_ONE_REPLICA = 1 << 32
 """One replica, in the integers that shares are counted in: every machine rounds those alike."""
 
 
@@ -60,183 +60,188 @@ def rebalance_replica_sets(
     """
     if not zones:
         return [() for _ in sets]
-    layout = _Layout(sets, _Spread(zones, replicas), frozenset(joining) & frozenset(zones))
-    layout.mend()
-    layout.admit()
+    layout = _Layout(sets, _ZoneLimits(zones, replicas), frozenset(joining) & frozenset(zones))
+    layout.repair_sets()
+    layout.fill_joining_nodes()
     if balance:
-        layout.even_out()
-    return _ordered(sets, layout.sets)
+        layout.balance()
+    return _order_by_preference(sets, layout.sets)
 
 
-class _Spread:
+class _ZoneLimits:
     """What replica_set() makes of zones, as bounds: each has `level` replicas of a set or one more, if it has nodes."""
 
     def __init__(self, zones: Mapping[str, str], replicas: int) -> None:
         self.zones = zones
         self.n = min(replicas, len(zones))
         self._sizes = Counter(zones.values())
-        level = max(level for level in range(self.n + 1) if self._up_to(level).total() <= self.n)
-        self._least = self._up_to(level)
-        self._spare = self.n - self._least.total()
-        self._most = self._up_to(level + 1) if self._spare else self._least
+        level = max(level for level in range(self.n + 1) if self._counts_capped_at(level).total() <= self.n)
+        self._minimum = self._counts_capped_at(level)
+        self._spare = self.n - self._minimum.total()
+        self._maximum = self._counts_capped_at(level + 1) if self._spare else self._minimum
 
-    def _up_to(self, level: int) -> Counter[str]:
+    def _counts_capped_at(self, level: int) -> Counter[str]:
         return Counter({zone: min(size, level) for zone, size in self._sizes.items()})
 
-    def has_play(self, name: str) -> bool:
+    def is_flexible(self, name: str) -> bool:
         """Whether that node's zone may have more replicas of one set than of another."""
-        return self._least[self.zones[name]] < self._most[self.zones[name]]
+        return self._minimum[self.zones[name]] < self._maximum[self.zones[name]]
 
-    def beside(self, names: Collection[str], candidates: Iterable[str]) -> Iterator[str]:
+    def allowed_additions(self, names: Collection[str], candidates: Iterable[str]) -> Iterator[str]:
         """Those of the candidates who may be the next in a set that has these names."""
         used: dict[str, int] = {}
         spare = self._spare
         for name in names:
             zone = self.zones[name]
             used[zone] = used.get(zone, 0) + 1
-            spare -= used[zone] > self._least[zone]
+            spare -= used[zone] > self._minimum[zone]
         zones = self.zones
-        room = self._most if spare else self._least
-        return (name for name in candidates if used.get(zones[name], 0) < room[zones[name]] and name not in names)
+        allowed = self._maximum if spare else self._minimum
+        return (name for name in candidates if used.get(zones[name], 0) < allowed[zones[name]] and name not in names)
 
-    def fitting(self, names: Iterable[str]) -> list[str]:
+    def allowed_subset(self, names: Iterable[str]) -> list[str]:
         """As many of these as may be in one set, the earlier before the later."""
         kept: list[str] = []
         for name in names:
-            kept.extend(self.beside(kept, (name,)))
+            kept.extend(self.allowed_additions(kept, (name,)))
         return kept
 
     def shares(self, partitions: int) -> dict[str, int]:
         """Each node's fair share, in parts of _WHOLE: the same for all, as far as the bounds of their zones allow."""
-        everything = partitions * _WHOLE
+        all_partitions = partitions * _ONE_REPLICA
 
-        def of_zone(zone: str, each: int) -> int:
-            return min(max(each * self._sizes[zone], self._least[zone] * everything), self._most[zone] * everything)
+        def zone_share(zone: str, per_node: int) -> int:
+            return min(
+                max(per_node * self._sizes[zone], self._minimum[zone] * all_partitions),
+                self._maximum[zone] * all_partitions,
+            )
 
-        def of_all(each: int) -> int:
-            return sum(of_zone(zone, each) for zone in self._sizes)
+        def total_share(per_node: int) -> int:
+            return sum(zone_share(zone, per_node) for zone in self._sizes)
 
-        each = bisect_left(range(everything), self.n * everything, key=of_all)
-        return {name: -(-of_zone(zone, each) // self._sizes[zone]) for name, zone in self.zones.items()}
+        per_node = bisect_left(range(all_partitions), self.n * all_partitions, key=total_share)
+        return {name: -(-zone_share(zone, per_node) // self._sizes[zone]) for name, zone in self.zones.items()}
 
 
 class _Layout:
     """Replica sets while they are rearranged, and how far each node is above its share."""
 
-    def __init__(self, sets: Sequence[Sequence[str]], spread: _Spread, joining: frozenset[str]) -> None:
-        self.sets = [[name for name in dict.fromkeys(names) if name in spread.zones] for names in sets]
-        self._spread = spread
+    def __init__(self, sets: Sequence[Sequence[str]], limits: _ZoneLimits, joining: frozenset[str]) -> None:
+        self.sets = [[name for name in dict.fromkeys(names) if name in limits.zones] for names in sets]
+        self._limits = limits
         self._joining = joining
-        self._held: dict[str, OrderedDict[int, None]] = {name: OrderedDict() for name in spread.zones}
+        self._held: dict[str, OrderedDict[int, None]] = {name: OrderedDict() for name in limits.zones}
         # Each in an order of its own: nodes that joined together would else share all their partitions.
         replicas = [(partition, name) for partition, names in enumerate(self.sets) for name in names]
         for partition, name in sorted(replicas, key=lambda replica: _score(*replica)):
             self._held[name][partition] = None
-        shares = spread.shares(len(sets))
-        self._excess = {name: len(held) * _WHOLE - shares[name] for name, held in self._held.items()}
-        self._emptiest_first = sorted(sorted(spread.zones), key=self._excess.__getitem__)
+        shares = limits.shares(len(sets))
+        self._excess = {name: len(held) * _ONE_REPLICA - shares[name] for name, held in self._held.items()}
+        self._emptiest_first = sorted(sorted(limits.zones), key=self._excess.__getitem__)
 
-    def mend(self) -> None:
+    def repair_sets(self) -> None:
         """Make whole the sets that are short, long, or crowded in a zone."""
         broken = {
             partition: names
             for partition, names in enumerate(self.sets)
-            if not len(names) == len(self._spread.fitting(names)) == self._spread.n
+            if not len(names) == len(self._limits.allowed_subset(names)) == self._limits.n
         }
         # Twice: the first choices were made without knowing what the later sets would leave no choice about.
         for partition, names in 2 * list(broken.items()):
-            self._put(partition, self._mended(partition, names))
+            self._assign(partition, self._repaired_set(partition, names))
 
-    def admit(self) -> None:
+    def fill_joining_nodes(self) -> None:
         """Give those who join their share."""
-        owed = -sum(self._excess[name] for name in self._joining) // _WHOLE
-        takers = set(self._joining)
-        while owed > 0 and takers:
-            giver = self._serve(takers)
-            owed -= giver is not None and giver not in self._joining
+        owed = -sum(self._excess[name] for name in self._joining) // _ONE_REPLICA
+        receivers = set(self._joining)
+        while owed > 0 and receivers:
+            donor = self._move_one_replica(receivers)
+            owed -= donor is not None and donor not in self._joining
 
-    def even_out(self) -> None:
+    def balance(self) -> None:
         """Move replicas until no move brings two nodes closer to their shares."""
         has_moved = True
         while has_moved:
             has_moved = False
-            takers = set(self._held)
-            while takers:
-                has_moved |= self._serve(takers) is not None
+            receivers = set(self._held)
+            while receivers:
+                has_moved |= self._move_one_replica(receivers) is not None
 
-    def _mended(self, partition: int, names: list[str]) -> list[str]:
-        now = self.sets[partition]
+    def _repaired_set(self, partition: int, names: list[str]) -> list[str]:
+        current = self.sets[partition]
 
         def fullness(name: str) -> tuple[int, bytes]:
-            return self._excess[name] - _WHOLE * (name in now), _score(partition, name)
+            return self._excess[name] - _ONE_REPLICA * (name in current), _score(partition, name)
 
-        def claim(name: str) -> tuple[bool, int, bytes]:
+        def priority(name: str) -> tuple[bool, int, bytes]:
             excess, score = fullness(name)
-            return not (name in self._joining and excess <= -_WHOLE), excess, score
+            return not (name in self._joining and excess <= -_ONE_REPLICA), excess, score
 
-        kept = self._spread.fitting(sorted(names, key=fullness))
-        while len(kept) < self._spread.n:
-            emptiest = islice(self._spread.beside(kept, self._emptiest_first), _CHOICES_MAX)
-            kept.append(min([*emptiest, *self._spread.beside(kept, now)], key=claim))
+        kept = self._limits.allowed_subset(sorted(names, key=fullness))
+        while len(kept) < self._limits.n:
+            emptiest = islice(self._limits.allowed_additions(kept, self._emptiest_first), _CHOICES_MAX)
+            kept.append(min([*emptiest, *self._limits.allowed_additions(kept, current)], key=priority))
         return kept
 
-    def _serve(self, takers: set[str]) -> str | None:
+    def _move_one_replica(self, receivers: set[str]) -> str | None:
         """Move a replica to the emptiest taker from the fullest who can give one, and say who; or strike it off."""
-        taker = next(filter(takers.__contains__, self._emptiest_first))
-        for giver in reversed(self._emptiest_first):
-            if self._excess[giver] - self._excess[taker] <= _WHOLE:
+        receiver = next(filter(receivers.__contains__, self._emptiest_first))
+        for donor in reversed(self._emptiest_first):
+            if self._excess[donor] - self._excess[receiver] <= _ONE_REPLICA:
                 break
-            if choices := list(islice(self._passable(giver, taker), _CHOICES_MAX)):
-                partition = max(choices, key=lambda partition: _score(partition, taker))
-                self._put(partition, [taker if name == giver else name for name in self.sets[partition]])
-                return giver
-        takers.remove(taker)
+            if choices := list(islice(self._movable_partitions(donor, receiver), _CHOICES_MAX)):
+                partition = max(choices, key=lambda partition: _score(partition, receiver))
+                self._assign(partition, [receiver if name == donor else name for name in self.sets[partition]])
+                return donor
+        receivers.remove(receiver)
         return None
 
-    def _passable(self, giver: str, taker: str) -> Iterator[int]:
+    def _movable_partitions(self, donor: str, receiver: str) -> Iterator[int]:
         """The partitions in which the taker may have the giver's place. Each search goes on where the last ended."""
-        spread = self._spread
-        held = self._held[giver]
-        is_within_zone = spread.zones[giver] == spread.zones[taker]
-        if not is_within_zone and not (spread.has_play(giver) and spread.has_play(taker)):
+        limits = self._limits
+        held = self._held[donor]
+        is_within_zone = limits.zones[donor] == limits.zones[receiver]
+        if not is_within_zone and not (limits.is_flexible(donor) and limits.is_flexible(receiver)):
             return
         for _ in range(len(held)):
             partition = next(iter(held))
             held.move_to_end(partition)
             names = self.sets[partition]
-            if taker not in names and (is_within_zone or taker in spread.beside(set(names) - {giver}, (taker,))):
+            if receiver not in names and (
+                is_within_zone or receiver in limits.allowed_additions(set(names) - {donor}, (receiver,))
+            ):
                 yield partition
 
-    def _put(self, partition: int, names: list[str]) -> None:
+    def _assign(self, partition: int, names: list[str]) -> None:
         order = self._emptiest_first
         excess = self._excess
         for name in sorted(set(names).symmetric_difference(self.sets[partition])):
             del order[order.index(name, bisect_left(order, excess[name], key=excess.__getitem__))]
             if name in names:
                 self._held[name][partition] = None
-                excess[name] += _WHOLE
+                excess[name] += _ONE_REPLICA
             else:
                 del self._held[name][partition]
-                excess[name] -= _WHOLE
+                excess[name] -= _ONE_REPLICA
             insort(order, name, key=excess.__getitem__)
         self.sets[partition] = names
 
 
-def _ordered(before: Sequence[Sequence[str]], after: Sequence[Sequence[str]]) -> list[tuple[str, ...]]:
+def _order_by_preference(before: Sequence[Sequence[str]], after: Sequence[Sequence[str]]) -> list[tuple[str, ...]]:
     """The new sets in the old order, newcomers last; in those that changed, first places are evened out."""
     sets = [
         [name for name in dict.fromkeys([*old, *new]) if name in new] for old, new in zip(before, after, strict=True)
     ]
     changed = [new for old, new in zip(before, sets, strict=True) if new != list(old)]
-    firsts = Counter(names[0] for names in sets)
+    primary_counts = Counter(names[0] for names in sets)
     has_moved = True
     while has_moved:
         has_moved = False
         for names in changed:
-            name = min(names, key=firsts.__getitem__)
-            if firsts[name] + 1 < firsts[names[0]]:
-                firsts[name] += 1
-                firsts[names[0]] -= 1
+            name = min(names, key=primary_counts.__getitem__)
+            if primary_counts[name] + 1 < primary_counts[names[0]]:
+                primary_counts[name] += 1
+                primary_counts[names[0]] -= 1
                 names.insert(0, names.pop(names.index(name)))
                 has_moved = True
     return [tuple(names) for names in sets]

@@ -143,12 +143,12 @@ class Acceptor:
             ReplicaState(promised, kept, NONE if kept else state.watermark), Accepted(False), displaced
         )
 
-    def refuse_below_barrier(self, state: ReplicaState, message: Accept, seal: int) -> AcceptorDecision | None:
+    def refuse_below_barrier(self, state: ReplicaState, message: Accept, barrier: int) -> AcceptorDecision | None:
         """The refusal of what is new and at or below a seal (cluster/replica/barriers.py); None for all else."""
-        if message.record.ballot > seal or message.record.ballot == state.ballot:
+        if message.record.ballot > barrier or message.record.ballot == state.ballot:
             return None
         return AcceptorDecision(
-            state, self.refusal(ReplicaState(max(state.promised, seal), state.record, state.watermark))
+            state, self.refusal(ReplicaState(max(state.promised, barrier), state.record, state.watermark))
         )
 
     def may_accept(self, state: ReplicaState, message: Accept) -> bool:

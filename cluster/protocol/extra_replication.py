@@ -33,8 +33,8 @@ class ExtraReplication:
         attempt = 0
         while True:
             accept = Accept(self.key, self.record, NONE, yielding=self.record.weak)
-            answers = yield SendRequest(accept, self.needed, grants=self.has_record, hedge=True)
-            self.node_ids = tuple(node_id for node_id, answer in answers if self.has_record(answer))
+            replies = yield SendRequest(accept, self.needed, grants=self.has_record, hedge=True)
+            self.node_ids = tuple(node_id for node_id, reply in replies if self.has_record(reply))
             if self._votes(self.node_ids) >= self.needed:
                 return self.node_ids
             if attempt:  # not late, then, but kept away by a promise: a round of its own brings it past that
@@ -42,6 +42,6 @@ class ExtraReplication:
             attempt += 1
             yield Backoff(attempt)
 
-    def has_record(self, answer: PeerResult) -> bool:
+    def has_record(self, reply: PeerResult) -> bool:
         """Whether the replica has the record on disk, or one accepted after it."""
-        return type(answer) is Accepted or (type(answer) is Refused and answer.ballot > self.record.ballot)
+        return type(reply) is Accepted or (type(reply) is Refused and reply.ballot > self.record.ballot)

@@ -30,7 +30,7 @@ LockStepOutcome = (
 )
 
 
-class QueuedWaiter(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class WaiterEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Somebody who waits."""
 
     key: LockKey
@@ -74,7 +74,7 @@ class LockWaiterReply(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 class CollectWaitersReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=44):
     """All who wait here for the locks of a partition."""
 
-    waiting: list[QueuedWaiter]
+    waiting: list[WaiterEntry]
 
 
 class InspectLocksReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=45):
@@ -93,7 +93,7 @@ class LockAcquire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41
     """Grant the wish; if others hold the lock, put it in the line if it waits, and say so at once."""
 
     reply_type: ClassVar[type] = LockStepReply
-    waiting: QueuedWaiter
+    waiting: WaiterEntry
     waits: bool
     budget_ms: int
     """Milliseconds left when it was sent, for the attempt, not for the wait."""
@@ -113,7 +113,7 @@ class RegisterWaiters(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     """These wait here for locks that you keep."""
 
     reply_type: ClassVar[type] = LockQueueReply
-    waiting: list[QueuedWaiter]
+    waiting: list[WaiterEntry]
 
 
 class LockWithdraw(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=44):

@@ -44,9 +44,9 @@ RecordSummary = tuple[int, int, int]
 """Identifies the record that a replica held when it promised: its ballot, the digest of its request log, the floor."""
 
 
-def summary_of(record: Record | None, floor: int) -> RecordSummary:
+def summary_of(record: Record | None, watermark: int) -> RecordSummary:
     """Return the summary of a record that has no fences."""
-    return (NONE, 0, floor) if record is None else (record.ballot, request_log_digest(record.requests), NONE)
+    return (NONE, 0, watermark) if record is None else (record.ballot, request_log_digest(record.requests), NONE)
 
 
 def prepared_from(ballot: int, own: ReplicaState | None, summaries: Iterable[RecordSummary]) -> PreparedBallot | None:
@@ -57,12 +57,12 @@ def prepared_from(ballot: int, own: ReplicaState | None, summaries: Iterable[Rec
     if own is None or (own.record is not None and own.record.fences is not None):
         return None
     own_ballot, own_log, _ = summary_of(own.record, NONE)
-    highest_floor = NONE
-    for held_ballot, held_log, floor in summaries:
+    highest_watermark = NONE
+    for held_ballot, held_log, watermark in summaries:
         if held_ballot != own_ballot or held_log != own_log:
             return None
-        highest_floor = max(highest_floor, floor)
-    return PreparedBallot(ballot, own.record, highest_floor)
+        highest_watermark = max(highest_watermark, watermark)
+    return PreparedBallot(ballot, own.record, highest_watermark)
 
 
 class PreparedBallots:
@@ -81,13 +81,13 @@ class PreparedBallots:
         """For each key: the prepared ballot, and the ballot, the digest of the fences and the request log of its base.
         A key without a record has its floor in place of the digest."""
 
-    def put(self, key: bytes, ballot: int, base: Record | None, floor: int = NONE) -> None:
+    def put(self, key: bytes, ballot: int, base: Record | None, watermark: int = NONE) -> None:
         """Remembers that a majority has `base` and promised `ballot`."""
         if len(self._ballots) >= PREPARED_MAX:
             for oldest in list(islice(self._ballots, EVICTION_BATCH)):  # one by one, the search for it grows each time
                 del self._ballots[oldest]
         if base is None:
-            self._ballots[key] = (ballot, NONE, floor, None)
+            self._ballots[key] = (ballot, NONE, watermark, None)
         else:
             self._ballots[key] = (ballot, base.ballot, fences_digest(base.fences), base.requests)
 
@@ -96,17 +96,17 @@ class PreparedBallots:
 
         expired_up_to: what that has just said, from those who take many.
         """
-        found = self._ballots.pop(key, None)
-        if found is None or found[0] <= (self.expired_up_to() if expired_up_to is None else expired_up_to):
+        entry = self._ballots.pop(key, None)
+        if entry is None or entry[0] <= (self.expired_up_to() if expired_up_to is None else expired_up_to):
             return None
         state = self.own_state(key)
         if state is None:
             return None
         if (record := state.record) is None:
-            return PreparedBallot(found[0], None, found[2]) if (state.promised, NONE) == found[:2] else None
-        if (state.promised, record.ballot, fences_digest(record.fences), record.requests) != found:
+            return PreparedBallot(entry[0], None, entry[2]) if (state.promised, NONE) == entry[:2] else None
+        if (state.promised, record.ballot, fences_digest(record.fences), record.requests) != entry:
             return None
-        return PreparedBallot(found[0], record)
+        return PreparedBallot(entry[0], record)
 
     def clear(self) -> None:
         """Forgets all, as a change of epoch demands."""

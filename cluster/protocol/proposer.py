@@ -148,18 +148,18 @@ class Proposer:
         self.promised = self.accepted = 0
         """How many replicas granted the last prepare, and the last accept."""
 
-    def resume(self, begun: Accept) -> Steps:
+    def resume(self, accept: Accept) -> Steps:
         """The whole conversation from where straight_accept() has begun it.
 
         It asks for that accept once more: who has it says so, and it is one accept all the same.
         """
         self.may_be_applied = self._request_id is not None
         if not self._is_idempotent:
-            self.sent = begun.record.version
-            self._sent_under = begun.record.ballot
-        ended = yield from self._send_accept(begun, is_new=True)
-        if ended is not None:
-            return ended
+            self.sent = accept.record.version
+            self._sent_under = accept.record.ballot
+        result = yield from self._send_accept(accept, is_new=True)
+        if result is not None:
+            return result
         yield Backoff(1)
         return (yield from self.run())
 
@@ -182,8 +182,8 @@ class Proposer:
                 self._watermark = prepared.watermark
             else:
                 ballot = self._new_ballot(self._above)
-                answers = yield SendRequest(Prepare(self.key, ballot), self.majority)
-                promises = self._promises(answers)
+                replies = yield SendRequest(Prepare(self.key, ballot), self.majority)
+                promises = self._promises(replies)
                 self.promised = self._votes([node_id for node_id, _ in promises])
                 if self.promised < self.majority:
                     attempt += 1
@@ -193,33 +193,35 @@ class Proposer:
                 agreed = self._agreed(promises, base)
             if self.is_uncertain(base):
                 return Uncertain(self.sent or NONE, ())
-            told = base
+            reported = base
             base = self.with_reader_fence(self.with_expiry_applied(base), ballot)
             if isinstance(step := self._apply_once(base, ballot), retries.RequestStatus):
                 return Uncertain(
                     NONE, (), is_id_reused=step is retries.RequestStatus.REUSED and not self.may_be_applied
                 )
             base, record = step
-            is_changed = base is not told or self.may_be_applied
+            is_changed = base is not reported or self.may_be_applied
             if is_changed or self.sent is not None:
                 # Nobody has this tombstone, mark or log yet, or an earlier accept of ours may be on a minority. Only a
                 # newer record on a majority rules that out.
                 agreed = ()
             if self.sent is not None and record is None and base is None:
                 return Uncertain(self.sent, ())
-            renew = self._must_accept and base is not None
+            must_accept = self._must_accept and base is not None
             is_prepared = prepared is not None and ballot == prepared.ballot
-            may_ask = not (renew or is_changed) and self.sent is None and self.can_confirm_by_read(base, is_prepared)
-            if record is None and not agreed and may_ask:
+            may_read = (
+                not (must_accept or is_changed) and self.sent is None and self.can_confirm_by_read(base, is_prepared)
+            )
+            if record is None and not agreed and may_read:
                 agreed = yield from self._confirm_by_read(base)
-            if record is None and agreed and not renew:
+            if record is None and agreed and not must_accept:
                 self._keep_unused_ballot(ballot, base)
                 return ChangeRejected(base, agreed)
             if record is None and base is None and is_prepared:
                 continue  # The key may exist by now. An absence cannot be proposed again, so a prepare has to show.
-            ended = yield from self._accept(ballot, base, record)
-            if ended is not None:
-                return ended
+            result = yield from self._accept(ballot, base, record)
+            if result is not None:
+                return result
             attempt += 1
             yield Backoff(attempt)
 
@@ -245,20 +247,20 @@ class Proposer:
         self, accept: Accept, is_new: bool
     ) -> Generator[SendRequest, Replies, Chosen | ChangeRejected | None]:
         """is_new: whether it bears the change, and not what was there."""
-        answers = yield SendRequest(accept, self.majority)
-        node_ids = tuple(node_id for node_id, answer in answers if type(answer) is Accepted)
+        replies = yield SendRequest(accept, self.majority)
+        node_ids = tuple(node_id for node_id, reply in replies if type(reply) is Accepted)
         self.accepted = self._votes(node_ids)
         if self.accepted < self.majority:
-            self.note_failed_accept(answers)
+            self.note_failed_accept(replies)
             return None
-        promising = [node_id for node_id, answer in answers if type(answer) is Accepted and answer.promised_next]
+        promising = [node_id for node_id, reply in replies if type(reply) is Accepted and reply.promised_next]
         if self._votes(promising) >= self.majority:
             self._prepared.put(self.key, accept.next_ballot, accept.record)
         return Chosen(accept.record, node_ids, self._sent_base) if is_new else ChangeRejected(accept.record, node_ids)
 
-    def note_failed_accept(self, answers: Replies) -> None:
+    def note_failed_accept(self, replies: Replies) -> None:
         """No majority took it: aim higher. Whatever the refusals say, our value may be somewhere."""
-        self._note_higher_ballots(answers)
+        self._note_higher_ballots(replies)
 
     def is_uncertain(self, base: Record | None) -> bool:
         """A retry that meets another's newer write can't know what became of its own.
@@ -347,8 +349,8 @@ class Proposer:
         A read costs no disk write, so it comes before proposing the same record again. Gives the replicas that
         agree, or nothing.
         """
-        answers = yield SendRequest(ReadRecord(self.key, value=False), self.majority)
-        held = [(node_id, answer.record) for node_id, answer in answers if type(answer) is RecordReply]
+        replies = yield SendRequest(ReadRecord(self.key, value=False), self.majority)
+        held = [(node_id, reply.record) for node_id, reply in replies if type(reply) is RecordReply]
         agreed = tuple(node_id for node_id, record in held if self.is_same(record, base))
         return agreed if self._votes(agreed) >= self.majority else ()
 
@@ -357,16 +359,16 @@ class Proposer:
         if base is not None:
             self._prepared.put(self.key, ballot, base)
 
-    def _promises(self, answers: Replies) -> list[tuple[int, Record | None]]:
-        self._note_higher_ballots(answers)
-        promised = [(node_id, answer) for node_id, answer in answers if type(answer) is Promised]
-        self._watermark = max((answer.watermark for _, answer in promised), default=NONE)
-        return [(node_id, answer.record) for node_id, answer in promised]
+    def _promises(self, replies: Replies) -> list[tuple[int, Record | None]]:
+        self._note_higher_ballots(replies)
+        promised = [(node_id, reply) for node_id, reply in replies if type(reply) is Promised]
+        self._watermark = max((reply.watermark for _, reply in promised), default=NONE)
+        return [(node_id, reply.record) for node_id, reply in promised]
 
-    def _note_higher_ballots(self, answers: Replies) -> None:
-        for _, answer in answers:
-            if type(answer) is Refused and answer.highest > self._above:
-                self._above = answer.highest
+    def _note_higher_ballots(self, replies: Replies) -> None:
+        for _, reply in replies:
+            if type(reply) is Refused and reply.highest > self._above:
+                self._above = reply.highest
 
     def with_all_fences_and_requests(
         self, base: Record | None, promises: list[tuple[int, Record | None]]
@@ -403,8 +405,11 @@ def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBal
         base = _stand_in_for_absence(change, prepared.ballot, prepared.watermark)
     elif base.expires_at_ms and not is_unconditional_put(change):
         return None  # whether it has expired is for run() to say
-    request = retries.request_id_of(change)
-    if request is not None and retries.look_up(base, request, prepared.watermark) is not retries.RequestStatus.NEW:
+    request_id = retries.request_id_of(change)
+    if (
+        request_id is not None
+        and retries.look_up(base, request_id, prepared.watermark) is not retries.RequestStatus.NEW
+    ):
         return None
     record = change.apply(base, prepared.ballot)
     return None if record is None else Accept(key, retries.with_request_log(change, base, record), next_ballot)
@@ -430,10 +435,10 @@ def accept_after_promises(key: bytes, put: PutChange, ballot: int, next_ballot: 
     )
 
 
-def _stand_in_for_absence(change: Change | Compute, ballot: int, floor: int) -> Record | None:
+def _stand_in_for_absence(change: Change | Compute, ballot: int, watermark: int) -> Record | None:
     """Return the tombstone that a write of an absent key is applied to. Settle.marked explains its origin."""
     return (
-        Record(ballot, max(floor, LOWEST_BALLOT), False, None)
+        Record(ballot, max(watermark, LOWEST_BALLOT), False, None)
         if isinstance(change, PutChange | AtomicOperation | WriteIntent)
         else None
     )

@@ -29,9 +29,11 @@ class JointVotes:
     sets: tuple[frozenset[int], ...]
 
     def __call__(self, node_ids: Collection[int]) -> int:
-        return min(self._worth(len(one.intersection(node_ids)), len(one)) for one in self.sets)
+        return min(
+            self._scaled_count(len(replica_set.intersection(node_ids)), len(replica_set)) for replica_set in self.sets
+        )
 
-    def _worth(self, count: int, size: int) -> int:
+    def _scaled_count(self, count: int, size: int) -> int:
         """So many of a set of that size, as so many of N: a majority is a majority, and all are all."""
         if count < majority(size):
             return min(count, majority(self.n) - 1)
@@ -51,9 +53,9 @@ class Quorum:
 
     __slots__ = ("granted", "needed", "outstanding")
 
-    def __init__(self, needed: int, asked: int) -> None:
+    def __init__(self, needed: int, contacted: int) -> None:
         self.needed = needed
-        self.outstanding = asked
+        self.outstanding = contacted
         self.granted = 0
 
     def add(self, grants: bool, node_id: int = -1) -> VoteResult:
@@ -77,10 +79,10 @@ class JointQuorum(Quorum):
 
     __slots__ = ("_granting", "_possible", "_votes")
 
-    def __init__(self, needed: int, asked: Collection[int], votes: VoteCounter) -> None:
-        super().__init__(needed, len(asked))
+    def __init__(self, needed: int, contacted: Collection[int], votes: VoteCounter) -> None:
+        super().__init__(needed, len(contacted))
         self._votes = votes
-        self._possible = set(asked)
+        self._possible = set(contacted)
         self._granting = set[int]()
 
     def add(self, grants: bool, node_id: int = -1) -> VoteResult:
@@ -96,6 +98,6 @@ class JointQuorum(Quorum):
         return VoteResult.IMPOSSIBLE if self._votes(self._possible) < self.needed else VoteResult.PENDING
 
 
-def quorum_of(needed: int, asked: Collection[int], votes: VoteCounter) -> Quorum:
+def quorum_of(needed: int, contacted: Collection[int], votes: VoteCounter) -> Quorum:
     """The count of one vote among the nodes in these slots."""
-    return Quorum(needed, len(asked)) if votes is len else JointQuorum(needed, asked, votes)
+    return Quorum(needed, len(contacted)) if votes is len else JointQuorum(needed, contacted, votes)

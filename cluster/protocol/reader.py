@@ -59,17 +59,17 @@ class StrongRead:
     def run(self) -> Steps:
         """The whole conversation."""
         nearest = self.first[0]
-        answers = yield SendRequest(
+        replies = yield SendRequest(
             ReadRecord(self.key, value=False), self.needed, self.first, value_from=nearest, hedge=True
         )
-        held = self._hold(answers)
+        held = self._store_records(replies)
         agreed = self._agreement(held)
         if agreed is not None and nearest in held and _ballot(held[nearest]) == _ballot(agreed.record):
             return agreed
         attempt = 0
         while True:
-            answers = yield SendRequest(ReadRecord(self.key, value=True), self.needed, linger=True)
-            held = self._hold(answers)
+            replies = yield SendRequest(ReadRecord(self.key, value=True), self.needed, linger=True)
+            held = self._store_records(replies)
             if self._votes(held) >= self.needed:
                 agreed = self._agreement(held)
                 return agreed if agreed is not None else (yield from self.write_back(held))
@@ -82,14 +82,14 @@ class StrongRead:
         assert record is not None, "replicas that all hold nothing agree"
         # A weak record steps back where a strong proposer is at work: taken past its promise, it would leave that
         # proposer's write unknown. Settling then queues behind it.
-        answers = yield SendRequest(Accept(self.key, record, NONE, yielding=record.weak), self.majority)
-        taken: dict[int, Record | None] = {node_id: record for node_id, answer in answers if type(answer) is Accepted}
-        self.held = held | taken
-        return Agreed(record, tuple(self.held)) if self._votes(taken) >= self.majority else NeedsReadBack()
+        replies = yield SendRequest(Accept(self.key, record, NONE, yielding=record.weak), self.majority)
+        accepted: dict[int, Record | None] = {node_id: record for node_id, reply in replies if type(reply) is Accepted}
+        self.held = held | accepted
+        return Agreed(record, tuple(self.held)) if self._votes(accepted) >= self.majority else NeedsReadBack()
 
-    def _hold(self, answers: Replies) -> dict[int, Record | None]:
+    def _store_records(self, replies: Replies) -> dict[int, Record | None]:
         """The records by slot; a digest's value is missing, which _agreement() makes up for."""
-        self.held = {node_id: answer.record for node_id, answer in answers if type(answer) is RecordReply}
+        self.held = {node_id: reply.record for node_id, reply in replies if type(reply) is RecordReply}
         return self.held
 
     def _agreement(self, held: dict[int, Record | None]) -> Agreed | None:
@@ -127,16 +127,16 @@ class WeakRead:
 
     def run(self) -> Generator[SendRequest | Backoff, Replies, NewestRecord]:
         """The whole conversation."""
-        answers = yield SendRequest(ReadRecord(self.key, value=True), self.needed, self.first, hedge=True)
+        replies = yield SendRequest(ReadRecord(self.key, value=True), self.needed, self.first, hedge=True)
         attempt = 0
         while True:
-            self.held = held = {node_id: answer.record for node_id, answer in answers if type(answer) is RecordReply}
+            self.held = held = {node_id: reply.record for node_id, reply in replies if type(reply) is RecordReply}
             if self._votes(held) >= self.needed:
                 return NewestRecord(newest(list(held.values())), tuple(held))
             if attempt:
                 yield Backoff(attempt)
             attempt += 1
-            answers = yield SendRequest(ReadRecord(self.key, value=True), self.needed)
+            replies = yield SendRequest(ReadRecord(self.key, value=True), self.needed)
 
 
 def shared_ballot(ballots: Mapping[int, int], majority: int, votes: VoteCounter) -> int | None:

@@ -57,31 +57,33 @@ def request_id_of(change: object) -> RequestId | None:
     return change.request_id if type(change) is PutChange or type(change) is AtomicOperation else None
 
 
-def look_up(base: Record | None, request: RequestId, floor: int = NONE) -> int | bytes | RequestStatus:
+def look_up(base: Record | None, request_id: RequestId, watermark: int = NONE) -> int | bytes | RequestStatus:
     """Return the logged result of the request, or its status. Tombstones up to `floor` may be gone with their logs."""
-    status = RequestStatus.UNKNOWN if floor and request.created_ms <= unix_ms_of(floor) else RequestStatus.NEW
+    status = (
+        RequestStatus.UNKNOWN if watermark and request_id.created_ms <= unix_ms_of(watermark) else RequestStatus.NEW
+    )
     if base is None or (log := base.requests) is None:
         return status
     for entry in log.entries:
         logged = entry.id
-        if logged.client == request.client:
-            if logged.number == request.number:
-                if logged != request:
+        if logged.client == request_id.client:
+            if logged.number == request_id.number:
+                if logged != request_id:
                     return RequestStatus.REUSED
                 return RequestStatus.UNKNOWN if entry.result is None else entry.result
-            if logged.finished_below > request.number:
+            if logged.finished_below > request_id.number:
                 status = RequestStatus.UNKNOWN
-    return RequestStatus.UNKNOWN if is_forgotten(log, request) else status
+    return RequestStatus.UNKNOWN if is_forgotten(log, request_id) else status
 
 
-def is_forgotten(log: RequestLog, request: RequestId) -> bool:
+def is_forgotten(log: RequestLog, request_id: RequestId) -> bool:
     """Return True if the request is so old that the log may have dropped it."""
-    return request.created_ms <= log.forgotten_ms
+    return request_id.created_ms <= log.forgotten_ms
 
 
-def logged_outcome(record: Record | None, request: RequestId, replicas: tuple[str, ...]) -> LoggedResult | None:
+def logged_outcome(record: Record | None, request_id: RequestId, replicas: tuple[str, ...]) -> LoggedResult | None:
     """Return the request's outcome from a record that these replicas have settled; None if it has no result."""
-    result = look_up(record, request)
+    result = look_up(record, request_id)
     if isinstance(result, RequestStatus):
         return None
     if isinstance(result, int):
@@ -113,10 +115,12 @@ def with_logged_refusal(change: PutChange | AtomicOperation, base: Record) -> Re
     return replace(base, requests=_appended(base.requests, change.request_id, _encode(refusal)))
 
 
-def unprepared_record(request: RequestId, record: Record) -> Record:
+def unprepared_record(request_id: RequestId, record: Record) -> Record:
     """Return the record of a put that skips the prepare, with a partial log that has only this put."""
-    entries = (LoggedRequest(request, record.version),)
-    return replace(record, requests=RequestLog(entries, request.created_ms - UNPREPARED_RETENTION_MS, is_partial=True))
+    entries = (LoggedRequest(request_id, record.version),)
+    return replace(
+        record, requests=RequestLog(entries, request_id.created_ms - UNPREPARED_RETENTION_MS, is_partial=True)
+    )
 
 
 def outcome_of_retry(outcome: object, needed: int) -> object:
@@ -129,16 +133,16 @@ def count_only_with_request_logs(votes: VoteCounter, keeps_logs: Callable[[int],
     return lambda node_ids: votes([node_id for node_id in node_ids if keeps_logs(node_id)])
 
 
-def _appended(log: RequestLog | None, request: RequestId, result: int | bytes) -> RequestLog:
-    new = LoggedRequest(request, result)
+def _appended(log: RequestLog | None, request_id: RequestId, result: int | bytes) -> RequestLog:
+    new = LoggedRequest(request_id, result)
     if log is None:
         return RequestLog((new,))
-    client = request.client
-    finished_below = request.finished_below
+    client = request_id.client
+    finished_below = request_id.finished_below
     entries = [entry for entry in log.entries if entry.id.number >= finished_below or entry.id.client != client]
     entries.append(new)
-    kept_ms = LONG_LOG_RETENTION_MS if len(entries) > LONG_LOG else RETENTION_MS
-    return _pruned(entries, log.forgotten_ms, request.created_ms - kept_ms)
+    retention_ms = LONG_LOG_RETENTION_MS if len(entries) > LONG_LOG else RETENTION_MS
+    return _pruned(entries, log.forgotten_ms, request_id.created_ms - retention_ms)
 
 
 def _pruned(entries: list[LoggedRequest], forgotten_ms: int, until_ms: int) -> RequestLog:

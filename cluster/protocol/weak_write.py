@@ -107,12 +107,12 @@ class WeakWrite:
         yielding = True
         attempt = 0
         while True:
-            answers = yield from self._accept(yielding)
+            replies = yield from self._accept(yielding)
             if self._has_quorum:
                 return WriteAcknowledged()
-            if self._may_restart(answers):
-                return RestartAbove(max(answer.highest for _, answer in answers if type(answer) is Refused))
-            if any(self.needs_merge(answer) for _, answer in answers):
+            if self._may_restart(replies):
+                return RestartAbove(max(reply.highest for _, reply in replies if type(reply) is Refused))
+            if any(self.needs_merge(reply) for _, reply in replies):
                 outcome = yield from self._merge()
                 if isinstance(outcome, ReadBackResult) and self._is_from_future(outcome.record):
                     return WriteBlocked()
@@ -138,33 +138,31 @@ class WeakWrite:
             >= self.needed
         )
 
-    def _may_restart(self, answers: Replies) -> bool:
+    def _may_restart(self, replies: Replies) -> bool:
         """Whether a record from afar stands in the way, and no replica has the write, nor could take it any more."""
-        refusals = [answer for _, answer in answers if type(answer) is Refused]
+        refusals = [reply for _, reply in replies if type(reply) is Refused]
         if self.may_be_applied or not any(map(self.has_future_version, refusals)):
             return False
         return all(refusal.highest > self.record.ballot for refusal in refusals)
 
     def _accept(self, yielding: bool) -> Generator[Step, Replies, Replies]:
-        before = self.may_be_applied
+        was_possibly_applied = self.may_be_applied
         self.may_be_applied = True
         accept = self.first_accept if yielding else Accept(self.key, self.record, NONE)
-        answers = yield SendRequest(accept, self.needed, grants=self.is_acknowledged, hedge=True, wait_for_all=True)
-        kinds = [answer for _, answer in answers]
-        self.unreachable = [node_id for node_id, answer in answers if type(answer) is NoReply]
-        self.saw_future_version = self.saw_future_version or any(map(self.has_future_version, kinds))
-        surely_nowhere = len(answers) == self.replicas and all(
-            is_certainly_not_accepted(answer, self.record) for answer in kinds
+        replies = yield SendRequest(accept, self.needed, grants=self.is_acknowledged, hedge=True, wait_for_all=True)
+        results = [reply for _, reply in replies]
+        self.unreachable = [node_id for node_id, reply in replies if type(reply) is NoReply]
+        self.saw_future_version = self.saw_future_version or any(map(self.has_future_version, results))
+        is_nowhere = len(replies) == self.replicas and all(
+            is_certainly_not_accepted(reply, self.record) for reply in results
         )
-        self.may_be_applied = before or not surely_nowhere
-        self.acknowledged_by.update(
-            self._name_of(node_id) for node_id, answer in answers if self.is_acknowledged(answer)
-        )
-        self.is_displaced = self.is_displaced or any(self.needs_merge(answer) for answer in kinds)
-        return answers
+        self.may_be_applied = was_possibly_applied or not is_nowhere
+        self.acknowledged_by.update(self._name_of(node_id) for node_id, reply in replies if self.is_acknowledged(reply))
+        self.is_displaced = self.is_displaced or any(self.needs_merge(reply) for reply in results)
+        return replies
 
     def _merge(self) -> Generator[Step, Replies, ChangeOutcome]:
-        before = self.may_be_applied
+        was_possibly_applied = self.may_be_applied
         self.may_be_applied = True
         # A Propose is sent its outcome where an Ask is sent answers.
         outcome = cast(
@@ -180,7 +178,7 @@ class WeakWrite:
             self.acknowledged_by.update(outcome.replicas)
             self.version = self._version_after(outcome)
         elif not isinstance(outcome, Unknown):
-            self.may_be_applied = before
+            self.may_be_applied = was_possibly_applied
         return outcome
 
     def _version_after(self, merge: WriteOk | ReadBackResult) -> int:
@@ -190,45 +188,45 @@ class WeakWrite:
         is_this_write = found is not None and found.value_version == self.record.version
         return found.version if found is not None and is_this_write else self.record.version
 
-    def _replicate_further(self, settled: Record) -> Generator[Step, Replies, None]:
+    def _replicate_further(self, committed: Record) -> Generator[Step, Replies, None]:
         """The key is settled on something newer on a majority, but more replicas were asked for."""
         node_ids = yield from ExtraReplication(
-            self.key, settled, needed=self.needed, majority=self.majority, votes=self._votes
+            self.key, committed, needed=self.needed, majority=self.majority, votes=self._votes
         ).run()
         self.acknowledged_by.update(map(self._name_of, node_ids))
 
-    def is_acknowledged(self, answer: PeerResult) -> bool:
+    def is_acknowledged(self, reply: PeerResult) -> bool:
         """Whether this answer acknowledges the write."""
-        return is_acknowledged(answer, self.record) and not self.has_future_version(answer)
+        return is_acknowledged(reply, self.record) and not self.has_future_version(reply)
 
-    def needs_merge(self, answer: PeerResult) -> bool:
+    def needs_merge(self, reply: PeerResult) -> bool:
         """Whether a merge round has to bring the write in at this replica."""
-        return type(answer) is Refused and not self.is_acknowledged(answer)
+        return type(reply) is Refused and not self.is_acknowledged(reply)
 
-    def has_future_version(self, answer: PeerResult) -> bool:
+    def has_future_version(self, reply: PeerResult) -> bool:
         """Whether the replica holds what only a clock that is wrong can have written."""
-        return type(answer) is Refused and answer.version > self._horizon(self.record.ballot)
+        return type(reply) is Refused and reply.version > self._horizon(self.record.ballot)
 
-    def _is_from_future(self, settled: Record | None) -> bool:
-        return settled is not None and settled.version > self._horizon(self.record.ballot)
+    def _is_from_future(self, committed: Record | None) -> bool:
+        return committed is not None and committed.version > self._horizon(self.record.ballot)
 
 
-def is_acknowledged(answer: PeerResult, record: Record) -> bool:
+def is_acknowledged(reply: PeerResult, record: Record) -> bool:
     """Whether the replica has the weak record on disk, or a newer weak record that supersedes it.
 
     Superseded counts only by a newer *weak* record: that one is itself never dropped without being kept aside,
     while a strong proposal that stands here may yet fail and vanish, and ours would have vanished with it.
     """
-    if type(answer) is Accepted:
+    if type(reply) is Accepted:
         return True
-    return type(answer) is Refused and answer.weak and answer.version >= record.version
+    return type(reply) is Refused and reply.weak and reply.version >= record.version
 
 
-def is_certainly_not_accepted(answer: PeerResult, record: Record) -> bool:
+def is_certainly_not_accepted(reply: PeerResult, record: Record) -> bool:
     """Whether the replica surely did not accept it by this message: it refused, could not, or was never asked.
 
     That it holds this very write (superseded by itself) says the contrary.
     """
-    if type(answer) is NoReply:
-        return not answer.sent
-    return type(answer) is not Accepted and not (type(answer) is Refused and answer.version == record.version)
+    if type(reply) is NoReply:
+        return not reply.sent
+    return type(reply) is not Accepted and not (type(reply) is Refused and reply.version == record.version)

@@ -49,10 +49,10 @@ class BallotClock:
         self._node_id = node_id
         self._reserve = reserve
         self._offset_ms = clock.wall_ms() - int(clock.monotonic_s() * 1000)
-        self._ceiling_ms = self._asked_ms = ceiling_ms
+        self._ceiling_ms = self._requested_ms = ceiling_ms
         self._last = max(ceiling_ms - EPOCH_MS, 0) * COUNTERS_MAX
         self._waiting: list[Callable[[], None]] = []
-        self.credible_max = self._bound()
+        self.credible_max = self._credible_limit()
         """No clock can have given out this ballot by now, or one above; kept up by follow_wall."""
 
     def now_ms(self) -> int:
@@ -63,7 +63,7 @@ class BallotClock:
         """Ballots that were given out less than so long ago are above this one."""
         return ((self.now_ms() - ms + 1 - EPOCH_MS) << BALLOT_MS_SHIFT) - 1
 
-    def _bound(self) -> int:
+    def _credible_limit(self) -> int:
         return (self.now_ms() + AHEAD_MS_MAX - EPOCH_MS) << BALLOT_MS_SHIFT
 
     def next_ballot(self, above: int = NONE, reserved: int = 0) -> int:
@@ -108,8 +108,8 @@ class BallotClock:
     def check_durable(self) -> bool:
         """Whether a ceiling above every ballot given out is on disk; asks for the next one in good time."""
         last_ms = (self._last >> COUNTER_BITS) + EPOCH_MS
-        if last_ms + RESERVE_MS // 2 >= self._asked_ms:
-            self._ask(last_ms)
+        if last_ms + RESERVE_MS // 2 >= self._requested_ms:
+            self._request_ceiling(last_ms)
         return last_ms < self._ceiling_ms
 
     def when_durable(self, callback: Callable[[], None]) -> None:
@@ -119,12 +119,12 @@ class BallotClock:
         else:
             self._waiting.append(callback)
 
-    def _ask(self, last_ms: int) -> None:
-        ceiling_ms = self._asked_ms = last_ms + RESERVE_MS
-        self._reserve(ceiling_ms, lambda: self._raised(ceiling_ms))
+    def _request_ceiling(self, last_ms: int) -> None:
+        ceiling_ms = self._requested_ms = last_ms + RESERVE_MS
+        self._reserve(ceiling_ms, lambda: self._on_ceiling_durable(ceiling_ms))
 
-    def _raised(self, ceiling_ms: int) -> None:
-        if self._asked_ms == CLOSED_MS:
+    def _on_ceiling_durable(self, ceiling_ms: int) -> None:
+        if self._requested_ms == CLOSED_MS:
             return
         self._ceiling_ms = max(self._ceiling_ms, ceiling_ms)
         waiting = self._waiting
@@ -139,7 +139,7 @@ class BallotClock:
         """
         ceiling_ms = (self._last >> COUNTER_BITS) + EPOCH_MS + 1
         self._ceiling_ms = min(self._ceiling_ms, ceiling_ms)
-        self._asked_ms = CLOSED_MS
+        self._requested_ms = CLOSED_MS
         return ceiling_ms
 
     def sync_with_wall_clock(self, allowed_offset_s: float, *, is_shared: bool = False) -> float:
@@ -150,5 +150,5 @@ class BallotClock:
         step_ms = self._clock.wall_ms() - self.now_ms()
         if is_shared or abs(step_ms) <= allowed_offset_s * 1000:
             self._offset_ms += step_ms
-        self.credible_max = self._bound()
+        self.credible_max = self._credible_limit()
         return step_ms / 1000

@@ -26,38 +26,38 @@ class SkewedClock:
     sets a real machine's wall clock.
     """
 
-    def __init__(self, file: Path, straight: Clock | None = None) -> None:
+    def __init__(self, file: Path, base: Clock | None = None) -> None:
         """straight: the clock to bend; the machine's unless given."""
         self._file = file
-        self._straight = straight or SystemClock()
-        self._looked_s = float("-inf")
+        self._base = base or SystemClock()
+        self._loaded_s = float("-inf")
         self._offset_ms = 0
-        self._garbled = ""
+        self._invalid_text = ""
         log.warning("the wall clock is bent for a test; never run a real cluster like this", file=str(file))
 
     def wall_ms(self) -> int:
         """Unix time in milliseconds, plus what the file says."""
-        now_s = self._straight.monotonic_s()
-        if now_s - self._looked_s >= RELOAD_INTERVAL_S:
-            self._looked_s = now_s
-            self._look()
-        return self._straight.wall_ms() + self._offset_ms
+        now_s = self._base.monotonic_s()
+        if now_s - self._loaded_s >= RELOAD_INTERVAL_S:
+            self._loaded_s = now_s
+            self._reload()
+        return self._base.wall_ms() + self._offset_ms
 
     def monotonic_s(self) -> float:
         """Seconds since some fixed moment."""
-        return self._straight.monotonic_s()
+        return self._base.monotonic_s()
 
-    def _look(self) -> None:
+    def _reload(self) -> None:
         try:
             text = self._file.read_text(errors="replace").strip()
         except OSError:
             text = ""
         if text and not _OFFSET.fullmatch(text):
-            if text != self._garbled:
+            if text != self._invalid_text:
                 log.error("the file of the bent clock holds no milliseconds; the offset stays", text=text[:40])
-            self._garbled = text
+            self._invalid_text = text
             return
-        self._garbled = ""
+        self._invalid_text = ""
         offset_ms = int(text or "0")
         if offset_ms != self._offset_ms:
             log.warning("the wall clock is bent anew", offset_ms=offset_ms, before_ms=self._offset_ms)

@@ -31,36 +31,36 @@ def set_result_once(future: asyncio.Future[Result], result: Result) -> None:
         future.set_result(result)
 
 
-async def await_with_timer(future: asyncio.Future[Result], first_s: float, look: Callable[[], float]) -> Result:
+async def await_with_timer(future: asyncio.Future[Result], first_s: float, on_timer: Callable[[], float]) -> Result:
     """Await the future, and call `look` after `first_s` seconds while it is pending.
 
     `look` may resolve the future, and returns the seconds until its next call. This costs less than asyncio.wait().
     """
-    ticker = _Ticker(future, first_s, look)
+    repeating = _RepeatingTimer(future, first_s, on_timer)
     try:
         return await future
     finally:
-        ticker.timer.cancel()
+        repeating.timer.cancel()
 
 
-class _Ticker:
+class _RepeatingTimer:
     """The repeating timer of watched()."""
 
-    def __init__(self, future: asyncio.Future[Any], first_s: float, look: Callable[[], float]) -> None:
+    def __init__(self, future: asyncio.Future[Any], first_s: float, on_timer: Callable[[], float]) -> None:
         self._future = future
-        self._look = look
+        self._on_timer = on_timer
         self.timer = future.get_loop().call_later(first_s, self._tick)
 
     def _tick(self) -> None:
         if not self._future.done():
-            self.timer = self._future.get_loop().call_later(self._look(), self._tick)
+            self.timer = self._future.get_loop().call_later(self._on_timer(), self._tick)
 
 
-async def poll_until(is_true: Callable[[], bool], timeout_s: float, interval_s: float = 0.02) -> None:
+async def poll_until(condition: Callable[[], bool], timeout_s: float, interval_s: float = 0.02) -> None:
     """Returns when it is true, or the time is up: for rare waits, where an event would cost each request something."""
     now_s = asyncio.get_running_loop().time
     deadline_s = now_s() + timeout_s
-    while not is_true() and now_s() < deadline_s:  # noqa: ASYNC110
+    while not condition() and now_s() < deadline_s:  # noqa: ASYNC110
         await asyncio.sleep(interval_s)
 
 
@@ -74,7 +74,7 @@ class Tasks:
         """Starts the work; if it fails, that is logged under its name."""
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_done)
         return task
 
     def keep_running(
@@ -83,7 +83,7 @@ class Tasks:
         """The task, if it still runs; else the work begins anew."""
         return self.spawn(work(), name) if task is None or task.done() else task
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("a background task failed", task=task.get_name(), exc_info=error)

@@ -13,10 +13,10 @@ async def for_each_concurrently(
     items: Iterable[Item], work: Callable[[Item], Awaitable[None]], concurrency: int
 ) -> None:
     """Calls `work` for every item, `concurrency` at a time. The first error stops all and is raised as it is."""
-    left = iter(items)
+    remaining = iter(items)
 
     async def worker() -> None:
-        for item in left:
+        for item in remaining:
             await work(item)
 
     try:

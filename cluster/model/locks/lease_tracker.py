@@ -63,16 +63,16 @@ class LeaseTracker:
 
     def next_expiry_s(self, key: bytes) -> float | None:
         """Seconds until the first of the lock's grants may be taken over; None if none is known."""
-        ends = [_expiry_s(since_s, grant) for since_s, grant in self._seen.get(key, {}).values()]
-        return max(0.0, min(ends) - self._clock.monotonic_s()) if ends else None
+        expiries = [_expiry_s(since_s, grant) for since_s, grant in self._seen.get(key, {}).values()]
+        return max(0.0, min(expiries) - self._clock.monotonic_s()) if expiries else None
 
     def remaining_s(self, key: bytes, grant: LockGrant) -> float:
         """How long this grant will still stand if nobody renews it; 0 if it is known to have ended."""
-        whole_s = _expiry_s(0.0, grant)
+        full_lease_s = _expiry_s(0.0, grant)
         for (fence, renewals), (since_s, latest) in self._seen.get(key, {}).items():
             if fence == grant.fence:
-                return max(0.0, _expiry_s(since_s, latest) - self.now_s) if renewals >= grant.renewals else whole_s
-        return 0.0 if grant.fence <= self._fences.get(key, -1) else whole_s
+                return max(0.0, _expiry_s(since_s, latest) - self.now_s) if renewals >= grant.renewals else full_lease_s
+        return 0.0 if grant.fence <= self._fences.get(key, -1) else full_lease_s
 
 
 def _expiry_s(since_s: float, grant: LockGrant) -> float:

@@ -35,7 +35,7 @@ ATTEMPT_S_MIN = 0.001
 StateTransition = Callable[[LockState, int], LockState | None]
 
 
-class _Found:
+class _ReleasedGrant:
     """The grant that a token gives back, as the last look found it; a try in doubt may have given it back already."""
 
     def __init__(self, token: bytes, only: GrantId | None) -> None:
@@ -44,11 +44,11 @@ class _Found:
         self._latest: LockGrant | None = None
         self._before: LockGrant | None = None
 
-    def look(self, state: LockState) -> None:
+    def observe(self, state: LockState) -> None:
         grant = state.grant_for_token(self._token)
         self._latest = grant if grant is not None and self._only in (None, grant.identity) else None
 
-    def doubt(self) -> None:
+    def note_unknown_outcome(self) -> None:
         """Nobody knows what became of the try that looked last."""
         self._before = self._latest or self._before
 
@@ -60,26 +60,26 @@ class _Found:
 class RegisterLock:
     """One lock, as one process sees it."""
 
-    def __init__(self, key: bytes, register: Register, watch: LeaseTracker) -> None:
+    def __init__(self, key: bytes, register: Register, leases: LeaseTracker) -> None:
         """key: what the watch knows the lock by."""
         self.key = key
         self._register = register
-        self._watch = watch
+        self._leases = leases
         self.state: LockState | None = None
         """As it was when it was last read or changed here; None before the first time."""
 
-    async def acquire(self, wish: LockRequest, timeout_s: float) -> LockGrant | None:
+    async def acquire(self, request: LockRequest, timeout_s: float) -> LockGrant | None:
         """Takes the lock if it is free, or over; None while others hold it. Raises RegisterError.
 
         After MayBeChanged the wish may be granted, now or later: acquire() again, or release().
         """
-        over = self._watch.expired_grants(self.key)
-        state = await self._step(lambda state, now_ms: after_acquire(state, wish, over, now_ms), timeout_s)
-        return state.grant_for_token(wish.token)
+        expired = self._leases.expired_grants(self.key)
+        state = await self._apply(lambda state, now_ms: after_acquire(state, request, expired, now_ms), timeout_s)
+        return state.grant_for_token(request.token)
 
     async def renew(self, token: bytes, timeout_s: float) -> LockGrant | None:
         """Begins the token's lease anew; None if it holds nothing any more. Raises RegisterError."""
-        state = await self._step(lambda state, _: after_renew(state, token), timeout_s)
+        state = await self._apply(lambda state, _: after_renew(state, token), timeout_s)
         return state.grant_for_token(token)
 
     async def release(self, token: bytes, timeout_s: float, only: GrantId | None = None) -> LockGrant | None:
@@ -87,60 +87,64 @@ class RegisterLock:
 
         only: this very grant, not renewed since, or none. Raises RegisterError.
         """
-        given_back, _ = await self.release_to_next(token, None, timeout_s, only)
-        return given_back
+        released, _ = await self.release_to_next(token, None, timeout_s, only)
+        return released
 
     async def release_to_next(
-        self, token: bytes, heir: LockRequest | None, timeout_s: float, only: GrantId | None = None
+        self, token: bytes, next_waiter: LockRequest | None, timeout_s: float, only: GrantId | None = None
     ) -> tuple[LockGrant | None, LockGrant | None]:
         """Releases and grants to who is next in one change: what the token gave back, and what the heir was granted.
 
         heir: None where nobody is next. only: as in release(). Raises RegisterError.
         """
-        over = self._watch.expired_grants(self.key)
-        found = _Found(token, only)
+        expired = self._leases.expired_grants(self.key)
+        released = _ReleasedGrant(token, only)
 
-        def step(state: LockState, now_ms: int) -> LockState | None:
-            found.look(state)
-            left = after_release(state, token, only)
-            return left if left is None or heir is None else after_acquire(left, heir, over, now_ms) or left
+        def transition(state: LockState, now_ms: int) -> LockState | None:
+            released.observe(state)
+            remaining = after_release(state, token, only)
+            return (
+                remaining
+                if remaining is None or next_waiter is None
+                else after_acquire(remaining, next_waiter, expired, now_ms) or remaining
+            )
 
-        state = await self._step(step, timeout_s, found.doubt)
-        return found.grant, None if heir is None else state.grant_for_token(heir.token)
+        state = await self._apply(transition, timeout_s, released.note_unknown_outcome)
+        return released.grant, None if next_waiter is None else state.grant_for_token(next_waiter.token)
 
     async def expire(self, timeout_s: float) -> LockState:
         """Takes away the grants that are over, if there are any; the state then. Raises RegisterError."""
-        over = self._watch.expired_grants(self.key)
-        return await self._step(lambda state, _: after_expiry(state, over), timeout_s)
+        expired = self._leases.expired_grants(self.key)
+        return await self._apply(lambda state, _: after_expiry(state, expired), timeout_s)
 
     async def read_state(self, timeout_s: float) -> LockState:
         """The state now. Raises NotChanged."""
-        return self._saw(decode(await self._register.read(timeout_s)))
+        return self._observe(decode(await self._register.read(timeout_s)))
 
-    async def _step(
-        self, step: StateTransition, timeout_s: float, on_doubt: Callable[[], None] | None = None
+    async def _apply(
+        self, transition: StateTransition, timeout_s: float, on_unknown: Callable[[], None] | None = None
     ) -> LockState:
         """The state after the step. Each of them may be tried again when nobody knows whether it was done: on_doubt."""
 
         def function(value: bytes | None, now_ms: int) -> bytes | None:
             before = decode(value)
-            after = step(before, now_ms)
+            after = transition(before, now_ms)
             return None if after is None or after == before else encode(after)
 
-        ends_s = self._watch.now_s + timeout_s
+        deadline_s = self._leases.now_s + timeout_s
         while True:
             try:
-                changed = await self._register.change(function, max(ends_s - self._watch.now_s, ATTEMPT_S_MIN))
+                changed = await self._register.change(function, max(deadline_s - self._leases.now_s, ATTEMPT_S_MIN))
             except MayBeChanged:
-                if self._watch.now_s + RETRY_DELAY_S >= ends_s:
+                if self._leases.now_s + RETRY_DELAY_S >= deadline_s:
                     raise
-                if on_doubt is not None:
-                    on_doubt()
+                if on_unknown is not None:
+                    on_unknown()
                 await asyncio.sleep(RETRY_DELAY_S)
             else:
-                return self._saw(decode(changed.value))
+                return self._observe(decode(changed.value))
 
-    def _saw(self, state: LockState) -> LockState:
+    def _observe(self, state: LockState) -> LockState:
         self.state = state
-        self._watch.observe(self.key, state)
+        self._leases.observe(self.key, state)
         return state

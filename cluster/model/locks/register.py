@@ -36,9 +36,9 @@ class RegisterError(Exception):
     └── MayBeChanged    the change may have been made, or may be yet
     """
 
-    def __init__(self, why: object) -> None:
-        super().__init__(str(why))
-        self.reason = why
+    def __init__(self, reason: object) -> None:
+        super().__init__(str(reason))
+        self.reason = reason
         """What the medium says of it: for the replicated register an outcome of cluster/model/requests.py."""
 
 

@@ -123,22 +123,24 @@ def encode(state: LockState) -> bytes:
     return _encoder.encode(state)
 
 
-def after_acquire(state: LockState, wish: LockRequest, over: Collection[GrantId], now_ms: int) -> LockState | None:
+def after_acquire(
+    state: LockState, request: LockRequest, expired: Collection[GrantId], now_ms: int
+) -> LockState | None:
     """The state once the wish is granted; None while others hold all there is, or hold it with other permits.
 
     over: the grants whose lease is known to be over; those of them that still stand are taken away, the wish's own too.
     A wish that was granted before, and not lost since, keeps its grant: asking twice takes no second permit. Its lease
     begins anew, for whoever asks again counts from then, and others may have watched the grant for a while.
     """
-    own = state.grant_for_token(wish.token)
-    if own is not None and own.identity not in over:
-        return after_renew(state, wish.token)
-    grants = tuple(grant for grant in state.grants if grant.identity not in over)
-    permits = state.permits if grants else wish.permits
-    if len(grants) >= permits or permits != wish.permits:
+    own = state.grant_for_token(request.token)
+    if own is not None and own.identity not in expired:
+        return after_renew(state, request.token)
+    grants = tuple(grant for grant in state.grants if grant.identity not in expired)
+    permits = state.permits if grants else request.permits
+    if len(grants) >= permits or permits != request.permits:
         return None
     fence = max(state.fence + 1, now_ms)
-    grant = LockGrant(wish.owner, wish.token, fence, wish.ttl_ms)
+    grant = LockGrant(request.owner, request.token, fence, request.ttl_ms)
     return LockState(fence, permits, (*grants, grant), (*state.recent, fence)[-RECENT_MAX:])
 
 
@@ -147,8 +149,8 @@ def after_renew(state: LockState, token: bytes) -> LockState | None:
     grant = state.grant_for_token(token)
     if grant is None:
         return None
-    anew = msgspec.structs.replace(grant, renewals=grant.renewals + 1)
-    return _with_grants(state, tuple(anew if one is grant else one for one in state.grants))
+    renewed = msgspec.structs.replace(grant, renewals=grant.renewals + 1)
+    return _with_grants(state, tuple(renewed if other is grant else other for other in state.grants))
 
 
 def after_release(state: LockState, token: bytes, only: GrantId | None = None) -> LockState | None:
@@ -159,12 +161,12 @@ def after_release(state: LockState, token: bytes, only: GrantId | None = None) -
     grant = state.grant_for_token(token)
     if grant is None or only not in (None, grant.identity):
         return None
-    return _with_grants(state, tuple(one for one in state.grants if one is not grant))
+    return _with_grants(state, tuple(other for other in state.grants if other is not grant))
 
 
-def after_expiry(state: LockState, over: Collection[GrantId]) -> LockState | None:
+def after_expiry(state: LockState, expired: Collection[GrantId]) -> LockState | None:
     """The state without those of its grants whose lease is known to be over; None if it has none of them."""
-    grants = tuple(grant for grant in state.grants if grant.identity not in over)
+    grants = tuple(grant for grant in state.grants if grant.identity not in expired)
     return _with_grants(state, grants) if len(grants) < len(state.grants) else None
 
 

@@ -10,7 +10,7 @@ from typing import cast
 
 import pytest
 
-from kvstore.cluster.admission.controller import FEW, WINDOW_S
+from kvstore.cluster.admission.controller import SHORT_QUEUE, WINDOW_S
 from kvstore.cluster.coordination import coordinator
 from kvstore.cluster.coordination.writing.primary_handoff import REDIRECT_S
 from kvstore.cluster.membership.health import HealthFlag
@@ -256,7 +256,7 @@ async def test_what_can_not_make_its_deadline_is_refused_and_counted() -> None:
     admission = cluster.nodes[1].forward_handler.admission
     now_s = asyncio.get_running_loop().time()
     admission.advance(now_s)
-    admission.begin(FEW + 1)
+    admission.begin(SHORT_QUEUE + 1)
     admission.end(1.0, True)  # the last took a second
     admission.advance(now_s + WINDOW_S)
     keys = led_by(cluster, 1)
@@ -264,7 +264,7 @@ async def test_what_can_not_make_its_deadline_is_refused_and_counted() -> None:
     assert all(isinstance(outcome, NodeOverloaded) for outcome in outcomes)
     assert all(cluster.values_on_disk(key) == [None, None, None] for key in keys)
     assert admission.rejected == len(keys)
-    assert admission.in_flight == FEW, "those that were refused are not under way"
+    assert admission.in_flight == SHORT_QUEUE, "those that were refused are not under way"
 
 
 async def test_all_of_them_count_as_under_way_until_they_have_ended() -> None:
@@ -332,7 +332,7 @@ async def test_nor_does_it_make_the_primary_seem_slow() -> None:
     admission = cluster.nodes[1].forward_handler.admission
     hang(cluster, keys[3])
     await put(cluster, 0, keys, timeout_s=1.0)
-    admission.begin(FEW)
+    admission.begin(SHORT_QUEUE)
     admission.advance(asyncio.get_running_loop().time())
     assert admission.can_finish_within(0.5)
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvstore.cluster.admission.controller import FEW, WINDOW_S
+from kvstore.cluster.admission.controller import SHORT_QUEUE, WINDOW_S
 from kvstore.cluster.coordination.writing import key_queue
 from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.model.changes import PutChange
@@ -110,7 +110,7 @@ async def test_a_primary_refuses_what_can_not_make_its_deadline_before_it_does_a
     await cluster.put(1, key, b"before")
     now_s = asyncio.get_running_loop().time()
     forwards.advance(now_s)
-    for _ in range(FEW + 1):
+    for _ in range(SHORT_QUEUE + 1):
         forwards.begin()
     forwards.end(1.0, True)  # the last took a second
     forwards.advance(now_s + WINDOW_S)
@@ -118,7 +118,7 @@ async def test_a_primary_refuses_what_can_not_make_its_deadline_before_it_does_a
     assert cluster.values_on_disk(key) == [b"before"] * 3
     assert forwards.rejected == 1
     assert isinstance(await cluster.put(1, key, b"patient", timeout_s=5), WriteOk)
-    assert forwards.in_flight == FEW
+    assert forwards.in_flight == SHORT_QUEUE
 
 
 async def test_a_primary_that_stops_leaves_no_write_unknown() -> None:

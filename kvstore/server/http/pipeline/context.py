@@ -24,7 +24,7 @@ from multidict import CIMultiDictProxy, istr
 from kvstore.api import request_ids, sessions
 from kvstore.api.limits import VALUE_BYTES_MAX_MAX
 from kvstore.api.paths import BATCH, KEYS, LISTING, TOKENS, UNKNOWN_PATH_DETAIL
-from kvstore.cluster.admission.controller import FEW, AdmissionController
+from kvstore.cluster.admission.controller import SHORT_QUEUE, AdmissionController
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.byte_pool import Reservation
 from kvstore.cluster.runtime.tasks import Tasks, call_safely
@@ -234,7 +234,7 @@ class Dispatcher:
         if route.parse_name is not None:
             visit.name = route.parse_name(name)
         choice = visit.params = route.query_parser.parse(query, self._view.topology.n)
-        if admission is not None and admission.in_flight >= FEW:
+        if admission is not None and admission.in_flight >= SHORT_QUEUE:
             self._overload.check_deadline(admission, choice)
         if route.query_parser.has_level:
             visit.level = choice.level

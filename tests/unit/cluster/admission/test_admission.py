@@ -10,8 +10,8 @@ from kvstore.cluster.admission.controller import (
     BURST,
     BYTES_MIN,
     COUNT_MIN,
-    FEW,
-    LONG_S,
+    LONG_WAIT_S,
+    SHORT_QUEUE,
     STALE_S,
     STANDING_QUEUE_WINDOWS,
     TARGET_S,
@@ -44,7 +44,7 @@ def test_clients_that_wait_for_their_answers_are_never_refused(clients: int, sha
 @given(st.integers(1, COUNT_MIN), st.floats(20, 5_000))
 def test_nor_are_few_however_slow_the_server_is(clients: int, rate: float) -> None:
     """As long as they don't make one another wait for longer than most would."""
-    assume(clients <= 0.8 * LONG_S * rate)
+    assume(clients <= 0.8 * LONG_WAIT_S * rate)
     served = Served(AdmissionController(), rate)
     served.closed_loop(clients, 5.0, 3.0)
     assert not served.refused_s
@@ -133,11 +133,11 @@ def test_nor_does_what_ran_out_of_time_before_it() -> None:
     """A peer was paused: all hung on it, and nobody came any more."""
     admission = AdmissionController()
     admission.advance(5.0)
-    admission.begin(3 * FEW)
-    for _ in range(2 * FEW):
+    admission.begin(3 * SHORT_QUEUE)
+    for _ in range(2 * SHORT_QUEUE):
         admission.end(5.0, False, is_late=True)
     admission.advance(60.0)
-    assert admission.in_flight >= FEW
+    assert admission.in_flight >= SHORT_QUEUE
     assert admission.can_finish_within(0.01)
 
 
@@ -162,7 +162,7 @@ def test_those_that_came_too_late_are_no_sign_that_there_is_time_enough() -> Non
     """Half of them did not make it: the other half, which did, must not be all that counts."""
     admission = AdmissionController()
     admission.advance(5.0)
-    for _ in range(FEW):
+    for _ in range(SHORT_QUEUE):
         admission.begin()
     for took_s, is_late in ((0.09, False), (0.1, True)) * 50:
         admission.begin()
@@ -176,9 +176,9 @@ def test_where_hardly_anything_is_under_way_what_hung_until_its_time_was_up_says
     """A peer that is paused is no overload, and the next request may not need it."""
     admission = AdmissionController()
     admission.advance(5.0)
-    for _ in range(FEW):
+    for _ in range(SHORT_QUEUE):
         admission.begin()
-    for _ in range(FEW):
+    for _ in range(SHORT_QUEUE):
         admission.end(0.3, False, is_late=True)
     admission.advance(5.0 + WINDOW_S)
     assert admission.expected_s() == 0.0
@@ -186,8 +186,8 @@ def test_where_hardly_anything_is_under_way_what_hung_until_its_time_was_up_says
 
 def test_where_hardly_anything_is_under_way_nobody_is_refused_for_what_took_long_before() -> None:
     """A peer was paused, and those that waited for it are done: an idle node refused short timeouts for two seconds."""
-    assert under_load(5.0, FEW - 1).can_finish_within(0.01)
-    assert not under_load(5.0, FEW).can_finish_within(0.01)
+    assert under_load(5.0, SHORT_QUEUE - 1).can_finish_within(0.01)
+    assert not under_load(5.0, SHORT_QUEUE).can_finish_within(0.01)
 
 
 def test_what_begins_together_has_the_others_beside_it_from_the_first_moment_on() -> None:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvstore.cluster.admission import controller
-from kvstore.cluster.admission.controller import FEW
+from kvstore.cluster.admission.controller import SHORT_QUEUE
 from kvstore.server.http.admission.overload import RejectionDelay
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_fast_path import (
@@ -37,15 +37,15 @@ async def full(start: Start, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[N
     for request in (PUT, TIMED, GET):
         await ask(warm, request)
         await ask(warm, request)  # now their heads are known
-    monkeypatch.setattr(controller, "BURST", FEW)
-    node.server.service.overload.writes._open()
-    node.server.service.overload.writes._ends_s = float("inf")  # and it stays like that
+    monkeypatch.setattr(controller, "BURST", SHORT_QUEUE)
+    node.server.service.overload.writes._reset_limits()
+    node.server.service.overload.writes._window_ends_s = float("inf")  # and it stays like that
     arrived = len(node.backend.seen)
     node.backend.gate = asyncio.Event()
-    streams = [await connect(node) for _ in range(FEW)]
+    streams = [await connect(node) for _ in range(SHORT_QUEUE)]
     for _, writer in streams:
         writer.write(PUT)
-    await node.backend.arrived(arrived + FEW)
+    await node.backend.arrived(arrived + SHORT_QUEUE)
     yield node
     node.backend.gate.set()
     for stream in [*streams, warm]:
@@ -107,12 +107,12 @@ async def test_one_that_would_come_too_late_is_refused_though_there_is_room(node
     assert [(await ask(stream, TIMED))[0] for _ in range(2)] == [200] * 2
     writes = node.server.service.overload.writes
     now_s = asyncio.get_running_loop().time()
-    for _ in range(FEW + 1):
+    for _ in range(SHORT_QUEUE + 1):
         writes.begin()
     writes.advance(now_s)
     writes.end(2.0, True)
     writes.advance(now_s + 1.0)
-    writes._ends_s = now_s + 60.0
+    writes._window_ends_s = now_s + 60.0
     assert [(await ask(stream, TIMED))[0] for _ in range(2)] == [503] * 2
     assert sample(node, 'kvstore_requests_refused_total{reason="deadline"}') == 2
     assert (await ask(stream, PUT))[0] == 200
@@ -135,7 +135,7 @@ async def test_who_waits_for_a_refusal_takes_nobodys_place(full: Node) -> None:
     for _, writer in streams:
         writer.write(PUT)
     await until(lambda: held.delayed_count == 5)
-    assert sample(full, "kvstore_requests_in_flight") == FEW
+    assert sample(full, "kvstore_requests_in_flight") == SHORT_QUEUE
     held.delay_s = 0.0
     assert (await ask(await connect(full), PUT))[0] == 503
 

@@ -100,7 +100,7 @@ async def test_keeping_a_lock_and_giving_it_back_are_never_refused(
     hanging = asyncio.create_task(node.ask("GET", "/v1/kv/k"))
     await node.backend.arrived(1)
     monkeypatch.setattr(controller, "BURST", 0)
-    node.server.service.overload.locks._open()
+    node.server.service.overload.locks._reset_limits()
     assert (await node.ask("POST", f"{path}m", json={who: "a", "ttl": "60s"})).status == 503
     assert (await node.ask("PUT", f"{path}l", json={"token": lock["token"]})).status == 200
     assert (await node.ask("DELETE", f"{path}l", headers={"KV-Lock-Token": lock["token"]})).status == 200
@@ -127,12 +127,12 @@ async def test_who_waits_for_a_lock_takes_nobodys_place(start: Start) -> None:
 def slow(kind: AdmissionController, took_s: float) -> None:
     """The last of its kind took so long, and as many as make a queue are under way."""
     now_s = asyncio.get_running_loop().time()
-    for _ in range(controller.FEW + 1):
+    for _ in range(controller.SHORT_QUEUE + 1):
         kind.begin()
     kind.advance(now_s)
     kind.end(took_s, True)
     kind.advance(now_s + WINDOW_S)
-    kind._ends_s = now_s + 60.0  # nothing else is learned meanwhile
+    kind._window_ends_s = now_s + 60.0  # nothing else is learned meanwhile
 
 
 async def test_a_strong_write_that_can_not_make_its_deadline_is_refused_before_anything_is_done(node: Node) -> None:
@@ -166,7 +166,7 @@ async def test_and_an_operation_of_a_batch_alone(node: Node) -> None:
 
 async def test_large_bodies_are_refused_where_small_ones_are_not(node: Node) -> None:
     node.server.service.overload.writes.bytes_limit = 100_000
-    node.server.service.overload.writes._ends_s = asyncio.get_running_loop().time() + 60.0
+    node.server.service.overload.writes._window_ends_s = asyncio.get_running_loop().time() + 60.0
     refused = await node.ask("PUT", "/v1/kv/large", data=b"x" * 200_000)
     assert (refused.status, refused.json["code"], refused.json["outcome"]) == (503, "overloaded", "not-applied")
     assert (await node.ask("PUT", "/v1/kv/small", data=b"x" * 60_000)).status == 200

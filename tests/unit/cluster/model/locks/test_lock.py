@@ -341,7 +341,7 @@ def test_the_twin_would_notice() -> None:
     machine = Locking()
     machine.acquire(0, "a", 5.0, 1, 0.0)
     machine.look(1)
-    watch = machine.locks[1]._watch
+    watch = machine.locks[1]._leases
     watch._seen[KEY] = {name: (since_s - 100, grant) for name, (since_s, grant) in watch._seen[KEY].items()}
     with pytest.raises(AssertionError):
         machine.acquire(1, "b", 5.0, 1, 0.0)
