@@ -51,12 +51,12 @@ from kvstore.server.http.handlers import (
 )
 from kvstore.server.http.handlers.batch import post_batch
 from kvstore.server.http.handlers.calls import begin_calls, post_calls
-from kvstore.server.http.handlers.kv import KeyValue, list_keys
-from kvstore.server.http.handlers.locks import Serve, counted
-from kvstore.server.http.handlers.reference import Reference
+from kvstore.server.http.handlers.kv import KeyHandlers, list_keys
+from kvstore.server.http.handlers.locks import Handler, with_metrics
+from kvstore.server.http.handlers.reference import ReferenceHandlers
 from kvstore.server.http.handlers.txn import post_txn
-from kvstore.server.http.handlers.watch import Streams
-from kvstore.server.http.idempotency.batches import remembered
+from kvstore.server.http.handlers.watch import WatchStreams
+from kvstore.server.http.idempotency.batches import idempotent
 from kvstore.server.http.idempotency.replays import replaying
 from kvstore.server.http.parsing.bodies import (
     VOTE_BODY_BYTES_MAX,
@@ -83,31 +83,31 @@ EACH, TOKEN, HEALTH, METRICS = (
 OPEN = Requirement(None, Scope.ANYBODY)
 
 
-def routes(service: HttpService, streams: Streams) -> RouteTable:
+def routes(service: HttpService, streams: WatchStreams) -> RouteTable:
     """All that is served."""
     known = service.query_parsers
     metrics = service.metrics
-    kv = KeyValue(service)
-    reference = Reference(service)
+    kv = KeyHandlers(service)
+    reference = ReferenceHandlers(service)
     nothing = known["none"]
 
     def of_name(
-        operation: str, serve: Serve, parameters: QueryParser, check: HeaderCheck = answerable, kind: str = "lock"
+        operation: str, serve: Handler, parameters: QueryParser, check: HeaderCheck = answerable, kind: str = "lock"
     ) -> Route:
-        serve = remembered(serve, VOTE_BODY_BYTES_MAX)
+        serve = idempotent(serve, VOTE_BODY_BYTES_MAX)
         return Route(
-            counted(metrics, operation, serve), LOCK, kind, parameters, decode_name, check, replay=replaying(serve)
+            with_metrics(metrics, operation, serve), LOCK, kind, parameters, decode_name, check, replay=replaying(serve)
         )
 
-    def of_edit(serve: Serve, needs: Requirement, parameters: QueryParser) -> dict[str, Route]:
+    def of_edit(serve: Handler, needs: Requirement, parameters: QueryParser) -> dict[str, Route]:
         return {"POST": Route(serve, needs, "write", parameters, decode_key, accepts_json, replay=replaying(serve))}
 
-    def of_members(serve: Serve) -> Route:
+    def of_members(serve: Handler) -> Route:
         return Route(serve, ADMIN, NODE, nothing, check_headers=unencoded)
 
-    list_held = counted(metrics, "list", locks.LOCKS.list_held)
-    batch = remembered(post_batch, BATCH_BODY_BYTES_MAX)
-    delete_all = remembered(prefixes.delete, 0)
+    list_held = with_metrics(metrics, "list", locks.LOCKS.list_held)
+    batch = idempotent(post_batch, BATCH_BODY_BYTES_MAX)
+    delete_all = idempotent(prefixes.delete, 0)
     table = RouteTable(
         by_prefix={
             KEYS: {
@@ -131,7 +131,7 @@ def routes(service: HttpService, streams: Streams) -> RouteTable:
             GETSET: of_edit(atomic_operations.getset, READ_WRITE, known["getset"]),
             LOCKS: {
                 **readable(of_name("show", locks.LOCKS.show, known["lock"])),
-                "POST": of_name("acquire", locks.LOCKS.take, known["lock"], sendable),
+                "POST": of_name("acquire", locks.LOCKS.acquire, known["lock"], sendable),
                 "PUT": of_name("renew", locks.LOCKS.renew, known["lock"], sendable, VITAL),
                 "DELETE": of_name("release", locks.LOCKS.release, known["lock"], kind=VITAL),
             },
@@ -141,7 +141,7 @@ def routes(service: HttpService, streams: Streams) -> RouteTable:
             },
             ELECTIONS: {
                 **readable(of_name("leader", locks.ELECTIONS.show, known["election"])),
-                "POST": of_name("campaign", locks.ELECTIONS.take, known["election"], sendable),
+                "POST": of_name("campaign", locks.ELECTIONS.acquire, known["election"], sendable),
                 "PUT": of_name("renew-term", locks.ELECTIONS.renew, known["election"], sendable, VITAL),
                 "DELETE": of_name("resign", locks.ELECTIONS.release, known["election"], kind=VITAL),
             },
@@ -181,7 +181,9 @@ def routes(service: HttpService, streams: Streams) -> RouteTable:
             },
             "/v1/repair": {"POST": Route(status.repair, ADMIN, NODE, known["repair"], check_headers=accepts_json)},
             CLUSTER: readable(Route(status.overview, TOKEN, NODE, nothing, check_headers=accepts_json)),
-            f"{CLUSTER}/homes": readable(Route(status.homes, TOKEN, NODE, nothing, check_headers=accepts_json)),
+            f"{CLUSTER}/homes": readable(
+                Route(status.preference_lists, TOKEN, NODE, nothing, check_headers=accepts_json)
+            ),
             f"{CLUSTER}/partitions": readable(
                 Route(status.placement, READ_KEY, NODE, known["placement"], check_headers=accepts_json)
             ),
@@ -205,7 +207,7 @@ def routes(service: HttpService, streams: Streams) -> RouteTable:
             WHOAMI: readable(Route(tokens.whoami, TOKEN, NODE, nothing, check_headers=answerable)),
             "/livez": readable(Route(status.live, HEALTH, VITAL, nothing)),
             "/readyz": readable(Route(status.ready, HEALTH, VITAL, nothing)),
-            "/metrics": readable(Route(status.measure, METRICS, VITAL, nothing)),
+            "/metrics": readable(Route(status.metrics, METRICS, VITAL, nothing)),
             "/": readable(Route(reference.home, TOKEN, NODE, nothing)),
             "/openapi.json": readable(Route(reference.openapi, TOKEN, NODE, nothing)),
             **{path: readable(Route(serve, OPEN, VITAL, nothing)) for path, serve in console.pages().items()},

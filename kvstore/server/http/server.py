@@ -28,7 +28,7 @@ from kvstore.server.http.admission.overload import OverloadController
 from kvstore.server.http.admission.value_budget import ValueBudget
 from kvstore.server.http.backend import ClusterView, NodeBackend
 from kvstore.server.http.connections.connection import HttpListener
-from kvstore.server.http.handlers.watch import WATCHERS_MAX, Streams
+from kvstore.server.http.handlers.watch import WATCHERS_MAX, WatchStreams
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import query_parsers
 from kvstore.server.http.pipeline.context import Dispatcher, HttpService
@@ -137,7 +137,7 @@ class HttpServer:
         )
         own_hosts = [config.http.host, *(member.host for member in config.members)]
         guard = RequestGuard(own_hosts, config.allowed_hosts, self._member_hosts, scheme)
-        self._streams = Streams(int(WATCHERS_SHARE * sockets_max()))
+        self._streams = WatchStreams(int(WATCHERS_SHARE * sockets_max()))
         self.routes = routes(self.service, self._streams)
         self._dispatcher = Dispatcher(self.service, guard, self.routes, config.log_level == "debug")
         self._listener = HttpListener(self._dispatcher, connections, sockets_max())

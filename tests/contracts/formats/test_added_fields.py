@@ -11,7 +11,7 @@ from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends.engines.idempotency import _StoredRecord
 from kvstore.backends.file import idempotency
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.server.http.idempotency.batches import _Note
+from kvstore.server.http.idempotency.batches import _ResponseRecord
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import RegisterRow
@@ -21,7 +21,9 @@ from tests.support.cluster_harness import ClusterHarness, wait_until
 
 def test_the_idempotency_record_of_a_batch_is_read_as_it_was_written() -> None:
     written = bytes.fromhex("96c4016cc40172ccc8a168c40162c40176")
-    assert msgpack.decode(written, type=_Note) == _Note(b"l", b"r", 200, "h", b"b", versioned_fingerprint=b"v")
+    assert msgpack.decode(written, type=_ResponseRecord) == _ResponseRecord(
+        b"l", b"r", 200, "h", b"b", versioned_fingerprint=b"v"
+    )
 
 
 def test_the_idempotency_record_on_etcd_is_read_as_it_was_written() -> None:

@@ -360,7 +360,7 @@ async def test_operations_of_one_key_take_effect_in_their_order(seed: int, monke
     """As if they came one by one, however many are under way at once."""
     random = Random(seed)
     cluster = await form_cluster(3 if seed % 2 else 5)
-    monkeypatch.setattr(batch, "SIDE_BY_SIDE", random.choice([1, 2, 7, 128]))
+    monkeypatch.setattr(batch, "IN_FLIGHT_MAX", random.choice([1, 2, 7, 128]))
     backend = cluster.nodes[0]
     there = dict[str, str]()
     service = SimpleNamespace(

@@ -74,78 +74,80 @@ from kvstore.server.http.responses.response import (
 from kvstore.storage.ballot import version_text
 from kvstore.storage.request_log import RequestId
 
-Members = dict[str, Any]
-_OPERATIONS = {SetAction: b"set", AddAction: b"add", AppendAction: b"append", TouchAction: b"touch"}
+JsonObject = dict[str, Any]
+_OPERATION_NAMES = {SetAction: b"set", AddAction: b"add", AppendAction: b"append", TouchAction: b"touch"}
 
 
-async def incr(visit: RequestContext) -> Response:
+async def incr(context: RequestContext) -> Response:
     """POST."""
-    if await visit.read_body(visit.service.value_bytes_max):
+    if await context.read_body(context.service.value_bytes_max):
         raise bad("body", "an increment has none; write how much to add as ?by=5")
-    return await write(visit, validation.addition(visit.params.by, visit.params.min, visit.params.max))
+    return await write(context, validation.addition(context.params.by, context.params.min, context.params.max))
 
 
-async def append(visit: RequestContext) -> Response:
+async def append(context: RequestContext) -> Response:
     """POST."""
-    return await write(visit, AppendAction(*await _value(visit), visit.service.value_bytes_max))
+    return await write(context, AppendAction(*await _read_value(context), context.service.value_bytes_max))
 
 
-async def touch(visit: RequestContext) -> Response:
+async def touch(context: RequestContext) -> Response:
     """POST."""
-    await visit.read_body(0)
-    return await write(visit, TouchAction())
+    await context.read_body(0)
+    return await write(context, TouchAction())
 
 
-async def getset(visit: RequestContext) -> Response:
+async def getset(context: RequestContext) -> Response:
     """POST."""
-    return await write(visit, SetAction(*await _value(visit), visit.params.keep_ttl, returns_old=True))
+    return await write(context, SetAction(*await _read_value(context), context.params.keep_ttl, returns_old=True))
 
 
-async def put(visit: RequestContext) -> Response:
+async def put(context: RequestContext) -> Response:
     """Replay a PUT. kv.py serves its first run."""
-    return await write(visit, SetAction(*await _value(visit), visit.params.keep_ttl))
+    return await write(context, SetAction(*await _read_value(context), context.params.keep_ttl))
 
 
-async def delete(visit: RequestContext) -> Response:
+async def delete(context: RequestContext) -> Response:
     """Replay a DELETE. kv.py serves its first run."""
-    await visit.read_body(0)
-    return await write(visit, SetAction(None))
+    await context.read_body(0)
+    return await write(context, SetAction(None))
 
 
-async def _value(visit: RequestContext) -> tuple[bytes, str]:
-    if visit.is_replay_only:  # a body above the node's limit is read only if there is a record to compare it with
-        await atomic_writes.read(visit, visit.name)
-    reject_content_encoding(visit.request.headers)
-    content_type = content_type_to_store(visit.request.headers)
-    return await visit.read_body(visit.value_bytes_max), content_type
+async def _read_value(context: RequestContext) -> tuple[bytes, str]:
+    if context.is_replay_only:  # a body above the node's limit is read only if there is a record to compare it with
+        await atomic_writes.read(context, context.name)
+    reject_content_encoding(context.request.headers)
+    content_type = content_type_to_store(context.request.headers)
+    return await context.read_body(context.value_bytes_max), content_type
 
 
-async def write(visit: RequestContext, action: SetAction | AddAction | AppendAction | TouchAction) -> Response:
+async def write(context: RequestContext, action: SetAction | AddAction | AppendAction | TouchAction) -> Response:
     """Does that to the key in the path, on the conditions of the headers."""
-    key = visit.name
-    headers = visit.request.headers
-    choice = visit.params
-    condition, narrower = write_condition(headers, choice.level)
+    key = context.name
+    headers = context.request.headers
+    params = context.params
+    condition, preconditions = write_condition(headers, params.level)
     edit = AtomicOperation(
-        action, condition, None, fence_from_headers(headers, choice.level, is_read=False), choice.ttl_ms
+        action, condition, None, fence_from_headers(headers, params.level, is_read=False), params.ttl_ms
     )
-    request = _request_id_of(visit, action) if narrower is None else None
-    fingerprints = None if request else atomic_writes.fingerprints_of_write(visit, key, edit, narrower)
-    if not ((fingerprints or request) and isinstance(action, SetAction)):
-        validation.require_strong("change that depends on the value", choice.level, "written")
-    if narrower is not None and not visit.is_replay_only:
-        condition = await _narrowed(visit, narrower)
-    edit = replace(edit, condition=condition, queue_ticket=queue_ticket_from_headers(headers) or 0, request_id=request)
+    request_id = _request_id_of(context, action) if preconditions is None else None
+    fingerprints = None if request_id else atomic_writes.fingerprints_of_write(context, key, edit, preconditions)
+    if not ((fingerprints or request_id) and isinstance(action, SetAction)):
+        validation.require_strong("change that depends on the value", params.level, "written")
+    if preconditions is not None and not context.is_replay_only:
+        condition = await _resolve_preconditions(context, preconditions)
+    edit = replace(
+        edit, condition=condition, queue_ticket=queue_ticket_from_headers(headers) or 0, request_id=request_id
+    )
     try:
-        (result,), ended = await transact(visit, [(key, edit)], fingerprints)
-    except Problem as refusal:
-        if not (request and _is_getset(action) and visit.has_idempotency_record and refusal.code == "too-large"):
+        (result,), ended = await transact(context, [(key, edit)], fingerprints)
+    except Problem as error:
+        if not (request_id and _is_getset(action) and context.has_idempotency_record and error.code == "too-large"):
             raise
-        (result,), ended = await _getset_as_transaction(visit, edit, request)
-    told = members_of(key, edit, result)
-    told |= {"consistency": Level.STRONG, "acks": len(ended.replicas), "replicas": visit.service.view.topology.n}
-    etag = "" if action == SetAction(None) else f'ETag: "{told["version"]}"\r\n'
-    return json_response(told, headers=etag + header_lines(visit, ended))
+        (result,), ended = await _getset_as_transaction(context, edit, request_id)
+    fields = result_fields(key, edit, result)
+    fields |= {"consistency": Level.STRONG, "acks": len(ended.replicas), "replicas": context.service.view.topology.n}
+    etag = "" if action == SetAction(None) else f'ETag: "{fields["version"]}"\r\n'
+    return json_response(fields, headers=etag + success_headers(context, ended))
 
 
 def _is_getset(action: object) -> bool:
@@ -153,132 +155,140 @@ def _is_getset(action: object) -> bool:
 
 
 def _request_id_of(
-    visit: RequestContext, action: SetAction | AddAction | AppendAction | TouchAction
+    context: RequestContext, action: SetAction | AddAction | AppendAction | TouchAction
 ) -> RequestId | None:
     """Return the request id of the write, or None if it has none or must run as a transaction."""
     if isinstance(action, SetAction) and action.returns_old:
         # A large value usually replaces a large one. Every attempt has the same body, so all choose the same path.
         is_small = fits_request_log(action.value, action.content_type)
-        return batches.request_id_of(visit, b"getset", action.value) if is_small else None
+        return batches.request_id_of(context, b"getset", action.value) if is_small else None
     operand = action.by.encode() if isinstance(action, AddAction) else getattr(action, "value", None)
-    return batches.request_id_of(visit, _OPERATIONS[type(action)], operand)
+    return batches.request_id_of(context, _OPERATION_NAMES[type(action)], operand)
 
 
 async def _getset_as_transaction(
-    visit: RequestContext, edit: AtomicOperation, request: RequestId
+    context: RequestContext, edit: AtomicOperation, request_id: RequestId
 ) -> tuple[list[OperationResult], Ended]:
     """Run a getset that was refused because the previous value does not fit the key's request log.
 
     That refusal is logged, so every attempt of the request ends up here. The transaction's idempotency record then
     ensures that only one of them is applied, and stores the previous value outside the key's record.
     """
-    visit.has_idempotency_record = False
-    if visit.service.wall_ms() - request.created_ms > RETENTION_MS:  # The log can outlive the idempotency record.
-        raise failure_problem(Unknown(visit.params.writes_needed, 0, (), None), "written")
-    left_s = visit.params.timeout_s - (monotonic() - visit.started_s)
+    context.has_idempotency_record = False
+    if context.service.wall_ms() - request_id.created_ms > RETENTION_MS:  # The log can outlive the idempotency record.
+        raise failure_problem(Unknown(context.params.writes_needed, 0, (), None), "written")
+    left_s = context.params.timeout_s - (monotonic() - context.started_s)
     edit = replace(edit, request_id=None)
-    fingerprints = atomic_writes.fingerprints_of_write(visit, visit.name, edit, None)
-    return await transact(visit, [(visit.name, edit)], fingerprints, timeout_s=left_s)
+    fingerprints = atomic_writes.fingerprints_of_write(context, context.name, edit, None)
+    return await transact(context, [(context.name, edit)], fingerprints, timeout_s=left_s)
 
 
-async def _narrowed(visit: RequestContext, asked: Preconditions) -> Condition:
+async def _resolve_preconditions(context: RequestContext, preconditions: Preconditions) -> Condition:
     """The version that is there, if it is one of those asked for."""
-    read = ReadRequest(visit.name, Level.STRONG, visit.service.view.topology.majority, visit.params.timeout_s)
-    found = await await_outcome(visit.service.backend.begin_read, read)
+    read = ReadRequest(context.name, Level.STRONG, context.service.view.topology.majority, context.params.timeout_s)
+    found = await await_outcome(context.service.backend.begin_read, read)
     if not isinstance(found, ReadOk):
         raise failure_problem(ReplicasUnavailable(read.needed, 0, ()), "written")
     version = found.record.version if found.record is not None and found.record.value is not None else None
-    return retry_condition(asked, Conflict(version, 0, ())) or NEVER
+    return retry_condition(preconditions, Conflict(version, 0, ())) or NEVER
 
 
 async def transact(
-    visit: RequestContext,
+    context: RequestContext,
     edits: Sequence[tuple[bytes, AtomicOperation]],
     fingerprints: Fingerprints | None,
-    places: Sequence[Members] = ({},),
+    locations: Sequence[JsonObject] = ({},),
     timeout_s: float = inf,
 ) -> tuple[list[OperationResult], Ended]:
     """The result of each edit. places: what a refusal says of where each stands. Raises Problem."""
-    sessions.attach(visit)
-    is_optional = visit.params.idempotency == "auto"
-    batches.refuse_weak_auto(visit)
-    choice = visit.params = visit.params.at_strong_level(visit.service.view.topology.majority)
-    once = None if fingerprints is None else batches.once_of(visit, fingerprints)
+    sessions.attach(context)
+    is_optional = context.params.idempotency == "auto"
+    batches.reject_weak_automatic_key(context)
+    params = context.params = context.params.at_strong_level(context.service.view.topology.majority)
+    idempotency_key = None if fingerprints is None else batches.idempotency_key_of(context, fingerprints)
     outcome: TransactionOutcome
-    if visit.is_replay_only:
-        outcome = await atomic_writes.read(visit, min(key for key, _ in edits))
+    if context.is_replay_only:
+        outcome = await atomic_writes.read(context, min(key for key, _ in edits))
     else:
-        too_large, left_s = await visit.service.budget.reserve_transaction(visit, edits, once)
-        request = TransactionRequest(edits, choice.writes_needed, min(left_s, timeout_s), once, refusal=too_large)
-        visit.traced_keys = chain((key for key, _ in edits), request.registers)
-        outcome = await visit.service.backend.transact(request)
+        too_large, left_s = await context.service.budget.reserve_transaction(context, edits, idempotency_key)
+        request = TransactionRequest(
+            edits, params.writes_needed, min(left_s, timeout_s), idempotency_key, refusal=too_large
+        )
+        context.traced_keys = chain((key for key, _ in edits), request.registers)
+        outcome = await context.service.backend.transact(request)
     if isinstance(outcome, NameReused):
         assert fingerprints is not None
-        outcome = atomic_writes.replay(visit, outcome, fingerprints, len(edits))
+        outcome = atomic_writes.replay(context, outcome, fingerprints, len(edits))
     match outcome:
         case Ended(answer, replicas, is_replay):
-            ended = Ended(answer, replicas[: choice.writes_needed], is_replay)  # so that each answer to it is the same
-            visit.has_idempotency_record = True
+            ended = Ended(answer, replicas[: params.writes_needed], is_replay)  # so that each answer to it is the same
+            context.has_idempotency_record = True
         case NotYetSupported(members):
-            why = f"an older version runs on {', '.join(members)}"
-            detail = f"Nothing was done: {why}. Upgrade all nodes first."
-            raise bad("idempotency", f"{why}; send it without") if is_optional else Problem("not-yet-supported", detail)
+            reason = f"an older version runs on {', '.join(members)}"
+            detail = f"Nothing was done: {reason}. Upgrade all nodes first."
+            raise (
+                bad("idempotency", f"{reason}; send it without")
+                if is_optional
+                else Problem("not-yet-supported", detail)
+            )
         case NoDiskSpace() if is_optional and request.only_deletes:
             raise bad("idempotency", "there is no room to remember it, while a deletion needs none; send it without")
         case failure:
-            done = verb_of(edit for _, edit in edits) if isinstance(failure, InvalidFence) else "written"
-            problem = failure_problem(failure, done, unknown_advice=batches.ASK_AGAIN if once else READ_BEFORE_RETRY)
-            problem.receipt = _receipt(visit, getattr(failure, "replicas", ()))
+            verb = verb_of(edit for _, edit in edits) if isinstance(failure, InvalidFence) else "written"
+            problem = failure_problem(
+                failure, verb, unknown_advice=batches.RETRY_WITH_SAME_KEY if idempotency_key else READ_BEFORE_RETRY
+            )
+            problem.receipt = _receipt(context, getattr(failure, "replicas", ()))
             raise problem
     if isinstance(answer, OperationFailed):
-        raise _refusal(visit, edits, answer, ended, places[answer.index])
-    if visit.session is not None:
+        raise _failure_of_operation(context, edits, answer, ended, locations[answer.index])
+    if context.session is not None:
         for (key, _), result in zip(edits, answer.results, strict=True):
-            visit.session.note(key, result.version)
+            context.session.note(key, result.version)
     return answer.results, ended
 
 
-def _refusal(
-    visit: RequestContext, edits: atomic_writes.Edits, failed: OperationFailed, ended: Ended, place: Members
+def _failure_of_operation(
+    context: RequestContext, edits: atomic_writes.Edits, failed: OperationFailed, ended: Ended, location: JsonObject
 ) -> Problem:
-    why = failed.reason
-    problem = Problem.from_error(refusal_of_edit(edits[failed.index][1], why, verb_of(edit for _, edit in edits)))
-    problem.receipt = _receipt(visit, ended.replicas)
+    reason = failed.reason
+    problem = Problem.from_error(refusal_of_edit(edits[failed.index][1], reason, verb_of(edit for _, edit in edits)))
+    problem.receipt = _receipt(context, ended.replicas)
     problem.headers = REPLAYED * ended.is_replay
-    if isinstance(why, Conflict) and why.queue_ticket:
-        place = place | {"turn": why.queue_ticket}
-        visit.has_waited = True
-    problem.fields = {**problem.fields, **place}
+    if isinstance(reason, Conflict) and reason.queue_ticket:
+        location = location | {"turn": reason.queue_ticket}
+        context.has_waited = True
+    problem.fields = {**problem.fields, **location}
     return problem
 
 
-def header_lines(visit: RequestContext, ended: Ended) -> str:
+def success_headers(context: RequestContext, ended: Ended) -> str:
     """Of the answer to what was applied."""
-    return f"KV-Receipt: {_receipt(visit, ended.replicas)}\r\n{REPLAYED * ended.is_replay}"
+    return f"KV-Receipt: {_receipt(context, ended.replicas)}\r\n{REPLAYED * ended.is_replay}"
 
 
-def _receipt(visit: RequestContext, replicas: Sequence[str]) -> str:
-    return format_receipt(visit.service.view, Level.STRONG, visit.params.writes_needed, len(replicas), replicas)
+def _receipt(context: RequestContext, replicas: Sequence[str]) -> str:
+    return format_receipt(context.service.view, Level.STRONG, context.params.writes_needed, len(replicas), replicas)
 
 
-def members_of(key: bytes, edit: AtomicOperation, result: OperationResult) -> Members:
+def result_fields(key: bytes, edit: AtomicOperation, result: OperationResult) -> JsonObject:
     """What is told of it. Expiry is a moment, so that the answer to a repetition is the first one, and still true."""
-    told: Members = {"key": key.decode(), "version": version_text(result.version)}
-    found: Members | None = None
+    fields: JsonObject = {"key": key.decode(), "version": version_text(result.version)}
+    found: JsonObject | None = None
     if (record := result.returned_value) is not None:
         found = {"version": version_text(record.version), "content_type": record.content_type}
-        found |= value_members(record.value or b"") | _expiry(record.expires_at_ms)
+        found |= value_members(record.value or b"") | _expiry_field(record.expires_at_ms)
     match edit.action:
         case GetAction():
-            return told | (found or {"version": None})
+            return fields | (found or {"version": None})
         case SetAction(returns_old=True):
-            told["old"] = found
+            fields["old"] = found
         case AddAction() if found is not None:
-            told["value"] = Raw(found["value"])
+            fields["value"] = Raw(found["value"])
         case AppendAction():
-            told["size"] = result.size
-    return told | _expiry(result.expires_at_ms)
+            fields["size"] = result.size
+    return fields | _expiry_field(result.expires_at_ms)
 
 
-def _expiry(at_ms: int) -> Members:
+def _expiry_field(at_ms: int) -> JsonObject:
     return {"expires_at": rfc3339(at_ms)} if at_ms else {}

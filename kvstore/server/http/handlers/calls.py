@@ -24,23 +24,23 @@ BODY_BYTES_MAX = 4 << 20
 LINGER_S = 0.01
 """How long finished calls wait for the others. Usually all end within it, and the response needs a single write."""
 _HEADERS = f"Content-Type: application/x-ndjson\r\n{NOSNIFF}Cache-Control: no-store\r\nX-Accel-Buffering: no\r\n"
-_STREAM_HEAD = f"HTTP/1.1 200 OK\r\n{_HEADERS}Transfer-Encoding: chunked\r\n\r\n".encode()
-_INHERITED = (hdrs.HOST, hdrs.AUTHORIZATION)
+_STREAM_START = f"HTTP/1.1 200 OK\r\n{_HEADERS}Transfer-Encoding: chunked\r\n\r\n".encode()
+_INHERITED_HEADERS = (hdrs.HOST, hdrs.AUTHORIZATION)
 _is_target = re.compile(r"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]{1,4000}").fullmatch
 _is_header_value = re.compile(r"[ -~]{0,1024}").fullmatch
 _decode = msgspec.json.Decoder(list[Call]).decode
 _encode_lines = msgspec.json.Encoder().encode_lines
 
 
-async def post_calls(visit: RequestContext) -> None:
+async def post_calls(context: RequestContext) -> None:
     """Serve a shared request whose body may still be arriving."""
-    _SharedRequest(visit).start(await visit.read_body(BODY_BYTES_MAX))
+    _SharedRequest(context).start(await context.read_body(BODY_BYTES_MAX))
 
 
-def begin_calls(visit: RequestContext, body: bytes) -> None:
+def begin_calls(context: RequestContext, body: bytes) -> None:
     """Serve a shared request that has arrived whole, without a task."""
-    visit.body_bytes = visit.service.bodies.account_for(body, BODY_BYTES_MAX)
-    _SharedRequest(visit).start(body)
+    context.body_bytes = context.service.bodies.account_for(body, BODY_BYTES_MAX)
+    _SharedRequest(context).start(body)
 
 
 def _parse(body: bytes) -> list[Call]:
@@ -65,15 +65,15 @@ class _EndOfStream(Response):
 
     __slots__ = ()
 
-    def _header_block(self, head: AnyRequest) -> bytes:
+    def _header_block(self, request: AnyRequest) -> bytes:
         return b""
 
 
 class _SharedRequest:
     """Runs the calls of one request, and collects their responses."""
 
-    def __init__(self, visit: RequestContext) -> None:
-        self._visit = visit
+    def __init__(self, context: RequestContext) -> None:
+        self._context = context
         self._finished: list[CallResponse] = []
         self._running = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -81,29 +81,29 @@ class _SharedRequest:
 
     def start(self, body: bytes) -> None:
         """Dispatch all calls. Raises Problem."""
-        visit = self._visit
+        context = self._context
         calls = _parse(body)
-        outer = visit.request.headers
-        inherited = CIMultiDict([(name, outer[name]) for name in _INHERITED if name in outer])
-        parsed: dict[tuple[str, str | None], dict[Any, Any]] = {}
+        outer = context.request.headers
+        inherited = CIMultiDict([(name, outer[name]) for name in _INHERITED_HEADERS if name in outer])
+        parse_caches: dict[tuple[str, str | None], dict[Any, Any]] = {}
         # The calls have their own latencies.
-        visit.has_waited = True
+        context.has_waited = True
         self._running = len(calls)
         for index, call in enumerate(calls):
             headers = inherited.copy()
             headers.update(call.headers)
-            known: dict[Any, Any] = {}
+            parse_cache: dict[Any, Any] = {}
             if call.target.startswith(KEYS) and call.headers.keys() <= {"Content-Type", "Idempotency-Key"}:
-                known = parsed.setdefault((call.method, call.headers.get("Content-Type")), known)
-            head = FastRequest(call.method, call.target, CIMultiDictProxy(headers), known)
-            visit.dispatch_call(head, call.body, partial(self._ended, index, call.method))
+                parse_cache = parse_caches.setdefault((call.method, call.headers.get("Content-Type")), parse_cache)
+            request = FastRequest(call.method, call.target, CIMultiDictProxy(headers), parse_cache)
+            context.dispatch_call(request, call.body, partial(self._on_response, index, call.method))
 
-    def _ended(self, index: int, method: str, answer: Response) -> None:
-        if method == "GET" and len(answer.body) > shared_calls.RESPONSE_BYTES_MAX:
+    def _on_response(self, index: int, method: str, response: Response) -> None:
+        if method == "GET" and len(response.body) > shared_calls.RESPONSE_BYTES_MAX:
             self._finished.append(CallResponse(index, shared_calls.SEND_ALONE, "", b""))
         else:
-            headers = answer.headers if answer.keep_alive else answer.headers + answer.common_headers
-            self._finished.append(CallResponse(index, answer.status, headers, answer.body))
+            headers = response.headers if response.keep_alive else response.headers + response.common_headers
+            self._finished.append(CallResponse(index, response.status, headers, response.body))
         self._running -= 1
         if not self._running:
             self._finish()
@@ -113,19 +113,24 @@ class _SharedRequest:
     def _flush(self) -> None:
         """Send the responses that are ready. HTTP/1.0 has no chunks, so there they wait for the last call."""
         self._timer = None
-        head = self._visit.request
-        transport = cast("asyncio.WriteTransport | None", self._visit.client.transport)
-        if transport is not None and not transport.is_closing() and head.version == HttpVersion11 and head.keep_alive:
-            transport.write((b"" if self._is_streaming else _STREAM_HEAD) + self._chunk())
+        request = self._context.request
+        transport = cast("asyncio.WriteTransport | None", self._context.client.transport)
+        if (
+            transport is not None
+            and not transport.is_closing()
+            and request.version == HttpVersion11
+            and request.keep_alive
+        ):
+            transport.write((b"" if self._is_streaming else _STREAM_START) + self._chunk())
             self._is_streaming = True
 
     def _finish(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         if self._is_streaming:
-            self._visit.send(_EndOfStream(200, "", self._chunk() + b"0\r\n\r\n"))
+            self._context.send(_EndOfStream(200, "", self._chunk() + b"0\r\n\r\n"))
         else:
-            self._visit.send(Response(200, _HEADERS, _encode_lines(self._finished)))
+            self._context.send(Response(200, _HEADERS, _encode_lines(self._finished)))
 
     def _chunk(self) -> bytes:
         lines = _encode_lines(self._finished)

@@ -11,8 +11,8 @@ from kvstore.api.paths import CONSOLE
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.response import NOSNIFF, Response
 
-TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
-POLICY = (
+MEDIA_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
@@ -24,12 +24,12 @@ def pages() -> dict[str, Callable[[RequestContext], Awaitable[Response]]]:
     files = {
         f"{CONSOLE}/{file.name}": partial(_serve, media_type, file.read_bytes())
         for file in resources.files(__package__).joinpath("ui").iterdir()
-        if (media_type := TYPES.get(PurePath(file.name).suffix))
+        if (media_type := MEDIA_TYPES.get(PurePath(file.name).suffix))
     }
     index = files[f"{CONSOLE}/index.html"]
     return {CONSOLE: index, f"{CONSOLE}/": index, **files}
 
 
-async def _serve(media_type: str, content: bytes, visit: RequestContext) -> Response:
-    headers = f"Content-Type: {media_type}; charset=utf-8\r\nContent-Security-Policy: {POLICY}\r\n"
+async def _serve(media_type: str, content: bytes, context: RequestContext) -> Response:
+    headers = f"Content-Type: {media_type}; charset=utf-8\r\nContent-Security-Policy: {CONTENT_SECURITY_POLICY}\r\n"
     return Response(200, f"{headers}{NOSNIFF}Cache-Control: no-store\r\n", content)

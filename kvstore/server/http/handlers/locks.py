@@ -38,27 +38,27 @@ PROPOSE_UNKNOWN = (
     "another: the first that won stays, and the answer names it."
 )
 
-Members = dict[str, Any]
-Serve = Callable[[RequestContext], Awaitable[Response]]
+JsonObject = dict[str, Any]
+Handler = Callable[[RequestContext], Awaitable[Response]]
 
 
-def counted(metrics: Metrics, operation: str, serve: Serve) -> Serve:
+def with_metrics(metrics: Metrics, operation: str, serve: Handler) -> Handler:
     """The same, and counts how it ends."""
 
-    async def count(visit: RequestContext) -> Response:
+    async def count(context: RequestContext) -> Response:
         outcome = "internal"
         try:
-            answer = await serve(visit)
+            response = await serve(context)
             outcome = "ok"
-        except KvstoreError as refusal:
-            outcome = refusal.code
+        except KvstoreError as error:
+            outcome = error.code
             raise
         except ConnectionError:
             outcome = "gone"
             raise
         finally:
             metrics.lock_requests.labels(operation, outcome).inc()
-        return answer
+        return response
 
     return count
 
@@ -68,124 +68,126 @@ def counted(metrics: Metrics, operation: str, serve: Serve) -> Serve:
 
 
 @dataclass(frozen=True, slots=True)
-class Leases:
+class LeaseHandlers:
     """What can be done with a lease, in the words of locks or of elections."""
 
     parse: Callable[[bytes], bodies.LeaseRequest]
     """What somebody says who wants it."""
-    holder: str
-    fence: str
+    holder_field: str
+    fence_field: str
     """How its holder is called, and its fence."""
-    shown: Callable[[outcomes.LockStatus], Members]
+    describe: Callable[[outcomes.LockStatus], JsonObject]
 
-    async def take(self, visit: RequestContext) -> Response:
+    async def acquire(self, context: RequestContext) -> Response:
         """POST: takes the lease, if need be after waiting as long as its client chose."""
-        asked = await visit.read_json(bodies.LOCK_BODY_BYTES_MAX, self.parse)
-        token = bodies.new_token(visit.request.headers)
-        wish = LockRequest(asked.owner, token_digest(token), asked.ttl_ms, asked.permits)
-        visit.has_waited = asked.wait_s > 0
-        if visit.has_waited and visit.is_call:
+        body = await context.read_json(bodies.LOCK_BODY_BYTES_MAX, self.parse)
+        token = bodies.new_token(context.request.headers)
+        lock_request = LockRequest(body.owner, token_digest(token), body.ttl_ms, body.permits)
+        context.has_waited = body.wait_s > 0
+        if context.has_waited and context.is_call:
             raise bad("wait", "a call of a shared request cannot wait; send it as a request of its own")
-        with track_client(cast(ServerConnection, visit.client.connection), visit.has_waited) as client:
-            outcome = await self._acquire(visit, wish, asked.wait_s, client)
+        with track_client(cast(ServerConnection, context.client.connection), context.has_waited) as client:
+            outcome = await self._acquire_and_measure(context, lock_request, body.wait_s, client)
             try:
                 if not client.is_connected:
                     raise ConnectionResetError("the client has gone")
-                visit.reauthenticate()
+                context.reauthenticate()
             except (ConnectionResetError, Problem):  # nobody will hear of this grant, so it is not left to run out
                 if isinstance(outcome, outcomes.LockGranted):
-                    await visit.service.locks.release(visit.name, wish.token, visit.params.timeout_s)
+                    await context.service.locks.release(context.name, lock_request.token, context.params.timeout_s)
                 raise
         # From here to the socket nothing else is awaited.
         if isinstance(outcome, outcomes.LockBusy):
-            raise _held(outcome, wish.permits)
+            raise _lock_held_problem(outcome, lock_request.permits)
         if not isinstance(outcome, outcomes.LockGranted):
-            raise failure_problem(outcome, "changed", unknown_advice=_grant_unknown(wish.ttl_ms))
-        return json_response(self._granted(visit.name, outcome, token=token), 201)
+            raise failure_problem(outcome, "changed", unknown_advice=_unknown_grant_advice(lock_request.ttl_ms))
+        return json_response(self._grant_fields(context.name, outcome, token=token), 201)
 
-    async def renew(self, visit: RequestContext) -> Response:
+    async def renew(self, context: RequestContext) -> Response:
         """PUT: begins the lease of the token in the body anew."""
-        token = await visit.read_json(bodies.LOCK_BODY_BYTES_MAX, bodies.parse_token)
-        outcome = await visit.service.locks.renew(visit.name, token_digest(token), visit.params.timeout_s)
+        token = await context.read_json(bodies.LOCK_BODY_BYTES_MAX, bodies.parse_token)
+        outcome = await context.service.locks.renew(context.name, token_digest(token), context.params.timeout_s)
         if isinstance(outcome, outcomes.LockNotHeld):
             raise lock_lost()
         if not isinstance(outcome, outcomes.LockGranted):
             raise failure_problem(outcome, "changed", unknown_advice=RENEW_UNKNOWN)
-        return json_response(self._granted(visit.name, outcome))
+        return json_response(self._grant_fields(context.name, outcome))
 
-    async def release(self, visit: RequestContext) -> Response:
+    async def release(self, context: RequestContext) -> Response:
         """DELETE: gives back what the token in the header holds."""
-        token = bodies.token_from_header(visit.request.headers)
-        await visit.read_body(0)
-        outcome = await visit.service.locks.release(visit.name, token_digest(token), visit.params.timeout_s)
+        token = bodies.token_from_header(context.request.headers)
+        await context.read_body(0)
+        outcome = await context.service.locks.release(context.name, token_digest(token), context.params.timeout_s)
         if isinstance(outcome, outcomes.LockNotHeld):
             raise lock_lost()
         if not isinstance(outcome, outcomes.LockReleased):
             raise failure_problem(outcome, "changed", unknown_advice=RELEASE_UNKNOWN)
-        return json_response({"name": visit.name, self.fence: outcome.fence})
+        return json_response({"name": context.name, self.fence_field: outcome.fence})
 
-    async def show(self, visit: RequestContext) -> Response:
+    async def show(self, context: RequestContext) -> Response:
         """GET and HEAD: the lease as it stands."""
-        outcome = await visit.service.locks.show(visit.name, visit.params.timeout_s)
+        outcome = await context.service.locks.show(context.name, context.params.timeout_s)
         if not isinstance(outcome, outcomes.LockStatus):
             raise failure_problem(outcome, "read")
         if not outcome.holders:
             raise Problem("not-held", "Nobody holds it now.", outcome="none", fence=outcome.fence)
-        return json_response(self.shown(outcome))
+        return json_response(self.describe(outcome))
 
-    async def list_held(self, visit: RequestContext) -> Response:
+    async def list_held(self, context: RequestContext) -> Response:
         """GET and HEAD of all."""
-        choice = visit.params
+        params = context.params
 
         async def fetch(prefix: bytes, limit: int) -> Page[outcomes.LockStatus]:
-            held = await visit.service.locks.list_held(prefix.decode(), choice.after or None, limit, choice.timeout_s)
+            held = await context.service.locks.list_held(prefix.decode(), params.after or None, limit, params.timeout_s)
             if not isinstance(held, outcomes.LockList):
                 raise failure_problem(held, "read")
             return [(lock.name.encode(), lock) for lock in held.locks], (held.next_after or "").encode() or None
 
-        visible = visit.caller.rights.within(Right.LOCK, choice.prefix.encode())
-        locks, following = await fetch_permitted_page(visible, choice.after.encode(), choice.limit, fetch)
-        shown = partial(_detailed, visit.service.wall_ms()) if choice.details else self.shown
-        page: Members = {"locks": [shown(lock) for _, lock in locks]}
-        return json_response(page if following is None else page | {"next": following.decode()})
+        visible = context.caller.rights.within(Right.LOCK, params.prefix.encode())
+        locks, next_after = await fetch_permitted_page(visible, params.after.encode(), params.limit, fetch)
+        describe = partial(_describe_lock_in_detail, context.service.wall_ms()) if params.details else self.describe
+        page: JsonObject = {"locks": [describe(lock) for _, lock in locks]}
+        return json_response(page if next_after is None else page | {"next": next_after.decode()})
 
-    def _granted(self, name: str, grant: outcomes.LockGranted, **token: str) -> Members:
+    def _grant_fields(self, name: str, grant: outcomes.LockGranted, **token: str) -> JsonObject:
         permits = {"permits": grant.permits} if grant.permits > 1 else {}
-        told = {**token, self.fence: grant.fence, "ttl": duration_text(grant.ttl_ms / 1000), **permits}
-        return {"name": name, self.holder: grant.owner, **told}
+        fields = {**token, self.fence_field: grant.fence, "ttl": duration_text(grant.ttl_ms / 1000), **permits}
+        return {"name": name, self.holder_field: grant.owner, **fields}
 
-    async def _acquire(
-        self, visit: RequestContext, wish: LockRequest, wait_s: float, client: WaitingClient
+    async def _acquire_and_measure(
+        self, context: RequestContext, lock_request: LockRequest, wait_s: float, client: WaitingClient
     ) -> outcomes.AcquireOutcome:
-        timeout_s = visit.params.timeout_s
+        timeout_s = context.params.timeout_s
         now_s = asyncio.get_running_loop().time
         if not wait_s:
-            return await visit.service.locks.acquire(visit.name, wish, wait_s, timeout_s, client)
-        waited_s = bodies.waited_s(visit.request.headers)
-        with visit.service.overload.waiters.waiting():
+            return await context.service.locks.acquire(context.name, lock_request, wait_s, timeout_s, client)
+        waited_s = bodies.waited_s(context.request.headers)
+        with context.service.overload.waiters.waiting():
             started_s = now_s()
             try:
-                return await visit.service.locks.acquire(visit.name, wish, wait_s, timeout_s, client, waited_s)
+                return await context.service.locks.acquire(
+                    context.name, lock_request, wait_s, timeout_s, client, waited_s
+                )
             finally:
-                visit.service.metrics.lock_waits.observe(now_s() - started_s)
+                context.service.metrics.lock_waits.observe(now_s() - started_s)
 
 
-def _held(outcome: outcomes.LockBusy, permits: int) -> Problem:
+def _lock_held_problem(outcome: outcomes.LockBusy, permits: int) -> Problem:
     """Others hold what was asked for."""
     held = lock_held(outcome.owner, outcome.permits, permits, outcome.retry_after_s)
-    again_s = held.fields["retry_after"]
+    retry_after_s = held.fields["retry_after"]
     return Problem(
         "lock-held",
         f"{held.detail} Retry-After says when the first lease may be over if nobody renews it. Ask again, or with a "
         "`wait` to be given it in your turn.",
-        headers=f"Retry-After: {again_s}\r\n",
+        headers=f"Retry-After: {retry_after_s}\r\n",
         holder=outcome.owner,
         permits=outcome.permits,
-        retry_after_s=again_s,
+        retry_after_s=retry_after_s,
     )
 
 
-def _grant_unknown(ttl_ms: int) -> str:
+def _unknown_grant_advice(ttl_ms: int) -> str:
     """For whoever may or may not have been granted a lock."""
     return (
         "The lock may have been granted, now or later. Nobody was told the token, so a grant that was made frees "
@@ -193,7 +195,7 @@ def _grant_unknown(ttl_ms: int) -> str:
     )
 
 
-def _lease(holder: outcomes.HolderStatus) -> Members:
+def _lease_fields(holder: outcomes.HolderStatus) -> JsonObject:
     """How long it lasts; `expires_in` in whole tenths, rounded down, null where the node that watches was not heard."""
     left_s = None if holder.left_s is None else int(holder.left_s * 10) / 10
     return {"lease": duration_text(holder.ttl_ms / 1000), "expires_in": left_s}
@@ -202,67 +204,69 @@ def _lease(holder: outcomes.HolderStatus) -> Members:
 # -- locks, and semaphores, which are locks with more than one permit --------------------------------------------------
 
 
-def _lock(lock: outcomes.LockStatus) -> Members:
+def _describe_lock(lock: outcomes.LockStatus) -> JsonObject:
     first = lock.holders[0]
-    holders = [{"owner": one.owner, "fence": one.fence, **_lease(one)} for one in lock.holders]
-    told = {"waiters": lock.waiters, "permits": lock.permits, "holders": holders}
-    return {"name": lock.name, "holder": first.owner, "fence": lock.fence, **_lease(first), **told}
+    holders = [{"owner": entry.owner, "fence": entry.fence, **_lease_fields(entry)} for entry in lock.holders]
+    fields = {"waiters": lock.waiters, "permits": lock.permits, "holders": holders}
+    return {"name": lock.name, "holder": first.owner, "fence": lock.fence, **_lease_fields(first), **fields}
 
 
-def _detailed(now_ms: int, lock: outcomes.LockStatus) -> Members:
+def _describe_lock_in_detail(now_ms: int, lock: outcomes.LockStatus) -> JsonObject:
     """With who waits, and for how long all that has lasted: a fence is the time of its grant, or later."""
 
     def seconds_since(then_ms: int) -> float:
         return round(max(0, now_ms - then_ms) / 1000, 1)
 
-    told = _lock(lock)
-    for members, holder in zip(told["holders"], lock.holders, strict=True):
-        members.update(held_for=seconds_since(holder.fence), renewals=holder.renewals)
-    waiting = [{"owner": one.owner, "node": one.node, "waited": seconds_since(one.since_ms)} for one in lock.waiting]
-    return told | {"waiting": waiting}
+    fields = _describe_lock(lock)
+    for holder_fields, holder in zip(fields["holders"], lock.holders, strict=True):
+        holder_fields.update(held_for=seconds_since(holder.fence), renewals=holder.renewals)
+    waiting = [
+        {"owner": entry.owner, "node": entry.node, "waited": seconds_since(entry.since_ms)} for entry in lock.waiting
+    ]
+    return fields | {"waiting": waiting}
 
 
-LOCKS = Leases(bodies.parse_acquire, "owner", "fence", _lock)
+LOCKS = LeaseHandlers(bodies.parse_acquire, "owner", "fence", _describe_lock)
 
 
 # -- elections of one leader at a time ---------------------------------------------------------------------------------
 
 
-def _leader(lock: outcomes.LockStatus) -> Members:
+def _describe_leader(lock: outcomes.LockStatus) -> JsonObject:
     if lock.permits > 1:
         detail = f"The lock of this name is held with {lock.permits} permits, so nobody leads by it."
         raise Problem("not-held", detail, outcome="none", permits=lock.permits)
     leader = lock.holders[0]
-    told = {**_lease(leader), "candidates": lock.waiters}
-    return {"name": lock.name, "leader": leader.owner, "term": leader.fence, **told}
+    fields = {**_lease_fields(leader), "candidates": lock.waiters}
+    return {"name": lock.name, "leader": leader.owner, "term": leader.fence, **fields}
 
 
-ELECTIONS = Leases(bodies.parse_campaign, "leader", "term", _leader)
+ELECTIONS = LeaseHandlers(bodies.parse_campaign, "leader", "term", _describe_leader)
 
 
 # -- votes: of several proposals one wins, once and for ever, and everyone is told the same ----------------------------
 
 
-async def propose_in_vote(visit: RequestContext) -> Response:
+async def propose_in_vote(context: RequestContext) -> Response:
     """POST: 201 where this proposal decided the vote, 200 where it was decided before."""
-    proposal = await visit.read_json(bodies.VOTE_BODY_BYTES_MAX, bodies.parse_proposal)
-    outcome = await visit.service.locks.propose(visit.name, proposal, visit.params.timeout_s)
+    proposal = await context.read_json(bodies.VOTE_BODY_BYTES_MAX, bodies.parse_proposal)
+    outcome = await context.service.locks.propose(context.name, proposal, context.params.timeout_s)
     if not isinstance(outcome, VoteOutcome):
         raise failure_problem(outcome, "changed", unknown_advice=PROPOSE_UNKNOWN)
-    return json_response(_decided(visit.name, outcome.decision), 201 if outcome.is_new else 200)
+    return json_response(_describe_decision(context.name, outcome.decision), 201 if outcome.is_new else 200)
 
 
-async def show_vote(visit: RequestContext) -> Response:
+async def show_vote(context: RequestContext) -> Response:
     """GET and HEAD."""
-    outcome = await visit.service.locks.decision(visit.name, visit.params.timeout_s)
+    outcome = await context.service.locks.decision(context.name, context.params.timeout_s)
     if outcome is None:
         raise Problem("not-found", "The vote is not decided yet: nobody has proposed anything.", outcome="none")
     if not isinstance(outcome, VoteDecision):
         raise failure_problem(outcome, "read")
-    return json_response(_decided(visit.name, outcome))
+    return json_response(_describe_decision(context.name, outcome))
 
 
-def _decided(name: str, decision: VoteDecision) -> Members:
+def _describe_decision(name: str, decision: VoteDecision) -> JsonObject:
     winner = decision.winner
     return {
         "name": name,

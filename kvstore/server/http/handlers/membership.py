@@ -25,55 +25,55 @@ BODY_BYTES_MAX = 4_096
 T = TypeVar("T")
 
 
-class _Body(Struct, forbid_unknown_fields=True):
+class EmptyBody(Struct, forbid_unknown_fields=True):
     """One that says nothing may be left out."""
 
 
-class _Join(_Body):
+class JoinBody(EmptyBody):
     name: str
 
     def step(self) -> steps.MembershipStep:
-        return steps.Join(_parsed("name", self.name, parse_name))
+        return steps.Join(_parse_field("name", self.name, parse_name))
 
 
-class _Leave(_Body):
+class LeaveBody(EmptyBody):
     name: str
 
     def step(self) -> steps.MembershipStep:
-        return steps.Leave(_parsed("name", self.name, parse_name))
+        return steps.Leave(_parse_field("name", self.name, parse_name))
 
 
-class _Replace(_Body):
+class ReplaceBody(EmptyBody):
     old: str
     new: str
 
     def step(self) -> steps.MembershipStep:
-        return steps.Replace(_parsed("old", self.old, parse_name), _parsed("new", self.new, parse_name))
+        return steps.Replace(_parse_field("old", self.old, parse_name), _parse_field("new", self.new, parse_name))
 
 
-class _Address(_Body):
+class AddressBody(EmptyBody):
     name: str
     address: str
 
     def step(self) -> steps.MembershipStep:
-        name = _parsed("name", self.name, parse_name)
-        address = _parsed("address", self.address, parse_address)
+        name = _parse_field("name", self.name, parse_name)
+        address = _parse_field("address", self.address, parse_address)
         if address.is_wildcard:
             raise bad("address", f"{address} is one to listen on; write where the other members reach {name}")
         return steps.SetAddress(name, address.host, address.port)
 
 
-class _Zone(_Body):
+class ZoneBody(EmptyBody):
     name: str
     zone: str
 
     def step(self) -> steps.MembershipStep:
         return steps.SetZone(
-            _parsed("name", self.name, parse_name), self.zone and _parsed("zone", self.zone, parse_name)
+            _parse_field("name", self.name, parse_name), self.zone and _parse_field("zone", self.zone, parse_name)
         )
 
 
-class _Replicas(_Body):
+class ReplicasBody(EmptyBody):
     replicas: int
 
     def step(self) -> steps.MembershipStep:
@@ -82,95 +82,95 @@ class _Replicas(_Body):
         return steps.SetReplicas(self.replicas)
 
 
-class _Balance(_Body):
+class BalanceBody(EmptyBody):
     def step(self) -> steps.MembershipStep:
         return steps.Balance()
 
 
-class _Commit(_Body):
+class CommitBody(EmptyBody):
     plan_id: str | UnsetType = UNSET
 
 
-class _Recover(_Body):
+class RecoverBody(EmptyBody):
     accept_data_loss: bool = False
     loss_id: str | UnsetType = UNSET
 
 
-_StepBody = _Join | _Leave | _Replace | _Address | _Zone | _Replicas | _Balance
+_StepBody = JoinBody | LeaveBody | ReplaceBody | AddressBody | ZoneBody | ReplicasBody | BalanceBody
 STEPS: Mapping[str, type[_StepBody]] = {
-    "join": _Join,
-    "leave": _Leave,
-    "replace": _Replace,
-    "address": _Address,
-    "zone": _Zone,
-    "replicas": _Replicas,
-    "balance": _Balance,
+    "join": JoinBody,
+    "leave": LeaveBody,
+    "replace": ReplaceBody,
+    "address": AddressBody,
+    "zone": ZoneBody,
+    "replicas": ReplicasBody,
+    "balance": BalanceBody,
 }
 """By the last part of their paths."""
 
 
-async def stage(kind: type[_StepBody], visit: RequestContext) -> Response:
+async def stage(body_type: type[_StepBody], context: RequestContext) -> Response:
     """POST of one of the STEPS."""
-    said = await _read(visit, kind)
-    step = said.step()
-    visit.audit_entries = [{"step": str(step)}]
-    return await _answer(visit.service.backend.admin.stage(step))
+    body = await _read_body(context, body_type)
+    step = body.step()
+    context.audit_entries = [{"step": str(step)}]
+    return await _respond(context.service.backend.admin.stage(step))
 
 
-async def plan(visit: RequestContext) -> Response:
+async def plan(context: RequestContext) -> Response:
     """GET /v1/cluster/plan."""
-    return await _answer(visit.service.backend.admin.plan(), is_read=True)
+    return await _respond(context.service.backend.admin.plan(), is_read=True)
 
 
-async def commit(visit: RequestContext) -> Response:
+async def commit(context: RequestContext) -> Response:
     """POST /v1/cluster/commit: answered once the change has begun."""
-    said = await _read(visit, _Commit)
-    return await _answer(visit.service.backend.admin.commit(_id("plan_id", said.plan_id)))
+    body = await _read_body(context, CommitBody)
+    return await _respond(context.service.backend.admin.commit(_optional_id("plan_id", body.plan_id)))
 
 
-async def progress(visit: RequestContext) -> Response:
+async def progress(context: RequestContext) -> Response:
     """GET /v1/cluster/progress."""
-    return await _answer(visit.service.backend.admin.progress(), is_read=True)
+    return await _respond(context.service.backend.admin.progress(), is_read=True)
 
 
-async def abort(visit: RequestContext) -> Response:
+async def abort(context: RequestContext) -> Response:
     """POST /v1/cluster/abort."""
-    await _read(visit, _Body)
-    return await _answer(visit.service.backend.admin.abort())
+    await _read_body(context, EmptyBody)
+    return await _respond(context.service.backend.admin.abort())
 
 
-async def recover(visit: RequestContext) -> Response:
+async def recover(context: RequestContext) -> Response:
     """POST /v1/cluster/recover: only looks, unless the loss is accepted."""
-    said = await _read(visit, _Recover)
-    work = visit.service.backend.admin.recover(said.accept_data_loss, _id("loss_id", said.loss_id))
-    return await _answer(work, is_read=not said.accept_data_loss)
+    body = await _read_body(context, RecoverBody)
+    work = context.service.backend.admin.recover(body.accept_data_loss, _optional_id("loss_id", body.loss_id))
+    return await _respond(work, is_read=not body.accept_data_loss)
 
 
-async def _read(visit: RequestContext, kind: type[T]) -> T:
+async def _read_body(context: RequestContext, body_type: type[T]) -> T:
     def parse(body: bytes) -> T:
         if body:
-            require_json(visit.request.headers)
-        return decode_strictly(body or b"{}", kind)
+            require_json(context.request.headers)
+        return decode_strictly(body or b"{}", body_type)
 
-    visit.has_waited = True  # for other members, or for a node to call
-    return await visit.read_json(BODY_BYTES_MAX, parse)
+    context.has_waited = True  # for other members, or for a node to call
+    return await context.read_json(BODY_BYTES_MAX, parse)
 
 
-def _parsed(field: str, text: str, parse: Callable[[str], T]) -> T:
+def _parse_field(field: str, text: str, parse: Callable[[str], T]) -> T:
     try:
         return parse(text)
-    except ValueError as wrong:
-        raise bad(field, f"{text!a:.80} can't be used; it must be {wrong}") from None
+    except ValueError as error:
+        raise bad(field, f"{text!a:.80} can't be used; it must be {error}") from None
 
 
-def _id(field: str, said: str | UnsetType) -> str | None:
+def _optional_id(field: str, value: str | UnsetType) -> str | None:
     """An empty one is a script's variable that was never set, and must not pass for "whichever"."""
-    if said == "":
+    if value == "":
         raise bad(field, "it is empty; write the `id` that was shown, or leave it out")
-    return None if said is UNSET else said
+    return None if value is UNSET else value
 
 
-async def _answer(work: Awaitable[Struct], *, is_read: bool = False) -> Response:
+async def _respond(work: Awaitable[Struct], *, is_read: bool = False) -> Response:
     try:
         return json_response(await work)
     except ChangeRefused as error:

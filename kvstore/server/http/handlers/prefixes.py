@@ -14,38 +14,38 @@ from kvstore.api.operation_json import BatchOperation
 from kvstore.api.validation import bad
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.errors import Outcome
-from kvstore.server.http.handlers.batch import reserved_run
+from kvstore.server.http.handlers.batch import prepare_run
 from kvstore.server.http.handlers.kv import readable_page
 from kvstore.server.http.parsing.conditions import reject_conditions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.response import Problem, Response, batch_receipt, json_response
 
-TIME_SHARE = 0.5
+TIMEOUT_FRACTION = 0.5
 DELETED_BYTES_MAX = 64 << 20
 """The bytes of values that a delete takes from one page. Replicas load each of them, which takes time."""
 
 
-async def count(visit: RequestContext) -> Response:
+async def count(context: RequestContext) -> Response:
     """GET and HEAD."""
-    walk = _Walk(visit)
-    return walk.answer(count=sum([len(keys) async for keys in walk.pages()]))
+    scan = _PrefixScan(context)
+    return scan.response(count=sum([len(keys) async for keys in scan.pages()]))
 
 
-async def delete(visit: RequestContext) -> Response:
+async def delete(context: RequestContext) -> Response:
     """DELETE."""
-    if not visit.params.prefix and not visit.params.all:
+    if not context.params.prefix and not context.params.all:
         raise bad("prefix", "it is empty, and nothing was deleted; add all=true if every key is meant")
-    reject_conditions(visit.request.headers)
-    await visit.read_body(0)
-    walk = _Walk(visit)
+    reject_conditions(context.request.headers)
+    await context.read_body(0)
+    scan = _PrefixScan(context)
     deleted = 0
     try:
-        async for keys in walk.pages(None if visit.params.limit else DELETED_BYTES_MAX):
+        async for keys in scan.pages(None if context.params.limit else DELETED_BYTES_MAX):
             operations = [BatchOperation("delete", key) for key in keys]
-            results = await (await reserved_run(visit, operations, 0)).results(operations)
+            results = await (await prepare_run(context, operations, 0)).results(operations)
             failures = [result for result in results if result["status"] != 200]
             deleted += len(results) - len(failures)
-            visit.audit_entries = [{"deleted": deleted}]
+            context.audit_entries = [{"deleted": deleted}]
             if failures:
                 worst = max(failures, key=lambda result: result["outcome"] == "unknown")
                 outcome: Outcome = "unknown" if worst["outcome"] == "unknown" else "not-applied"
@@ -55,31 +55,31 @@ async def delete(visit: RequestContext) -> Response:
             raise
         detail = f"{deleted:,} keys are deleted, and others may be left ({problem.code}). Send the same again."
         raise Problem("outcome-unknown", detail, outcome="unknown", deleted=deleted) from None
-    return walk.answer(deleted=deleted)
+    return scan.response(deleted=deleted)
 
 
-class _Walk:
-    def __init__(self, visit: RequestContext) -> None:
-        self._visit = visit
-        self._after: bytes | None = visit.params.after.encode()
+class _PrefixScan:
+    def __init__(self, context: RequestContext) -> None:
+        self._context = context
+        self._after: bytes | None = context.params.after.encode()
 
     async def pages(self, bytes_max: int | None = None) -> AsyncIterator[list[str]]:
-        visit = self._visit
-        choice = self._visit.params
+        context = self._context
+        params = self._context.params
         now_s = asyncio.get_running_loop().time
         while self._after is not None:
-            visit.reauthenticate()
-            (entries, self._after), _ = await readable_page(visit, self._after, choice.limit or LIST_LIMIT_MAX)
+            context.reauthenticate()
+            (entries, self._after), _ = await readable_page(context, self._after, params.limit or LIST_LIMIT_MAX)
             keys = [key for key, _ in entries]
             if keys and bytes_max is not None:
                 keys = next(in_chunks(keys, {key: entry.size for key, entry in entries}, bytes_max))
                 self._after = self._after if len(keys) == len(entries) else keys[-1]
             yield [key.decode() for key in keys]
-            if choice.limit or now_s() > visit.started_s + TIME_SHARE * choice.timeout_s:
+            if params.limit or now_s() > context.started_s + TIMEOUT_FRACTION * params.timeout_s:
                 break
-            visit.has_waited = True  # what it takes is no sign of overload
+            context.has_waited = True  # what it takes is no sign of overload
 
-    def answer(self, **counted: int) -> Response:
-        following = {} if self._after is None else {"next": self._after.decode()}
-        told = batch_receipt(self._visit.service.view, self._visit.params.level)
-        return json_response(counted | following, headers=f"KV-Receipt: {told}\r\n")
+    def response(self, **counts: int) -> Response:
+        continuation = {} if self._after is None else {"next": self._after.decode()}
+        receipt = batch_receipt(self._context.service.view, self._context.params.level)
+        return json_response(counts | continuation, headers=f"KV-Receipt: {receipt}\r\n")

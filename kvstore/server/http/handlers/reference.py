@@ -31,27 +31,27 @@ EXAMPLE_URL = "http://127.0.0.1:7001"
 COMMON = ("consistency", "r", "w", "timeout", "Idempotency-Key", "idempotency")
 """Parameters that are explained once."""
 
-Node = dict[str, Any]
+JsonObject = dict[str, Any]
 """An object of the document."""
 
 
-class Reference:
+class ReferenceHandlers:
     """The pages about the interface."""
 
     def __init__(self, service: HttpService) -> None:
         self._service = service
         self.served: Mapping[str, Collection[str]] = {}
         """The methods of each path, with {key} or {name} for what follows; the table's."""
-        self._document: Node = {}
+        self._document: JsonObject = {}
         self._shape = (0, 0)
 
-    async def openapi(self, visit: RequestContext) -> Response:
+    async def openapi(self, context: RequestContext) -> Response:
         """GET /openapi.json."""
         return json_response(self._described())
 
-    async def home(self, visit: RequestContext) -> Response:
+    async def home(self, context: RequestContext) -> Response:
         """GET /: what this node is, and for who names text/html or text/markdown the whole reference."""
-        request = visit.request
+        request = context.request
         document = self._described()
         accept = ",".join(request.headers.getall(hdrs.ACCEPT, ()))
         if "text/html" in accept.lower() and accepts(accept, "text/html"):
@@ -65,14 +65,14 @@ class Reference:
             return json_response(self._summary(), headers="Vary: Accept\r\n")
         return Response(200, f"{headers}{NOSNIFF}Cache-Control: no-store\r\nVary: Accept\r\n", page.encode())
 
-    def _described(self) -> Node:
+    def _described(self) -> JsonObject:
         topology = self._service.view.topology
         if (shape := (topology.n, topology.partitions)) != self._shape:
-            self._document = describe(self.served, self._service.value_bytes_max, *shape)
+            self._document = build_document(self.served, self._service.value_bytes_max, *shape)
             self._shape = shape
         return self._document
 
-    def _summary(self) -> Node:
+    def _summary(self) -> JsonObject:
         view = self._service.view
         reasons = view.not_ready_reasons()
         return {
@@ -111,7 +111,7 @@ def _link(name: str, address: str | None) -> str:
 # -- for programs ------------------------------------------------------------------------------------------------------
 
 
-def describe(served: Mapping[str, Collection[str]], value_bytes_max: int, n: int, partitions: int) -> Node:
+def build_document(served: Mapping[str, Collection[str]], value_bytes_max: int, n: int, partitions: int) -> JsonObject:
     """The document, for a cluster with n replicas of a key. served: the methods of each path, its key as {key}."""
     document = msgspec.json.decode(OPENAPI_JSON)
     parts = document.pop("parts") | _parts(value_bytes_max, n, partitions)
@@ -119,11 +119,11 @@ def describe(served: Mapping[str, Collection[str]], value_bytes_max: int, n: int
     document["paths"] = {
         path: _methods(described, served[path]) for path, described in document["paths"].items() if path in served
     }
-    filled: Node = _filled(document, parts)
+    filled: JsonObject = _filled(document, parts)
     return filled
 
 
-def _methods(described: Node, methods: Collection[str]) -> Node:
+def _methods(described: JsonObject, methods: Collection[str]) -> JsonObject:
     """Of one path. HEAD is as GET, and every answer that is not a good one is a problem."""
     operations = {name: one for name, one in described.items() if name.upper() in methods}
     for operation in operations.values():
@@ -133,7 +133,7 @@ def _methods(described: Node, methods: Collection[str]) -> Node:
     return {"parameters": described.get("parameters", [])} | operations
 
 
-def _parts(value_bytes_max: int, n: int, partitions: int) -> Node:
+def _parts(value_bytes_max: int, n: int, partitions: int) -> JsonObject:
     """What differs between clusters, or has its own table in the code."""
     least = quorum_size(Level.STRONG, n, None)  # one replica is what weak and eventual requests ask for themselves
     words = ["quorum", "all"] if least > 1 else ["one", "quorum", "all"]
@@ -151,7 +151,7 @@ def _parts(value_bytes_max: int, n: int, partitions: int) -> Node:
     }
 
 
-def _filled(node: Any, parts: Node) -> Any:
+def _filled(node: Any, parts: JsonObject) -> Any:
     """The node with its parts in it."""
     if isinstance(node, list):
         return [_filled(one, parts) for one in node]
@@ -193,7 +193,7 @@ Block = str | Heading | Table | Example
 """A text is a paragraph, and may have `code` in it."""
 
 
-def reference(document: Node) -> Iterator[Block]:
+def reference(document: JsonObject) -> Iterator[Block]:
     """All that is served, by subject, as blocks of a page."""
     yield (
         "Any node answers for any key. The commands can be run in this order against a fresh `kvstore dev`; each shows "
@@ -215,12 +215,12 @@ def reference(document: Node) -> Iterator[Block]:
     yield Table(("code", "status", "a write is", "what to do"), [*_problems(document["x-problems"])])
 
 
-def _problems(told: Node) -> Iterator[tuple[str, str, str, str]]:
+def _problems(told: JsonObject) -> Iterator[tuple[str, str, str, str]]:
     for code, (status, title) in CODES.items():
         yield f"`{code}`", str(status), told[code]["outcome"], f"{title}: {told[code]['advice']}"
 
 
-def _operations(document: Node) -> Iterator[tuple[str, str, Node]]:
+def _operations(document: JsonObject) -> Iterator[tuple[str, str, JsonObject]]:
     """Path, method and operation, but for HEAD, which is as GET."""
     for path, operations in document["paths"].items():
         for method, operation in operations.items():
@@ -228,7 +228,7 @@ def _operations(document: Node) -> Iterator[tuple[str, str, Node]]:
                 yield path, method.upper(), operation
 
 
-def _route(document: Node, path: str, method: str, operation: Node) -> Iterator[Block]:
+def _route(document: JsonObject, path: str, method: str, operation: JsonObject) -> Iterator[Block]:
     example = operation["x-example"]
     yield Heading(3, f"{method} {path}")
     yield ". ".join(filter(None, (operation["summary"], operation.get("description")))) + "."
@@ -244,22 +244,24 @@ def _route(document: Node, path: str, method: str, operation: Node) -> Iterator[
         yield f"Also {', '.join(common)}: see all requests."
 
 
-def _told(described: Node, is_required: bool) -> str:
+def _told(described: JsonObject, is_required: bool) -> str:
     text: str = described["description"]
     return f"{text}; must be given" if is_required else text
 
 
-def _asked(operation: Node) -> Sequence[Node]:
-    asked: Sequence[Node] = operation.get("parameters", ())
+def _asked(operation: JsonObject) -> Sequence[JsonObject]:
+    asked: Sequence[JsonObject] = operation.get("parameters", ())
     return asked
 
 
-def _body(operation: Node) -> Node:
-    schema: Node = operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema", {})
+def _body(operation: JsonObject) -> JsonObject:
+    schema: JsonObject = (
+        operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema", {})
+    )
     return schema
 
 
-def _fields(document: Node, schema: Node, prefix: str = "") -> Iterator[tuple[str, str]]:
+def _fields(document: JsonObject, schema: JsonObject, prefix: str = "") -> Iterator[tuple[str, str]]:
     """Name and meaning of the fields of a body, and of the objects in its lists."""
     if "$ref" not in schema:
         return

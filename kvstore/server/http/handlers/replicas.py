@@ -20,61 +20,66 @@ SHOWN_BYTES_MAX = 64 * 1024
 """Of each replica's value: more than people read. Its digest is of all of it."""
 
 
-async def list_compared(visit: RequestContext) -> Response:
+async def list_compared(context: RequestContext) -> Response:
     """GET /v1/replicas."""
-    copies = _copies(visit)
-    choice = visit.params
-    after = visit.params.after.encode()
-    unheard: set[str] = set()
+    copies = _inspector(context)
+    params = context.params
+    after = context.params.after.encode()
+    unresponsive: set[str] = set()
 
     async def fetch(prefix: bytes, limit: int) -> Page[KeyComparison]:
-        page = await copies.page(prefix, after, limit, choice.timeout_s)
-        unheard.update(page.unresponsive)
-        return [(one.key, one) for one in page.keys], page.next_after
+        page = await copies.page(prefix, after, limit, params.timeout_s)
+        unresponsive.update(page.unresponsive)
+        return [(compared.key, compared) for compared in page.keys], page.next_after
 
-    readable = visit.caller.rights.within(Right.READ, choice.prefix.encode())
-    found, following = await fetch_permitted_page(readable, after, choice.limit, fetch)
-    live = [one for _, one in found if any(copy.state == "value" for copy in one.copies)]
-    shown = [_key(one) for one in live if one.agreement == "different" or not choice.different]
-    told = {"keys": shown, "compared": len(live), "unheard": sorted(unheard)}
-    return json_response(told if following is None else told | {"next": following.decode()})
+    readable = context.caller.rights.within(Right.READ, params.prefix.encode())
+    found, next_after = await fetch_permitted_page(readable, after, params.limit, fetch)
+    live = [compared for _, compared in found if any(copy.state == "value" for copy in compared.copies)]
+    shown = [_describe_key(compared) for compared in live if compared.agreement == "different" or not params.different]
+    fields = {"keys": shown, "compared": len(live), "unheard": sorted(unresponsive)}
+    return json_response(fields if next_after is None else fields | {"next": next_after.decode()})
 
 
-async def show_values(visit: RequestContext) -> Response:
+async def show_values(context: RequestContext) -> Response:
     """GET /v1/replicas/values. The key is a parameter, for browsers can't send `..` in a path."""
-    copies = _copies(visit)
-    left_s = await visit.service.budget.reserve_key(visit, visit.params.key)
-    return json_response(_key(await copies.inspect_key(visit.params.key, left_s)))
+    copies = _inspector(context)
+    left_s = await context.service.budget.reserve_key(context, context.params.key)
+    return json_response(_describe_key(await copies.inspect_key(context.params.key, left_s)))
 
 
-def _copies(visit: RequestContext) -> ReplicaInspector:
-    if not visit.service.view.topology.epoch:
+def _inspector(context: RequestContext) -> ReplicaInspector:
+    if not context.service.view.topology.epoch:
         raise Problem("quorum-unavailable", "This node is no member of a cluster, and knows no replicas. Ask a member.")
-    visit.has_waited = True  # for the slowest replica, which says nothing of this node's load
-    return visit.service.backend.copies
+    context.has_waited = True  # for the slowest replica, which says nothing of this node's load
+    return context.service.backend.copies
 
 
-def _key(one: KeyComparison) -> dict[str, Any]:
-    replicas = [_replica(copy) | {"behind": copy in one.behind} for copy in one.copies]
-    return {"key": one.key.decode(), "partition": one.partition, "agreement": one.agreement, "replicas": replicas}
+def _describe_key(compared: KeyComparison) -> dict[str, Any]:
+    replicas = [_describe_replica(copy) | {"behind": copy in compared.behind} for copy in compared.copies]
+    return {
+        "key": compared.key.decode(),
+        "partition": compared.partition,
+        "agreement": compared.agreement,
+        "replicas": replicas,
+    }
 
 
-def _replica(copy: ReplicaCopy) -> dict[str, Any]:
-    told: dict[str, Any] = {"name": copy.node, "state": copy.state}
+def _describe_replica(copy: ReplicaCopy) -> dict[str, Any]:
+    fields: dict[str, Any] = {"name": copy.node, "state": copy.state}
     if copy.entry is None:
-        return told
+        return fields
     record = copy.entry.record
-    told["version"] = version_text(record.version)
+    fields["version"] = version_text(record.version)
     if record.expires_at_ms:
-        told["expires_at"] = rfc3339(record.expires_at_ms)
+        fields["expires_at"] = rfc3339(record.expires_at_ms)
     if copy.state == "value" and not is_intent(record):
-        told |= {"size": copy.entry.size, "content_type": record.content_type}
+        fields |= {"size": copy.entry.size, "content_type": record.content_type}
         if record.value is not None:
-            told |= {"sha256": sha256(record.value).hexdigest(), **_beginning(record.value)}
-    return told
+            fields |= {"sha256": sha256(record.value).hexdigest(), **_value_preview(record.value)}
+    return fields
 
 
-def _beginning(value: bytes) -> dict[str, str]:
+def _value_preview(value: bytes) -> dict[str, str]:
     """Text stays text where the cut falls into a character."""
     shown = value[:SHOWN_BYTES_MAX]
     try:

@@ -25,126 +25,133 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.response import Problem, Response, json_response
 from kvstore.storage.record import Record
 
-PLACE_BYTES_MAX = 4 * KEY_BYTES_MAX
-REGISTERS = ((Right.LOCK, "locks and votes", (LOCKS, VOTES, RESTORE_KEY)), (Right.ADMIN, "tokens", (TOKENS_KEY,)))
+SMALL_BODY_BYTES_MAX = 4 * KEY_BYTES_MAX
+BACKED_UP_REGISTERS = (
+    (Right.LOCK, "locks and votes", (LOCKS, VOTES, RESTORE_KEY)),
+    (Right.ADMIN, "tokens", (TOKENS_KEY,)),
+)
 """Those that are worth keeping, and who may see them."""
 
 
-class _Place(Struct, forbid_unknown_fields=True):
+class SnapshotPageBody(Struct, forbid_unknown_fields=True):
     after: Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)] = b""
 
 
-async def take(visit: RequestContext) -> Response:
+async def take(context: RequestContext) -> Response:
     """POST /v1/snapshots."""
-    await visit.read_body(PLACE_BYTES_MAX)
-    with _reading():
-        return json_response(await visit.service.backend.snapshots.take(), 201)
+    await context.read_body(SMALL_BODY_BYTES_MAX)
+    with _snapshot_errors():
+        return json_response(await context.service.backend.snapshots.take(), 201)
 
 
-async def read(visit: RequestContext) -> Response:
+async def read(context: RequestContext) -> Response:
     """POST of one: its next page."""
-    place = await visit.read_json(PLACE_BYTES_MAX, lambda body: decode_strictly(body, _Place))
-    visit.has_waited = True
-    with _reading():
-        page, absent = await visit.service.backend.snapshots.page(visit.name, place.after)
-    lacks = [f"weak writes that only {name} had, which did not take part" for name in absent]
+    cursor = await context.read_json(SMALL_BODY_BYTES_MAX, lambda body: decode_strictly(body, SnapshotPageBody))
+    context.has_waited = True
+    with _snapshot_errors():
+        page, absent = await context.service.backend.snapshots.page(context.name, cursor.after)
+    omitted = [f"weak writes that only {name} had, which did not take part" for name in absent]
     if (mark := page.records.get(RESTORE_KEY)) and not RestoreMarker.decode(mark.value).is_done:
-        lacks.append("the keys that an unfinished restore had not written yet")
-    shown: tuple[bytes, ...] = ()
-    for right, what, prefixes in REGISTERS:
-        if visit.caller.rights.allow(right, b""):
-            shown += prefixes
+        omitted.append("the keys that an unfinished restore had not written yet")
+    permitted: tuple[bytes, ...] = ()
+    for right, description, prefixes in BACKED_UP_REGISTERS:
+        if context.caller.rights.allow(right, b""):
+            permitted += prefixes
         elif any(key.startswith(prefixes) for key in page.records):
-            lacks.append(f"{what}, for which its token needs `--allow {right}`")
+            omitted.append(f"{description}, for which its token needs `--allow {right}`")
     entries = [
-        SnapshotEntry.from_record(key, record) for key, record in page.records.items() if _is_shown(key, record, shown)
+        SnapshotEntry.from_record(key, record)
+        for key, record in page.records.items()
+        if _is_included(key, record, permitted)
     ]
-    return json_response(Page(entries, page.last, sum(one.value is not None for one in page.records.values()), lacks))
+    return json_response(
+        Page(entries, page.last, sum(item.value is not None for item in page.records.values()), omitted)
+    )
 
 
-def _is_shown(key: bytes, record: Record, registers: tuple[bytes, ...]) -> bool:
+def _is_included(key: bytes, record: Record, registers: tuple[bytes, ...]) -> bool:
     if not key.startswith(REGISTER_PREFIX):
         return record.value is not None or record.fences is not None
     return txn_record_of(record).has_open_intents if key.startswith(TXN_RECORD_PREFIX) else key.startswith(registers)
 
 
-async def drop(visit: RequestContext) -> Response:
+async def drop(context: RequestContext) -> Response:
     """DELETE."""
-    await visit.read_body(0)
-    with _reading():
-        visit.service.backend.snapshots.drop(visit.name, is_saved=visit.params.saved)
+    await context.read_body(0)
+    with _snapshot_errors():
+        context.service.backend.snapshots.drop(context.name, is_saved=context.params.saved)
     return json_response({})
 
 
 @contextmanager
-def _reading() -> Iterator[None]:
+def _snapshot_errors() -> Iterator[None]:
     try:
         yield
-    except Gone as why:
-        raise Problem("snapshot-gone", f"Too few members have that snapshot ({why}). Take a new one.") from None
-    except TooFew as why:
-        detail = f"A snapshot needs a majority of every key's replicas ({why}). Try again when they are back."
+    except Gone as error:
+        raise Problem("snapshot-gone", f"Too few members have that snapshot ({error}). Take a new one.") from None
+    except TooFew as error:
+        detail = f"A snapshot needs a majority of every key's replicas ({error}). Try again when they are back."
         raise Problem("quorum-unavailable", detail) from None
 
 
-async def restore(visit: RequestContext) -> Response:
+async def restore(context: RequestContext) -> Response:
     """POST /v1/restore."""
-    backend = visit.service.backend
-    limit = visit.service.value_bytes_max
-    part = await visit.read_json(BATCH_BYTES_MAX + limit, lambda body: decode_json(body, Part))
-    rows = _check(part, limit)
-    visit.audit_entries = [{"restored": len(part.entries)}]
-    visit.has_waited = True
+    backend = context.service.backend
+    limit = context.service.value_bytes_max
+    part = await context.read_json(BATCH_BYTES_MAX + limit, lambda body: decode_json(body, Part))
+    rows = _validate_part(part, limit)
+    context.audit_entries = [{"restored": len(part.entries)}]
+    context.has_waited = True
     try:
         await backend.restoring.take(part)
         if rows:
             await tokens.add_missing(backend.register(TOKENS_KEY), rows, STEP_S)
-    except (TooFew, RegisterError) as why:
-        detail = f"The restore can't go on: {why if isinstance(why, TooFew) else 'too few members answer'}."
+    except (TooFew, RegisterError) as error:
+        detail = f"The restore can't go on: {error if isinstance(error, TooFew) else 'too few members answer'}."
         if part.entries or part.is_last:
             raise Problem("outcome-unknown", f"{detail} To repeat it is safe.", outcome="unknown") from None
         raise Problem("quorum-unavailable", f"{detail} No key was written.") from None
-    except Refusal as why:
-        raise Problem("restore-refused", f"{why}. {_meaning_of_refusal(part)}.") from None
+    except Refusal as error:
+        raise Problem("restore-refused", f"{error}. {_effect_of_rejection(part)}.") from None
     return json_response({})
 
 
-async def accept_partial(visit: RequestContext) -> Response:
+async def accept_partial(context: RequestContext) -> Response:
     """POST /v1/restore/accept-partial: end an unfinished restore, and serve what it has written."""
-    await visit.read_body(PLACE_BYTES_MAX)
-    visit.has_waited = True
+    await context.read_body(SMALL_BODY_BYTES_MAX)
+    context.has_waited = True
     try:
-        return json_response({"accepted": await visit.service.backend.restoring.accept_partial()})
+        return json_response({"accepted": await context.service.backend.restoring.accept_partial()})
     except (TooFew, NotChanged):
         raise Problem("quorum-unavailable", "Too few members are reachable, and nothing was changed.") from None
     except RegisterError:
         detail = "Too few members responded in time. It is safe to repeat the request."
         raise Problem("outcome-unknown", detail, outcome="unknown") from None
-    except Refusal as why:
-        raise Problem("restore-refused", f"{why}. Nothing was changed.") from None
+    except Refusal as error:
+        raise Problem("restore-refused", f"{error}. Nothing was changed.") from None
 
 
-def _meaning_of_refusal(part: Part) -> str:
+def _effect_of_rejection(part: Part) -> str:
     if part.entries or part.is_last:
         return "Nothing was written this time; what was sent before may be, this part too"
     return "Nothing was changed"
 
 
-def _check(part: Part, value_bytes_max: int) -> list[tokens.Token]:
+def _validate_part(part: Part, value_bytes_max: int) -> list[tokens.Token]:
     """Raises KvstoreError for what no application could have written here; the tokens in it."""
     if part.is_last and part.entries:  # it may be refused at its very end, which must mean that nothing was written
         raise validation.bad("entries", "the last part has none; send them in one before it")
-    largest = max([part.value_bytes, *(len(one.value or b"") for one in part.entries if one.is_user_value)])
+    largest = max([part.value_bytes, *(len(item.value or b"") for item in part.entries if item.is_user_value)])
     if largest > value_bytes_max:
-        detail = f"The backup has a value of {largest:,} bytes: raise --value-bytes-max. {_meaning_of_refusal(part)}."
+        detail = f"The backup has a value of {largest:,} bytes: raise --value-bytes-max. {_effect_of_rejection(part)}."
         raise Problem("too-large", detail, limit=value_bytes_max)
     for entry in part.entries:
         validation.key(entry.key.removeprefix(REGISTER_PREFIX))
         for name in entry.fences or ():
             validation.lock_name(name.encode())
-    for kind in {one.content_type for one in part.entries if one.content_type or one.is_user_value}:
-        validation.content_type(kind)
+    for content_type in {item.content_type for item in part.entries if item.content_type or item.is_user_value}:
+        validation.content_type(content_type)
     try:
-        return tokens.decode(next((one.value for one in part.entries if one.key == TOKENS_KEY), None))
+        return tokens.decode(next((item.value for item in part.entries if item.key == TOKENS_KEY), None))
     except MsgspecError as error:
         raise validation.bad("entries", f"the table of tokens is none: {error}") from None

@@ -16,29 +16,29 @@ from kvstore.storage.ballot import version_text
 from kvstore.storage.keyspace import partition_of
 
 
-async def live(visit: RequestContext) -> Response:
+async def live(context: RequestContext) -> Response:
     """GET /livez: it answers, so it lives."""
-    return _report("live", ())
+    return _health_response("live", ())
 
 
-async def ready(visit: RequestContext) -> Response:
+async def ready(context: RequestContext) -> Response:
     """GET /readyz: 503 with reasons while requests had better go elsewhere."""
-    service = visit.service
-    access = visit.service.access
+    service = context.service
+    access = context.service.access
     draining = ("the node is stopping",) if service.overload.waiters.is_stopping else ()
     unconfirmed = () if access is None or access.keyring.is_fresh(service.wall_ms()) else (TOKENS_UNCONFIRMED,)
-    return _report("ready", (*draining, *service.view.not_ready_reasons(), *unconfirmed))
+    return _health_response("ready", (*draining, *service.view.not_ready_reasons(), *unconfirmed))
 
 
-async def measure(visit: RequestContext) -> Response:
+async def metrics(context: RequestContext) -> Response:
     """GET /metrics."""
     headers = f"Content-Type: {CONTENT_TYPE}\r\nCache-Control: no-store\r\n"
-    return Response(200, headers, visit.service.metrics.exposition())
+    return Response(200, headers, context.service.metrics.exposition())
 
 
-async def overview(visit: RequestContext) -> Response:
+async def overview(context: RequestContext) -> Response:
     """GET /v1/cluster."""
-    view = visit.service.view
+    view = context.service.view
     return json_response(
         {
             "cluster_name": view.cluster_name,
@@ -50,81 +50,85 @@ async def overview(visit: RequestContext) -> Response:
             "members": list(view.members),
             "candidates": [
                 {"name": node.name, "peer": node.peer, "zone": node.zone}
-                for node in visit.service.backend.admin.candidates()
+                for node in context.service.backend.admin.candidates()
             ],
             "placement": view.topology.placement,
             "moving": view.topology.moving_partitions,
-            "authentication": visit.service.access is not None,
+            "authentication": context.service.access is not None,
             "restore_unfinished": view.is_restore_unfinished,
             "convergence": view.convergence,
         }
     )
 
 
-async def stats(visit: RequestContext) -> Response:
+async def stats(context: RequestContext) -> Response:
     """GET /v1/stats."""
-    return json_response(asdict(await visit.service.backend.stats()))
+    return json_response(asdict(await context.service.backend.stats()))
 
 
-async def homes(visit: RequestContext) -> Response:
+async def preference_lists(context: RequestContext) -> Response:
     """GET /v1/cluster/homes: who holds each partition, and to whom it is on its way."""
-    topology = visit.service.view.topology
+    topology = context.service.view.topology
     partitions = [
-        {"replicas": [*map(topology.name_of, holding)], "arriving": topology.names(set(asked) - set(holding))}
-        for holding, asked in zip(topology.owners, topology.replica_ids, strict=True)
+        {"replicas": [*map(topology.name_of, holding)], "arriving": topology.names(set(all_replicas) - set(holding))}
+        for holding, all_replicas in zip(topology.owners, topology.replica_ids, strict=True)
     ]
     return json_response({"epoch": topology.epoch, "partitions": partitions if topology.epoch else []})
 
 
-async def placement(visit: RequestContext) -> Response:
+async def placement(context: RequestContext) -> Response:
     """GET /v1/cluster/partitions: the replica set of a key, and with versions=true what each replica holds."""
-    view = visit.service.view
-    choice = visit.params
+    view = context.service.view
+    params = context.params
     if not view.topology.epoch:
         raise Problem("quorum-unavailable", "This node is no member of a cluster, and knows no replicas. Ask a member.")
-    held = await visit.service.backend.versions(choice.key, choice.timeout_s) if choice.versions else None
+    versions = await context.service.backend.versions(params.key, params.timeout_s) if params.versions else None
     topology = view.topology  # as it is after the wait, like the members
-    partition = partition_of(choice.key, topology.partitions)
+    partition = partition_of(params.key, topology.partitions)
     return json_response(
         {
-            "key": choice.key.decode(),
+            "key": params.key.decode(),
             "partition": partition,
             "epoch": topology.epoch,
             "n": topology.n,
             "primary": view.primary(partition),
-            "replicas": [_replica(view, node_id, held) for node_id in topology.replica_ids[partition]],
+            "replicas": [_describe_replica(view, node_id, versions) for node_id in topology.replica_ids[partition]],
         }
     )
 
 
-def _replica(view: ClusterView, node_id: int, held: Mapping[str, int | Unreachable | None] | None) -> dict[str, Any]:
+def _describe_replica(
+    view: ClusterView, node_id: int, versions: Mapping[str, int | Unreachable | None] | None
+) -> dict[str, Any]:
     member = next(member for member in view.members if member.node_id == node_id)
-    shown: dict[str, Any] = {"name": member.name, "zone": member.zone, "state": member.state}
-    if held is not None:
-        version = held.get(member.name, "unreachable")
-        shown["version"] = version_text(version) if isinstance(version, int) else version
-    return shown
+    fields: dict[str, Any] = {"name": member.name, "zone": member.zone, "state": member.state}
+    if versions is not None:
+        version = versions.get(member.name, "unreachable")
+        fields["version"] = version_text(version) if isinstance(version, int) else version
+    return fields
 
 
-async def repair(visit: RequestContext) -> Response:
+async def repair(context: RequestContext) -> Response:
     """POST /v1/repair: what nodes do by themselves, done by hand."""
-    choice = visit.params
-    topology = visit.service.view.topology
-    if choice.partition > (last := topology.partitions - 1):
+    params = context.params
+    topology = context.service.view.topology
+    if params.partition > (last := topology.partitions - 1):
         detail = f"Parameter 'partition': there is none of that number; they go from 0 to {last}."
         raise Problem("bad-parameter", detail, parameter="partition", limit=last)
-    report = await visit.service.backend.repair(choice.partition, choice.timeout_s)
+    report = await context.service.backend.repair(params.partition, params.timeout_s)
     if isinstance(report, str):
         detail = f"The partition's replicas were not compared: {report}. Nothing is lost by that; try again later."
         raise Problem("quorum-unavailable", detail, outcome="none")
-    members = (*topology.members, *visit.service.view.topology.members)  # they may have changed meanwhile
+    members = (*topology.members, *context.service.view.topology.members)  # they may have changed meanwhile
     names = {member.node_id: member.name for member in members}
-    told = {"partition": choice.partition, "node": names[report.node_id]} | asdict(report)
-    del told["node_id"]
+    fields = {"partition": params.partition, "node": names[report.node_id]} | asdict(report)
+    del fields["node_id"]
     return json_response(
-        told | {"unreachable": sorted(names.get(node_id, f"slot {node_id}") for node_id in report.unreachable)}
+        fields | {"unreachable": sorted(names.get(node_id, f"slot {node_id}") for node_id in report.unreachable)}
     )
 
 
-def _report(good: str, reasons: Sequence[str]) -> Response:
-    return json_response({"status": f"not {good}" if reasons else good, "reasons": reasons}, 503 if reasons else 200)
+def _health_response(healthy_status: str, reasons: Sequence[str]) -> Response:
+    return json_response(
+        {"status": f"not {healthy_status}" if reasons else healthy_status, "reasons": reasons}, 503 if reasons else 200
+    )

@@ -26,77 +26,87 @@ from kvstore.server.http.responses.response import Failure, Problem, Response, f
 BODY_BYTES_MAX = 16_384
 GRANTS_MAX = 32
 """A listing asks for each prefix by itself."""
-MADE_UNKNOWN = "The token may have been made, but nobody was told it: revoke its name, and make it anew."
-REVOKED_UNKNOWN = "It may still be valid: revoke it again, until that succeeds or there is none."
+CREATE_UNKNOWN = "The token may have been made, but nobody was told it: revoke its name, and make it anew."
+REVOKE_UNKNOWN = "It may still be valid: revoke it again, until that succeeds or there is none."
 _NAME = re.compile("[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 
 
-class _Wanted(Struct, forbid_unknown_fields=True):
+class NewTokenBody(Struct, forbid_unknown_fields=True):
     name: str
     allow: Annotated[tuple[str, ...], Meta(max_length=GRANTS_MAX)] = ()
     expires: str | None = None
 
 
-async def create(visit: RequestContext) -> Response:
+async def create(context: RequestContext) -> Response:
     """POST: the only answer that has the token itself."""
-    wanted = await visit.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, _Wanted))
-    name = _checked(wanted.name)
-    caller = visit.caller
-    access = visit.service.access
+    new = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, NewTokenBody))
+    name = _validate_name(new.name)
+    caller = context.caller
+    access = context.service.access
     try:
-        grants = tuple(dict.fromkeys(map(Grant.parse, wanted.allow)))
-    except ValueError as wrong:
-        raise bad("allow", str(wrong)) from None
-    visit.audit_entries = [{"name": name, "allow": list(map(str, grants))}]
-    if access is not None and (beyond := _beyond(caller, grants)) is not None:
-        raise access.permission_denied(caller, Grant(Right.ADMIN, beyond.prefix))
+        grants = tuple(dict.fromkeys(map(Grant.parse, new.allow)))
+    except ValueError as error:
+        raise bad("allow", str(error)) from None
+    context.audit_entries = [{"name": name, "allow": list(map(str, grants))}]
+    if access is not None and (unmanaged := _first_unmanaged_grant(caller, grants)) is not None:
+        raise access.permission_denied(caller, Grant(Right.ADMIN, unmanaged.prefix))
     secret = tokens.new_secret()
-    now_ms = visit.service.wall_ms()
-    ends = (caller.expires_ms, None if wanted.expires is None else now_ms + _lifetime_ms(wanted.expires))
-    token = Token(name, tokens.digest_of(secret), grants, now_ms, caller.name, min(filter(None, ends), default=None))
-    with _table(visit, "changed", MADE_UNKNOWN) as register:
-        await tokens.add(register, token, visit.params.timeout_s)
-    return json_response(_shown(token, now_ms) | {"token": secret}, 201)
+    now_ms = context.service.wall_ms()
+    expiries = (caller.expires_ms, None if new.expires is None else now_ms + _lifetime_ms(new.expires))
+    token = Token(
+        name, tokens.digest_of(secret), grants, now_ms, caller.name, min(filter(None, expiries), default=None)
+    )
+    with _token_table(context, "changed", CREATE_UNKNOWN) as register:
+        await tokens.add(register, token, context.params.timeout_s)
+    return json_response(_describe_token(token, now_ms) | {"token": secret}, 201)
 
 
-async def list_all(visit: RequestContext) -> Response:
+async def list_all(context: RequestContext) -> Response:
     """GET and HEAD: those that who asks could have made."""
-    with _table(visit, "read") as register:
-        rows = sorted(tokens.decode(await register.read(visit.params.timeout_s)), key=lambda row: row.name)
-    now_ms = visit.service.wall_ms()
-    return json_response({"tokens": [_shown(row, now_ms) for row in rows if not _beyond(visit.caller, row.grants)]})
-
-
-async def revoke(visit: RequestContext) -> Response:
-    """DELETE. The node that answers refuses the token from then on."""
-    name = _checked(visit.name)
-    service = visit.service
-    await visit.read_body(0)
-    with _table(visit, "changed", REVOKED_UNKNOWN) as register:
-        gone = await tokens.remove(
-            register, lambda row: row.name == name and not _beyond(visit.caller, row.grants), visit.params.timeout_s
-        )
-    if gone is None:
-        raise Problem("not-found", "No token has that name, among those that `kvstore token list` shows you.")
-    if service.access is not None:
-        await service.access.keyring.next_reading()
-    return json_response(_shown(gone, service.wall_ms()))
-
-
-async def whoami(visit: RequestContext) -> Response:
-    """GET and HEAD."""
-    name, rights, ends_ms = visit.caller
+    with _token_table(context, "read") as register:
+        rows = sorted(tokens.decode(await register.read(context.params.timeout_s)), key=lambda row: row.name)
+    now_ms = context.service.wall_ms()
     return json_response(
-        {"name": name, "allow": [*map(str, rights.grants)], "expires_at": ends_ms and rfc3339(ends_ms)}
+        {
+            "tokens": [
+                _describe_token(row, now_ms) for row in rows if not _first_unmanaged_grant(context.caller, row.grants)
+            ]
+        }
     )
 
 
-def _beyond(caller: Caller, grants: tuple[Grant, ...]) -> Grant | None:
+async def revoke(context: RequestContext) -> Response:
+    """DELETE. The node that answers refuses the token from then on."""
+    name = _validate_name(context.name)
+    service = context.service
+    await context.read_body(0)
+    with _token_table(context, "changed", REVOKE_UNKNOWN) as register:
+        revoked = await tokens.remove(
+            register,
+            lambda row: row.name == name and not _first_unmanaged_grant(context.caller, row.grants),
+            context.params.timeout_s,
+        )
+    if revoked is None:
+        raise Problem("not-found", "No token has that name, among those that `kvstore token list` shows you.")
+    if service.access is not None:
+        await service.access.keyring.next_reading()
+    return json_response(_describe_token(revoked, service.wall_ms()))
+
+
+async def whoami(context: RequestContext) -> Response:
+    """GET and HEAD."""
+    name, rights, expires_ms = context.caller
+    return json_response(
+        {"name": name, "allow": [*map(str, rights.grants)], "expires_at": expires_ms and rfc3339(expires_ms)}
+    )
+
+
+def _first_unmanaged_grant(caller: Caller, grants: tuple[Grant, ...]) -> Grant | None:
     """The first that is not his to give or take. A token without any, such as a monitor's, is the whole cluster's."""
-    return next((one for one in grants or (Grant(Right.ADMIN, ""),) if not caller.rights.administer(one)), None)
+    return next((grant for grant in grants or (Grant(Right.ADMIN, ""),) if not caller.rights.administer(grant)), None)
 
 
-def _checked(name: str) -> str:
+def _validate_name(name: str) -> str:
     """A wrong one is not repeated: it may be the token itself."""
     if name == tokens.ROOT:
         raise bad("name", "root is the token of --root-token-file; to change it, replace that file on every node")
@@ -113,14 +123,14 @@ def _lifetime_ms(text: str) -> int:
 
 
 @contextmanager
-def _table(visit: RequestContext, done: str, unknown: str = "") -> Iterator[Register]:
+def _token_table(context: RequestContext, verb: str, advice: str = "") -> Iterator[Register]:
     try:
-        yield visit.service.backend.register(TOKENS_KEY)
+        yield context.service.backend.register(TOKENS_KEY)
     except RegisterError as error:
-        raise failure_problem(cast(Failure, error.reason), done, unknown_advice=unknown) from None
+        raise failure_problem(cast(Failure, error.reason), verb, unknown_advice=advice) from None
 
 
-def _shown(token: Token, now_ms: int) -> dict[str, object]:
+def _describe_token(token: Token, now_ms: int) -> dict[str, object]:
     return {
         "name": token.name,
         "allow": list(map(str, token.grants)),

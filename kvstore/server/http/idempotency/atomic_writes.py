@@ -25,45 +25,50 @@ Edits = Sequence[tuple[bytes, AtomicOperation]]
 
 
 def fingerprints_of_write(
-    visit: RequestContext, key: bytes, edit: AtomicOperation, headers: Preconditions | None
+    context: RequestContext, key: bytes, edit: AtomicOperation, headers: Preconditions | None
 ) -> Fingerprints | None:
     """Fingerprint a single-key write; return None if it has no idempotency key."""
     conditions = None if headers is None else (headers.match, headers.unmodified_since_s, headers.none_match)
-    return _fingerprints(visit, [(key, edit)], conditions, partial(legacy.cluster_write, key, edit, conditions))
+    return _fingerprints(context, [(key, edit)], conditions, partial(legacy.cluster_write, key, edit, conditions))
 
 
-def fingerprints_of_transaction(visit: RequestContext, edits: Edits) -> Fingerprints | None:
+def fingerprints_of_transaction(context: RequestContext, edits: Edits) -> Fingerprints | None:
     """Fingerprint a transaction; return None if it has no idempotency key."""
-    return _fingerprints(visit, edits, None, partial(legacy.cluster_transaction, edits))
+    return _fingerprints(context, edits, None, partial(legacy.cluster_transaction, edits))
 
 
 def _fingerprints(
-    visit: RequestContext, edits: Edits, conditions: legacy.Preconditions | None, at_limit: Callable[[int], bytes]
+    context: RequestContext, edits: Edits, conditions: legacy.Preconditions | None, at_limit: Callable[[int], bytes]
 ) -> Fingerprints | None:
-    if not batches.has_key(visit):
+    if not batches.has_key(context):
         return None
-    own = at_limit(visit.service.value_bytes_max)
+    legacy_fingerprint = at_limit(context.service.value_bytes_max)
     limits = legacy.value_limits(edits)
     return Fingerprints(
-        atomic_write_fingerprint(edits, conditions), own, lambda: map(at_limit, limits), is_exhaustive=not limits
+        atomic_write_fingerprint(edits, conditions),
+        legacy_fingerprint,
+        lambda: map(at_limit, limits),
+        is_exhaustive=not limits,
     )
 
 
-async def read(visit: RequestContext, first_key: bytes) -> NameReused:
+async def read(context: RequestContext, first_key: bytes) -> NameReused:
     """Read the verdict without locking any key. Raises NoRecord or Unreadable."""
-    found = await read_record(visit, batches.once_of(visit).register(first_key, visit.service.view.topology.partitions))
+    found = await read_record(
+        context, batches.idempotency_key_of(context).register(first_key, context.service.view.topology.partitions)
+    )
     if (verdict := txn_record_of(found.record).outcome) is None:  # the register lists only aborted attempts
         raise NoRecord
-    visit.has_idempotency_record = True
+    context.has_idempotency_record = True
     return NameReused(verdict, found.replicas)
 
 
-def replay(visit: RequestContext, found: NameReused, request: Fingerprints, edit_count: int) -> Ended:
+def replay(context: RequestContext, found: NameReused, fingerprints: Fingerprints, edit_count: int) -> Ended:
     """Return the recorded outcome if the verdict belongs to this request. Raises Problem otherwise."""
     verdict = found.verdict
     answer = found.verdict.result
-    visit.has_idempotency_record = visit.is_fingerprint_compared = True
-    match = request.match(verdict.versioned_fingerprint, verdict.fingerprint)
+    context.has_idempotency_record = context.is_fingerprint_compared = True
+    match = fingerprints.match(verdict.versioned_fingerprint, verdict.fingerprint)
     if match is FingerprintMatch.SAME:
         return Ended(answer, found.replicas, is_replay=True)
     if match is FingerprintMatch.UNSURE and isinstance(answer, TxnApplied) and len(answer.results) == edit_count:

@@ -31,61 +31,63 @@ from kvstore.cluster.transactions.outcomes import Once
 from kvstore.errors import KvstoreError
 from kvstore.server.http.access.authorization import secret_from_authorization
 from kvstore.server.http.backend import MemberState, await_outcome
-from kvstore.server.http.idempotency.replays import Serve, read_record
+from kvstore.server.http.idempotency.replays import Handler, read_record
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY, IF_ABSENT
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.response import REPLAYED, Problem, Response, failure_problem, idempotency_key_reused
 from kvstore.storage.request_log import RequestId
 
-ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
-KEPT = " This answer is kept for its idempotency key: to have the request run again, give it another."
-LOOK_S = 0.05
-INSIST_S = 0.25
+RETRY_WITH_SAME_KEY = (
+    "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
+)
+RESPONSE_IS_RECORDED = " This answer is kept for its idempotency key: to have the request run again, give it another."
+POLL_INTERVAL_S = 0.05
+FINISH_RETRY_S = 0.25
 """Between two looks at a note, and between two tries to end one."""
 _KEY = re.compile("[ -~]{1,255}")
-_WORTH_ANOTHER_TRY = (401, 503, 507)
+_RETRYABLE_STATUSES = (401, 503, 507)
 _NO_FINGERPRINTS = Fingerprints(b"", b"")
 
 
-def has_key(visit: RequestContext) -> bool:
+def has_key(context: RequestContext) -> bool:
     """Return whether the request has an idempotency key, or says that it has one."""
-    return IDEMPOTENCY_KEY in visit.request.headers or bool(visit.params.idempotency)
+    return IDEMPOTENCY_KEY in context.request.headers or bool(context.params.idempotency)
 
 
-def once_of(visit: RequestContext, request: Fingerprints = _NO_FINGERPRINTS) -> Once:
+def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO_FINGERPRINTS) -> Once:
     """Identify a request that has an idempotency key. Each token has its own keys. Raises BadRequest."""
-    keys = visit.request.headers.getall(IDEMPOTENCY_KEY, ())
+    keys = context.request.headers.getall(IDEMPOTENCY_KEY, ())
     if len(keys) != 1 or not _KEY.fullmatch(key := keys[0].strip('"')):
         raise bad(IDEMPOTENCY_KEY, "give one, of 1 to 255 ASCII characters, such as a UUID")
-    is_unique = visit.params.idempotency == "auto" or key.startswith(RANDOM_KEY)
+    is_unique = context.params.idempotency == "auto" or key.startswith(RANDOM_KEY)
     # By the token as it is sent, not by its name: nodes that don't ask for tokens yet must come to the same.
-    secret = secret_from_authorization(visit.request.headers.get("Authorization", ""))
-    if visit.request.raw_path.startswith(GETSET) and request_ids.parse(key, 0) is not None:
+    secret = secret_from_authorization(context.request.headers.get("Authorization", ""))
+    if context.request.raw_path.startswith(GETSET) and request_ids.parse(key, 0) is not None:
         secret = ""  # A request id does not depend on the token, so its retry may come with a renewed one.
     name = msgpack.encode((key, secret))
-    return Once(name, request.legacy, is_unique, request.versioned)
+    return Once(name, fingerprints.legacy, is_unique, fingerprints.versioned)
 
 
-def request_id_of(visit: RequestContext, operation: bytes, value: bytes | None = None) -> RequestId | None:
+def request_id_of(context: RequestContext, operation: bytes, value: bytes | None = None) -> RequestId | None:
     """Return the request id of a single-key write whose Idempotency-Key is one. Raises BadRequest.
 
     Such a write is strong, and its result is kept in the key's own request log instead of an idempotency record.
     """
-    key = visit.request.headers.get(IDEMPOTENCY_KEY, "").strip('"')
-    if (request := request_ids.parse(key, zlib.crc32(value or b"", zlib.crc32(operation)))) is None:
+    key = context.request.headers.get(IDEMPOTENCY_KEY, "").strip('"')
+    if (request_id := request_ids.parse(key, zlib.crc32(value or b"", zlib.crc32(operation)))) is None:
         return None
-    view = visit.service.view
-    if visit.params.level is not Level.STRONG:
-        refuse_weak_auto(visit)
-        visit.params = visit.params.at_strong_level(view.topology.majority)
+    view = context.service.view
+    if context.params.level is not Level.STRONG:
+        reject_weak_automatic_key(context)
+        context.params = context.params.at_strong_level(view.topology.majority)
     if not view.supports_request_ids():
         raise bad("idempotency", "a member runs an older release, which has no request logs; use another key")
-    return request
+    return request_id
 
 
-def refuse_weak_auto(visit: RequestContext) -> None:
+def reject_weak_automatic_key(context: RequestContext) -> None:
     """To be remembered takes a majority, which nobody has asked for there. Raises BadRequest."""
-    if visit.params.idempotency in ("auto", request_ids.LOGGED) and visit.params.level is not Level.STRONG:
+    if context.params.idempotency in ("auto", request_ids.LOGGED) and context.params.level is not Level.STRONG:
         raise bad("idempotency", "only strong writes are remembered; send it without")
 
 
@@ -94,156 +96,169 @@ def _still_running() -> Problem:
     return Problem("outcome-unknown", detail, outcome="unknown")
 
 
-class _Note(Struct, array_like=True):
+class _ResponseRecord(Struct, array_like=True):
     """What is kept of a request; without a status while it runs."""
 
     fingerprint: bytes
-    run: bytes
+    run_id: bytes
     """Eight bytes that who runs it has drawn by chance, and then his slot in two, unless he is of an older version."""
     status: int = 0
     headers: str = ""
-    packed_body: bytes = b""
+    compressed_body: bytes = b""
     versioned_fingerprint: bytes = b""
     """Empty in a note of an older release, which compares only `fingerprint` and ignores this field."""
 
 
-def remembered(serve: Serve, body_bytes_max: int) -> Serve:
+def idempotent(serve: Handler, body_bytes_max: int) -> Handler:
     """The same, at most once for each Idempotency-Key."""
 
-    async def serve_once(visit: RequestContext) -> Response:
-        if not has_key(visit) or visit.request.method in ("GET", "HEAD"):
-            return await serve(visit)
-        visit.body = await visit.read_body(body_bytes_max)
-        refuse_weak_auto(visit)
-        memory = _Memory(visit, _fingerprints_of(visit, visit.body))
-        if visit.is_replay_only:
-            return await memory.replay()
-        if visit.request.raw_path.startswith(BATCH):  # only a batch records a large response, which a retry loads
-            await visit.service.budget.reserve_key(visit, memory.key)
-        return await memory.claim() or await memory.keep(serve)
+    async def serve_once(context: RequestContext) -> Response:
+        if not has_key(context) or context.request.method in ("GET", "HEAD"):
+            return await serve(context)
+        context.body = await context.read_body(body_bytes_max)
+        reject_weak_automatic_key(context)
+        run = _IdempotentRun(context, _fingerprints_of(context, context.body))
+        if context.is_replay_only:
+            return await run.replay()
+        if context.request.raw_path.startswith(BATCH):  # only a batch records a large response, which a retry loads
+            await context.service.budget.reserve_key(context, run.key)
+        return await run.claim() or await run.run_and_record(serve)
 
     return serve_once
 
 
-def _fingerprints_of(visit: RequestContext, body: bytes) -> Fingerprints:
-    head = visit.request
-    choice = visit.params
-    path = head.raw_path.partition("?")[0]
-    page = (choice.prefix, choice.after, choice.limit, choice.all) if path == LISTING else None
-    request = legacy.HttpRequest(head.method, path, head.headers.get("KV-Lock-Token"), page, body)
+def _fingerprints_of(context: RequestContext, body: bytes) -> Fingerprints:
+    http = context.request
+    params = context.params
+    path = http.raw_path.partition("?")[0]
+    page = (params.prefix, params.after, params.limit, params.all) if path == LISTING else None
+    request = legacy.HttpRequest(http.method, path, http.headers.get("KV-Lock-Token"), page, body)
     at_level = partial(legacy.cluster_request, request)
     return Fingerprints(
-        http_request_fingerprint(request), at_level(choice.level.value), lambda: map(at_level, legacy.LEVELS)
+        http_request_fingerprint(request), at_level(params.level.value), lambda: map(at_level, legacy.LEVELS)
     )
 
 
-class _Memory:
+class _IdempotentRun:
     """The note of one request."""
 
-    def __init__(self, visit: RequestContext, request: Fingerprints) -> None:
-        self._visit = visit
-        self._request = request
-        self._backend = visit.service.backend
-        self.key = REGISTER_PREFIX + b"answer/" + blake2b(once_of(visit).name, digest_size=16).hexdigest().encode()
-        visit.traced_keys = (self.key,)
-        run = secrets.token_bytes(8) + b"".join(self._node_ids("self"))
-        self._running = _Note(request.legacy, run, versioned_fingerprint=request.versioned)
-        self._terms = Level.STRONG, visit.service.view.topology.majority, visit.params.timeout_s
+    def __init__(self, context: RequestContext, fingerprints: Fingerprints) -> None:
+        self._context = context
+        self._fingerprints = fingerprints
+        self._backend = context.service.backend
+        self.key = (
+            REGISTER_PREFIX
+            + b"answer/"
+            + blake2b(idempotency_key_of(context).name, digest_size=16).hexdigest().encode()
+        )
+        context.traced_keys = (self.key,)
+        run_id = secrets.token_bytes(8) + b"".join(self._node_ids("self"))
+        self._running = _ResponseRecord(fingerprints.legacy, run_id, versioned_fingerprint=fingerprints.versioned)
+        self._quorum_options = Level.STRONG, context.service.view.topology.majority, context.params.timeout_s
 
     async def replay(self) -> Response:
         """Return the first response without claiming the key. Raises Problem, NoRecord or Unreadable."""
-        record = (await read_record(self._visit, self.key)).record
+        record = (await read_record(self._context, self.key)).record
         assert record is not None
-        self._visit.has_idempotency_record = self._visit.is_fingerprint_compared = True
-        if (answer := self._response_in(msgpack.decode(record.value or b"", type=_Note))) is None:
+        self._context.has_idempotency_record = self._context.is_fingerprint_compared = True
+        if (response := self._response_in(msgpack.decode(record.value or b"", type=_ResponseRecord))) is None:
             raise _still_running()
-        return answer
+        return response
 
-    def _response_in(self, note: _Note) -> Response | None:
+    def _response_in(self, entry: _ResponseRecord) -> Response | None:
         """Return the recorded response, or None while the first request runs. Raises Problem for another request."""
-        if self._request.match(note.versioned_fingerprint, note.fingerprint) is not FingerprintMatch.SAME:
+        if self._fingerprints.match(entry.versioned_fingerprint, entry.fingerprint) is not FingerprintMatch.SAME:
             raise idempotency_key_reused()
         return (
-            Response(note.status, note.headers + REPLAYED, zlib.decompress(note.packed_body)) if note.status else None
+            Response(entry.status, entry.headers + REPLAYED, zlib.decompress(entry.compressed_body))
+            if entry.status
+            else None
         )
 
     async def claim(self) -> Response | None:
         """The first answer; None where this request is the first. Raises Problem."""
-        visit = self._visit
+        context = self._context
         running = self._running
         while isinstance(claimed := await self._write(running, IF_ABSENT), requests.Conflict):
-            gone = self._node_ids("down")
-            note = (await self._read())[0] or running
-            if (answer := self._response_in(note)) is not None:
-                return answer
-            visit.has_waited = True
-            if note.run[8:] in gone:
+            down_nodes = self._node_ids("down")
+            entry = (await self._read())[0] or running
+            if (response := self._response_in(entry)) is not None:
+                return response
+            context.has_waited = True
+            if entry.run_id[8:] in down_nodes:
                 detail = (
                     "The node that ran the first request with this Idempotency-Key is out of reach. It may be applied, "
                     "in part or whole: read before you repeat it under another key."
                 )
                 raise Problem("outcome-unknown", detail, outcome="unknown", interrupted=True)
-            if asyncio.get_running_loop().time() > visit.started_s + visit.params.timeout_s:
+            if asyncio.get_running_loop().time() > context.started_s + context.params.timeout_s:
                 raise _still_running()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         if isinstance(claimed, requests.Unknown):  # of the note: the request itself was not begun
-            self._end(None, None)
+            self._finish(None, None)
             claimed = requests.ReplicasUnavailable(claimed.needed, claimed.got, claimed.replicas)
         if not isinstance(claimed, requests.WriteOk):
-            if visit.params.idempotency == "auto" and not isinstance(claimed, requests.NodeOverloaded):
+            if context.params.idempotency == "auto" and not isinstance(claimed, requests.NodeOverloaded):
                 raise bad("idempotency", "it can't be remembered now, while its keys may be in reach; send it without")
             raise failure_problem(claimed, "changed")
         self._claimed = requests.Condition(requests.ConditionKind.IF_VERSION, claimed.version)
         return None
 
-    async def keep(self, serve: Serve) -> Response:
+    async def run_and_record(self, serve: Handler) -> Response:
         """Runs it."""
         has_timed_out = False
         try:
-            answer = await serve(self._visit)
-        except KvstoreError as refusal:
-            has_timed_out = refusal.code == "timeout"  # of a read, before anything was changed
-            if refusal.code == "outcome-unknown":
-                refusal.detail += KEPT
-            answer = self._visit.error_response(refusal)
+            response = await serve(self._context)
+        except KvstoreError as error:
+            has_timed_out = error.code == "timeout"  # of a read, before anything was changed
+            if error.code == "outcome-unknown":
+                error.detail += RESPONSE_IS_RECORDED
+            response = self._context.error_response(error)
         except ConnectionError:  # its client has gone, and what was granted is given back
-            self._end(None, self._claimed)
+            self._finish(None, self._claimed)
             raise
-        note = replace(
-            self._running, status=answer.status, headers=answer.headers, packed_body=zlib.compress(answer.body, 1)
+        entry = replace(
+            self._running,
+            status=response.status,
+            headers=response.headers,
+            compressed_body=zlib.compress(response.body, 1),
         )
-        ending = self._end(None if has_timed_out or answer.status in _WORTH_ANOTHER_TRY else note, self._claimed)
-        await asyncio.wait([ending], timeout=self._visit.params.timeout_s)
-        return answer
+        finishing = self._finish(
+            None if has_timed_out or response.status in _RETRYABLE_STATUSES else entry, self._claimed
+        )
+        await asyncio.wait([finishing], timeout=self._context.params.timeout_s)
+        return response
 
-    def _end(self, note: _Note | None, condition: requests.Condition | None) -> asyncio.Task[None]:
+    def _finish(self, entry: _ResponseRecord | None, condition: requests.Condition | None) -> asyncio.Task[None]:
         """Puts that in the place of our running note, however long it takes: until then repetitions learn nothing."""
 
         async def insist(condition: requests.Condition | None) -> None:
             now_s = asyncio.get_running_loop().time
             until_s = now_s() + OUTCOME_RETENTION_MS / 1000
-            while condition is None or not isinstance(await self._write(note, condition), requests.WriteOk):
-                await asyncio.sleep(INSIST_S)
+            while condition is None or not isinstance(await self._write(entry, condition), requests.WriteOk):
+                await asyncio.sleep(FINISH_RETRY_S)
                 found, condition = await self._read()
                 if found not in (None, self._running) or now_s() > until_s:
                     return
 
-        return self._visit.service.tasks.spawn(insist(condition), "note an answer")
+        return self._context.service.tasks.spawn(insist(condition), "note an answer")
 
     def _node_ids(self, state: MemberState) -> list[bytes]:
-        return [one.node_id.to_bytes(2) for one in self._visit.service.view.members if one.state == state]
+        return [member.node_id.to_bytes(2) for member in self._context.service.view.members if member.state == state]
 
-    async def _read(self) -> tuple[_Note | None, requests.Condition | None]:
+    async def _read(self) -> tuple[_ResponseRecord | None, requests.Condition | None]:
         """The note, and the condition that it is still so; no condition where it can't be read."""
-        found = await await_outcome(self._backend.begin_read, requests.ReadRequest(self.key, *self._terms))
+        found = await await_outcome(self._backend.begin_read, requests.ReadRequest(self.key, *self._quorum_options))
         if not isinstance(found, requests.ReadOk):
             return None, None
         if found.record is None or found.record.value is None:
             return None, IF_ABSENT
-        still = requests.Condition(requests.ConditionKind.IF_VERSION, found.record.version)
-        return msgpack.decode(found.record.value, type=_Note), still
+        unchanged = requests.Condition(requests.ConditionKind.IF_VERSION, found.record.version)
+        return msgpack.decode(found.record.value, type=_ResponseRecord), unchanged
 
-    async def _write(self, note: _Note | None, condition: requests.Condition) -> Any:
-        value, kind = (None, "") if note is None else (msgpack.encode(note), TXN_RECORD_TYPE)
-        write = requests.WriteRequest(self.key, value, kind, *self._terms, condition, OUTCOME_RETENTION_MS)
+    async def _write(self, entry: _ResponseRecord | None, condition: requests.Condition) -> Any:
+        value, content_type = (None, "") if entry is None else (msgpack.encode(entry), TXN_RECORD_TYPE)
+        write = requests.WriteRequest(
+            self.key, value, content_type, *self._quorum_options, condition, OUTCOME_RETENTION_MS
+        )
         return await await_outcome(self._backend.begin_write, write)

@@ -58,7 +58,7 @@ async def turns(count: int) -> None:
 
 
 async def test_no_more_are_under_way_than_fit_side_by_side(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "SIDE_BY_SIDE", 3)
+    monkeypatch.setattr(batch, "IN_FLIGHT_MAX", 3)
     gates = [asyncio.Event() for _ in range(8)]
     write = node.backend.write
     highest = 0
@@ -98,7 +98,7 @@ async def test_no_more_are_under_way_than_fit_side_by_side(node: Node, monkeypat
 
 async def test_what_ends_at_once_leaves_others_their_turn(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A thousand reads of what is in memory would else hold up every other request."""
-    monkeypatch.setattr(batch, "SIDE_BY_SIDE", 5)
+    monkeypatch.setattr(batch, "IN_FLIGHT_MAX", 5)
     running = run_of(node, *({"op": "get", "key": str(number % 20)} for number in range(50)))
     seen = [0]
     while not running.done():
@@ -119,7 +119,7 @@ async def test_operations_make_no_task(node: Node) -> None:
 
 
 async def test_what_has_to_wait_for_room_has_less_time_left(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "SIDE_BY_SIDE", 2)
+    monkeypatch.setattr(batch, "IN_FLIGHT_MAX", 2)
     node.backend.gate = asyncio.Event()
     running = run_of(node, put("a"), put("b"), put("c"), put("d", fence="lock=1"), timeout_s=60.0)
     await node.backend.arrived(2)
@@ -132,7 +132,7 @@ async def test_what_has_to_wait_for_room_has_less_time_left(node: Node, monkeypa
 
 
 async def test_what_has_found_no_room_by_the_deadline_is_not_begun(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "SIDE_BY_SIDE", 2)
+    monkeypatch.setattr(batch, "IN_FLIGHT_MAX", 2)
     node.backend.gate = asyncio.Event()
     gets = [{"op": "get", "key": f"k{number}"} for number in range(10)]
     running = run_of(node, put("a"), put("b"), put("c", fence="lock=1"), *gets, put("a"), timeout_s=0.1)
@@ -295,7 +295,7 @@ async def test_the_last_outcome_of_a_batch_that_is_cancelled_does_no_harm(
 async def test_a_batch_that_is_cancelled_between_two_turns_begins_no_more(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batch, "SIDE_BY_SIDE", 2)
+    monkeypatch.setattr(batch, "IN_FLIGHT_MAX", 2)
     running = run_of(node, *({"op": "get", "key": str(number)} for number in range(10)))
     await node.backend.arrived(2)
     so_far = len(node.backend.seen)

@@ -14,8 +14,8 @@ import pytest
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks.state import NAME_BYTES_MAX, OWNER_BYTES_MAX, PERMITS_MAX
-from kvstore.server.http.handlers.reference import Node as Document
-from kvstore.server.http.handlers.reference import describe
+from kvstore.server.http.handlers.reference import JsonObject as Document
+from kvstore.server.http.handlers.reference import build_document
 from kvstore.server.http.parsing.parameters import LIST_LIMIT
 from tests.integration.kvstore.server.http.conftest import Node
 from tests.support.cluster_harness import ClusterHarness
@@ -58,7 +58,7 @@ async def test_others_are_told_in_short(node: Node) -> None:
 
 def described() -> Document:
     paths = {"/v1/kv": ("GET",), "/v1/kv/{key}": ("GET",), "/v1/locks": ("GET",), "/v1/locks/{name}": ("POST",)}
-    return describe(paths, 1 << 20, 3, 64)
+    return build_document(paths, 1 << 20, 3, 64)
 
 
 def test_limits_are_those_of_the_code() -> None:
