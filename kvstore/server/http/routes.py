@@ -53,10 +53,10 @@ from kvstore.server.http.handlers.batch import post_batch
 from kvstore.server.http.handlers.calls import begin_calls, post_calls
 from kvstore.server.http.handlers.kv import KeyHandlers, list_keys
 from kvstore.server.http.handlers.locks import Handler, with_metrics
-from kvstore.server.http.handlers.reference import ReferenceHandlers
+from kvstore.server.http.handlers.reference.handler import ReferenceHandlers
 from kvstore.server.http.handlers.txn import post_txn
 from kvstore.server.http.handlers.watch import WatchStreams
-from kvstore.server.http.idempotency.batches import idempotent
+from kvstore.server.http.idempotency.recorded_responses import idempotent
 from kvstore.server.http.idempotency.replays import replaying
 from kvstore.server.http.parsing.bodies import (
     VOTE_BODY_BYTES_MAX,

@@ -11,7 +11,7 @@ from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends.engines.idempotency import _StoredRecord
 from kvstore.backends.file import idempotency
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.server.http.idempotency.batches import _ResponseRecord
+from kvstore.server.http.idempotency.recorded_responses import _ResponseRecord
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import RegisterRow

@@ -33,7 +33,7 @@ from kvstore.server.auth.rights import Right
 from kvstore.server.http.access.authorization import Page, fetch_permitted_page
 from kvstore.server.http.access.guard import cors_headers
 from kvstore.server.http.handlers import atomic_operations
-from kvstore.server.http.idempotency import batches
+from kvstore.server.http.idempotency import recorded_responses
 from kvstore.server.http.parsing.bodies import (
     Headers,
     content_type_to_store,
@@ -195,7 +195,7 @@ class KeyHandlers:
         has_key = bool(params.idempotency) or IDEMPOTENCY_KEY in context.request.headers
         request_id = None
         if has_key and not params.keep_ttl and preconditions is None:
-            request_id = batches.request_id_of(context, b"delete" if value is None else b"put", value)
+            request_id = recorded_responses.request_id_of(context, b"delete" if value is None else b"put", value)
             params = context.params
         if params.keep_ttl or (has_key and request_id is None):
             context.body = value or b""

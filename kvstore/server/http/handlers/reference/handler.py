@@ -291,8 +291,8 @@ def _markdown(block: Block) -> str:
             return block
 
 
-STYLE = resources.files(__package__).joinpath("reference.css").read_text("utf-8")
-PAGE = resources.files(__package__).joinpath("reference.html").read_text("utf-8")
+STYLE = resources.files(__package__).joinpath("page.css").read_text("utf-8")
+PAGE = resources.files(__package__).joinpath("page.html").read_text("utf-8")
 """Names of nodes and clusters are of a-z, 0-9, '.' and '-', so they need no escape."""
 POLICY = (
     f"default-src 'none'; style-src 'sha256-{b64encode(sha256(STYLE.encode()).digest()).decode()}'; "
