@@ -51,7 +51,8 @@ from kvstore.server.http.handlers import (
 )
 from kvstore.server.http.handlers.batch import post_batch
 from kvstore.server.http.handlers.calls import begin_calls, post_calls
-from kvstore.server.http.handlers.kv import KeyHandlers, list_keys
+from kvstore.server.http.handlers.kv import KeyHandlers
+from kvstore.server.http.handlers.listing import list_keys
 from kvstore.server.http.handlers.locks import Handler, with_metrics
 from kvstore.server.http.handlers.reference.handler import ReferenceHandlers
 from kvstore.server.http.handlers.txn import post_txn

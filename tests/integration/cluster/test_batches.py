@@ -41,8 +41,9 @@ from kvstore.cluster.protocol.messages import (
     has_more,
 )
 from kvstore.server.auth.keyring import ANYBODY
-from kvstore.server.http.handlers import batch
-from kvstore.server.http.handlers.batch import BatchRun, parse_batch
+from kvstore.server.http.handlers import batch_run
+from kvstore.server.http.handlers.batch_parsing import parse_batch
+from kvstore.server.http.handlers.batch_run import BatchRun
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline.context import HttpService
 from tests.integration.kvstore.server.http.honest_backend import ThreeNodes
@@ -360,7 +361,7 @@ async def test_operations_of_one_key_take_effect_in_their_order(seed: int, monke
     """As if they came one by one, however many are under way at once."""
     random = Random(seed)
     cluster = await form_cluster(3 if seed % 2 else 5)
-    monkeypatch.setattr(batch, "IN_FLIGHT_MAX", random.choice([1, 2, 7, 128]))
+    monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", random.choice([1, 2, 7, 128]))
     backend = cluster.nodes[0]
     there = dict[str, str]()
     service = SimpleNamespace(

@@ -50,7 +50,7 @@ from kvstore.cluster.transactions.outcomes import (
     TransactionRequest,
 )
 from kvstore.server.http.backend import await_outcome
-from kvstore.server.http.idempotency import atomic_writes, recorded_responses
+from kvstore.server.http.idempotency import atomic_writes, keys
 from kvstore.server.http.parsing.bodies import content_type_to_store, reject_content_encoding
 from kvstore.server.http.parsing.conditions import (
     NEVER,
@@ -161,9 +161,9 @@ def _request_id_of(
     if isinstance(action, SetAction) and action.returns_old:
         # A large value usually replaces a large one. Every attempt has the same body, so all choose the same path.
         is_small = fits_request_log(action.value, action.content_type)
-        return recorded_responses.request_id_of(context, b"getset", action.value) if is_small else None
+        return keys.request_id_of(context, b"getset", action.value) if is_small else None
     operand = action.by.encode() if isinstance(action, AddAction) else getattr(action, "value", None)
-    return recorded_responses.request_id_of(context, _OPERATION_NAMES[type(action)], operand)
+    return keys.request_id_of(context, _OPERATION_NAMES[type(action)], operand)
 
 
 async def _getset_as_transaction(
@@ -203,9 +203,9 @@ async def transact(
     """The result of each edit. places: what a refusal says of where each stands. Raises Problem."""
     sessions.attach(context)
     is_optional = context.params.idempotency == "auto"
-    recorded_responses.reject_weak_automatic_key(context)
+    keys.reject_weak_automatic_key(context)
     params = context.params = context.params.at_strong_level(context.service.view.topology.majority)
-    idempotency_key = None if fingerprints is None else recorded_responses.idempotency_key_of(context, fingerprints)
+    idempotency_key = None if fingerprints is None else keys.idempotency_key_of(context, fingerprints)
     outcome: TransactionOutcome
     if context.is_replay_only:
         outcome = await atomic_writes.read(context, min(key for key, _ in edits))
@@ -238,7 +238,7 @@ async def transact(
             problem = failure_problem(
                 failure,
                 verb,
-                unknown_advice=recorded_responses.RETRY_WITH_SAME_KEY if idempotency_key else READ_BEFORE_RETRY,
+                unknown_advice=keys.RETRY_WITH_SAME_KEY if idempotency_key else READ_BEFORE_RETRY,
             )
             problem.receipt = _receipt(context, getattr(failure, "replicas", ()))
             raise problem

@@ -14,8 +14,8 @@ from kvstore.api.operation_json import BatchOperation
 from kvstore.api.validation import bad
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.errors import Outcome
-from kvstore.server.http.handlers.batch import prepare_run
-from kvstore.server.http.handlers.kv import readable_page
+from kvstore.server.http.handlers.batch_run import prepare_run
+from kvstore.server.http.handlers.listing import readable_page
 from kvstore.server.http.parsing.conditions import reject_conditions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.response import Problem, Response, batch_receipt, json_response

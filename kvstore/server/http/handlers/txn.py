@@ -15,7 +15,7 @@ from kvstore.cluster.model.requests import ALWAYS
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.handlers.atomic_operations import JsonObject, result_fields, success_headers, transact
-from kvstore.server.http.handlers.batch import parse_condition, parse_fence_field, parse_value, reject_fields
+from kvstore.server.http.handlers.operation_fields import parse_condition, parse_fence_field, parse_value, reject_fields
 from kvstore.server.http.idempotency import atomic_writes
 from kvstore.server.http.parsing.bodies import decode_strictly
 from kvstore.server.http.parsing.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, reject_conditions

@@ -15,7 +15,7 @@ from kvstore.api.idempotency.fingerprints import (
 from kvstore.cluster.model.intents import TxnApplied, txn_record_of
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.transactions.outcomes import Ended, NameReused
-from kvstore.server.http.idempotency import recorded_responses
+from kvstore.server.http.idempotency import keys
 from kvstore.server.http.idempotency.replays import NoRecord, read_record
 from kvstore.server.http.parsing.conditions import Preconditions
 from kvstore.server.http.pipeline.context import RequestContext
@@ -40,7 +40,7 @@ def fingerprints_of_transaction(context: RequestContext, edits: Edits) -> Finger
 def _fingerprints(
     context: RequestContext, edits: Edits, conditions: legacy.Preconditions | None, at_limit: Callable[[int], bytes]
 ) -> Fingerprints | None:
-    if not recorded_responses.has_key(context):
+    if not keys.has_key(context):
         return None
     legacy_fingerprint = at_limit(context.service.value_bytes_max)
     limits = legacy.value_limits(edits)
@@ -56,7 +56,7 @@ async def read(context: RequestContext, first_key: bytes) -> NameReused:
     """Read the verdict without locking any key. Raises NoRecord or Unreadable."""
     found = await read_record(
         context,
-        recorded_responses.idempotency_key_of(context).register(first_key, context.service.view.topology.partitions),
+        keys.idempotency_key_of(context).register(first_key, context.service.view.topology.partitions),
     )
     if (verdict := txn_record_of(found.record).outcome) is None:  # the register lists only aborted attempts
         raise NoRecord

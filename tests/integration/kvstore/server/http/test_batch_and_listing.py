@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvstore.cluster.model.requests import ListOk, TimedOut, Unknown, WriteOk
-from kvstore.server.http.handlers import batch
+from kvstore.server.http.handlers import batch_run
 from tests.integration.kvstore.server.http.conftest import Node, Reply
 
 JSON = {"Content-Type": "application/json"}
@@ -182,7 +182,7 @@ async def test_outcomes_stand_in_their_own_results(node: Node) -> None:
 
 
 async def test_what_a_batch_reads_is_bounded(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "RESPONSE_BYTES_MAX", 10)
+    monkeypatch.setattr(batch_run, "RESPONSE_BYTES_MAX", 10)
     await node.ask("PUT", "/v1/kv/k", data=b"123456")
     results = (await post(node, *[{"op": "get", "key": "k"}] * 2)).json["results"]
     assert [result["status"] for result in results] == [200, 413]

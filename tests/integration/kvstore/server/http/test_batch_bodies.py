@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from kvstore.api.limits import OPERATIONS_MAX
 from kvstore.cluster.model.consistency import Level
 from kvstore.errors import KvstoreError
-from kvstore.server.http.handlers import batch
-from kvstore.server.http.handlers.batch import parse_batch, parse_operation, summarize
+from kvstore.server.http.handlers import batch_parsing
+from kvstore.server.http.handlers.batch_parsing import parse_batch, parse_operation, summarize
 from kvstore.server.http.parsing.parameters import QueryParams
 
 CHOICE = QueryParams(Level.STRONG, 2, 2, 5.0)
@@ -71,7 +71,7 @@ def told(body: bytes) -> object:
 def test_both_ways_say_the_same(body: bytes) -> None:
     at_once = told(body)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(batch, "FAST_PARSE_BYTES_MAX", -1)
+        patch.setattr(batch_parsing, "FAST_PARSE_BYTES_MAX", -1)
         assert told(body) == at_once
 
 
@@ -93,7 +93,7 @@ def test_a_field_that_stands_twice_is_refused(body: str) -> None:
     assert caught.value.code == "bad-json"
 
 
-@pytest.mark.parametrize("length", [batch.FAST_PARSE_BYTES_MAX, batch.FAST_PARSE_BYTES_MAX + 1])
+@pytest.mark.parametrize("length", [batch_parsing.FAST_PARSE_BYTES_MAX, batch_parsing.FAST_PARSE_BYTES_MAX + 1])
 def test_whatever_its_length(length: int) -> None:
     body = PLAIN + " " * (length - len(PLAIN))
     assert told(body.encode()) == told(PLAIN.encode())

@@ -14,8 +14,9 @@ import pytest
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import WriteOutcome, WriteRequest
 from kvstore.server.auth.keyring import ANYBODY
-from kvstore.server.http.handlers import batch
-from kvstore.server.http.handlers.batch import BatchRun, parse_batch
+from kvstore.server.http.handlers import batch_run
+from kvstore.server.http.handlers.batch_parsing import parse_batch
+from kvstore.server.http.handlers.batch_run import BatchRun
 from kvstore.server.http.parsing.parameters import QueryParams
 from tests.integration.kvstore.server.http.conftest import Node
 from tests.integration.kvstore.server.http.test_batch_and_listing import post
@@ -58,7 +59,7 @@ async def turns(count: int) -> None:
 
 
 async def test_no_more_are_under_way_than_fit_side_by_side(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "IN_FLIGHT_MAX", 3)
+    monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 3)
     gates = [asyncio.Event() for _ in range(8)]
     write = node.backend.write
     highest = 0
@@ -98,7 +99,7 @@ async def test_no_more_are_under_way_than_fit_side_by_side(node: Node, monkeypat
 
 async def test_what_ends_at_once_leaves_others_their_turn(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A thousand reads of what is in memory would else hold up every other request."""
-    monkeypatch.setattr(batch, "IN_FLIGHT_MAX", 5)
+    monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 5)
     running = run_of(node, *({"op": "get", "key": str(number % 20)} for number in range(50)))
     seen = [0]
     while not running.done():
@@ -119,7 +120,7 @@ async def test_operations_make_no_task(node: Node) -> None:
 
 
 async def test_what_has_to_wait_for_room_has_less_time_left(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 2)
     node.backend.gate = asyncio.Event()
     running = run_of(node, put("a"), put("b"), put("c"), put("d", fence="lock=1"), timeout_s=60.0)
     await node.backend.arrived(2)
@@ -132,7 +133,7 @@ async def test_what_has_to_wait_for_room_has_less_time_left(node: Node, monkeypa
 
 
 async def test_what_has_found_no_room_by_the_deadline_is_not_begun(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch, "IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 2)
     node.backend.gate = asyncio.Event()
     gets = [{"op": "get", "key": f"k{number}"} for number in range(10)]
     running = run_of(node, put("a"), put("b"), put("c", fence="lock=1"), *gets, put("a"), timeout_s=0.1)
@@ -217,7 +218,7 @@ async def test_a_fault_where_the_result_is_made_is_of_that_operation_alone(
         raise ValueError(version)
 
     await post(node, put("b"))
-    monkeypatch.setattr(batch, "version_text", fail)
+    monkeypatch.setattr(batch_run, "version_text", fail)
     answer = await post(node, put("a"), {"op": "get", "key": "b"}, {"op": "get", "key": "absent"}, put("a"))
     assert codes(answer.json["results"]) == ["internal", "internal", "not-found", "internal"]
 
@@ -295,7 +296,7 @@ async def test_the_last_outcome_of_a_batch_that_is_cancelled_does_no_harm(
 async def test_a_batch_that_is_cancelled_between_two_turns_begins_no_more(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batch, "IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 2)
     running = run_of(node, *({"op": "get", "key": str(number)} for number in range(10)))
     await node.backend.arrived(2)
     so_far = len(node.backend.seen)

@@ -14,8 +14,8 @@ import pytest
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks.state import NAME_BYTES_MAX, OWNER_BYTES_MAX, PERMITS_MAX
-from kvstore.server.http.handlers.reference.handler import JsonObject as Document
-from kvstore.server.http.handlers.reference.handler import build_document
+from kvstore.server.http.handlers.reference.document import JsonObject as Document
+from kvstore.server.http.handlers.reference.document import build_document
 from kvstore.server.http.parsing.parameters import LIST_LIMIT
 from tests.integration.kvstore.server.http.conftest import Node
 from tests.support.cluster_harness import ClusterHarness

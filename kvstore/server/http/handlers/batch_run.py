@@ -1,0 +1,333 @@
+"""Module."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import structlog
+from msgspec.structs import replace
+
+from kvstore.api.limits import BATCH_BYTES_MAX
+from kvstore.api.operation_json import BatchOperation
+from kvstore.api.paths import value_members
+from kvstore.api.size_limits import check_sent
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
+from kvstore.cluster.model.requests import (
+    NodeOverloaded,
+    ReadOk,
+    ReadRequest,
+    WriteOk,
+    WriteOutcomes,
+    WriteRequest,
+)
+from kvstore.errors import KvstoreError, Outcome
+from kvstore.server.auth.keyring import Caller
+from kvstore.server.auth.rights import Right
+from kvstore.server.http.admission.value_budget import BUDGET_BYTES, SMALL_BYTES
+from kvstore.server.http.handlers.batch_parsing import ReceivedOperation, parse_operation, summarize
+from kvstore.server.http.handlers.listing import expires_in_field
+from kvstore.server.http.parsing.parameters import QueryParams
+from kvstore.server.http.pipeline.context import HttpService, RequestContext
+from kvstore.server.http.responses.response import (
+    Problem,
+    ProblemField,
+    key_problem,
+    overloaded,
+    problem_document,
+)
+from kvstore.server.logs import escape_key
+from kvstore.storage.ballot import version_text
+
+RESPONSE_BYTES_MAX = BATCH_BYTES_MAX
+"""Values that one batch reads, together: a thousand values of 1 MiB would be a gigabyte of answer."""
+IN_FLIGHT_MAX = 128
+"""Operations of one batch under way at once, and begun in one turn of the loop: enough to fill the shared messages and
+commits, too few to starve other requests."""
+IN_FLIGHT_BYTES_MAX = BUDGET_BYTES // 2
+"""The bytes of stored and sent values of the operations under way. An operation with more runs alone."""
+REFILL_FRACTION = 0.5
+"""More are begun once no more than this share of those is under way. Were each to make room for the next as it ends,
+they would soon go out a few at a time, each few with messages and commits of their own."""
+
+Result = dict[str, ProblemField]
+KeyRequest = ReadRequest | WriteRequest
+IndexedRequest = tuple[int, KeyRequest]
+"""An operation: its place in the batch, and what it asks."""
+
+log = structlog.get_logger()
+
+
+class BatchRun:
+    """The operations of one batch."""
+
+    def __init__(
+        self,
+        service: HttpService,
+        params: QueryParams,
+        request_id: str,
+        caller: Caller,
+        sizes: Mapping[bytes, int] | None = None,
+    ) -> None:
+        """sizes: of the stored values. It is given where the operations need more memory than they may use at once."""
+        self._sizes = sizes
+        self._bytes_in_flight = 0
+        self._written_keys: set[bytes] = set()
+        self._service = service
+        self._params = params
+        self._request_id = request_id
+        self._caller = caller
+        self._backend = service.backend
+        loop = asyncio.get_running_loop()
+        self._call_soon = loop.call_soon
+        self._clock = loop.time
+        self._started_s = self._clock()
+        self._response_bytes_left = RESPONSE_BYTES_MAX
+        self._results: list[Result] = []
+        self._ready: deque[IndexedRequest] = deque()
+        """Those that may begin: nothing is under way at their keys."""
+        self._queued_by_key: dict[bytes, deque[IndexedRequest]] = {}
+        """Of the keys that have more than one: those that wait for the one before them."""
+        self._in_flight = 0
+        self._unfinished = 0
+        """Operations without a result."""
+        self._is_starting = False
+        self._finished: asyncio.Future[None] = loop.create_future()
+        """Done, too, once the one who waits for it is cancelled."""
+
+    async def results(self, operations: Sequence[ReceivedOperation]) -> list[Result]:
+        """Carries all operations out; their results, in order.
+
+        Cancelled, it begins no more of them; what was begun goes on, and nobody hears of its end. Raises TooLarge,
+        before any is begun, if their values have too many bytes together.
+        """
+        self._results = [{} for _ in operations]
+        self._enqueue(operations)
+        if self._unfinished:
+            self._start_ready()
+            await self._finished
+        return self._results
+
+    def audit_entries(self, operations: Sequence[ReceivedOperation]) -> Iterator[dict[str, object]]:
+        """For the audit log: the operations, and what is known of their ends by the time that this is read."""
+        for summary, result in zip(map(summarize, operations), self._results, strict=False):
+            if summary.op in ("get", "put", "delete") and isinstance(summary.key, str):
+                right = Right.READ if summary.op == "get" else Right.WRITE
+                key = summary.key[:KEY_BYTES_MAX]
+                yield {"method": summary.op.upper(), "right": right, "key": key, "status": result.get("status")}
+
+    def _enqueue(self, operations: Sequence[ReceivedOperation]) -> None:
+        """Those that may begin at once, those that wait for others, and those that are refused."""
+        params = self._params
+        value_bytes_max = self._service.value_bytes_max
+        keys = set[bytes]()
+        sent_bytes = 0
+        for index, operation in enumerate(operations):
+            try:
+                request = parse_operation(operation, params, value_bytes_max)
+                if (access := self._service.access) is not None:
+                    right = Right.READ if type(request) is ReadRequest else Right.WRITE
+                    access.require(self._caller, right, request.key, request.fence)
+            except KvstoreError as error:
+                self._results[index] = self._rejected_result(operation, Problem.from_error(error))
+                continue
+            self._unfinished += 1
+            if type(request) is WriteRequest:
+                self._written_keys.add(request.key)
+                if (sent_bytes := sent_bytes + len(request.value or b"")) > BATCH_BYTES_MAX:
+                    continue  # only the total is still of interest
+            if request.key in keys:
+                self._queued_by_key.setdefault(request.key, deque()).append((index, request))
+            else:
+                keys.add(request.key)
+                self._ready.append((index, request))
+        check_sent(sent_bytes)
+
+    def _rejected_result(self, operation: ReceivedOperation, problem: Problem) -> Result:
+        """The result of an operation that means nothing. Its key is told where it has a text for one."""
+        summary = summarize(operation)
+        key: Result = {"key": summary.key} if isinstance(summary.key, str) else {}
+        return key | problem_document(problem, "none" if summary.op == "get" else "not-applied", self._request_id)
+
+    # -- one after another, and side by side -------------------------------------------------------------------------
+
+    def _start_ready(self) -> None:
+        """Begins as many as there is room for.
+
+        What ends before it is begun to the end makes room at once: of those, too, no more than IN_FLIGHT_MAX a turn.
+        """
+        if self._is_starting:
+            return  # it is the loop below that made room
+        self._is_starting = True
+        started = 0
+        while self._ready and (capacity := IN_FLIGHT_MAX - self._in_flight) > 0 and not self._finished.done():
+            if started >= IN_FLIGHT_MAX:
+                self._call_soon(self._start_ready)
+                break
+            count = min(capacity, IN_FLIGHT_MAX - started, len(self._ready))
+            group = [self._ready.popleft() for _ in range(count)] if self._sizes is None else self._take_fitting(count)
+            if not group:
+                break
+            started += len(group)
+            self._in_flight += len(group)
+            self._start(group)
+        self._is_starting = False
+
+    def _take_fitting(self, count: int) -> list[IndexedRequest]:
+        """Take up to `count` ready operations, as long as the values under way fit into memory together."""
+        group: list[IndexedRequest] = []
+        while len(group) < count:
+            cost = self._cost(self._ready[0][1])
+            if self._bytes_in_flight and self._bytes_in_flight + cost > IN_FLIGHT_BYTES_MAX:
+                break
+            self._bytes_in_flight += cost
+            group.append(self._ready.popleft())
+        return group
+
+    def _cost(self, request: KeyRequest) -> int:
+        stored = self._sizes.get(request.key, 0) if self._sizes else 0
+        return stored + len(request.value or b"") if isinstance(request, WriteRequest) else stored
+
+    def _cannot_be_returned(self, request: KeyRequest) -> bool:
+        """Whether this is a get of a large value after the response is full, so that reading it would be wasted."""
+        is_get = type(request) is ReadRequest and request.fence is None and request.key not in self._written_keys
+        return is_get and self._cost(request) > SMALL_BYTES
+
+    def _start(self, group: list[IndexedRequest]) -> None:
+        """Begins them: strong writes together, all else each by itself."""
+        left_s = self._params.timeout_s - (self._clock() - self._started_s)
+        strong_writes: list[IndexedRequest] = []
+        for item in group:
+            request = item[1]
+            if self._response_bytes_left < 0 and self._cannot_be_returned(request):
+                self._on_outcome(item, _response_too_large())
+            elif left_s <= 0:
+                expired = overloaded("The batch's time was up before this operation was begun; send it again.")
+                self._on_outcome(item, expired)
+            elif type(request) is WriteRequest and request.level is Level.STRONG and request.fence is None:
+                strong_writes.append(item)
+            else:
+                self._start_single(item, left_s)
+        if strong_writes:
+            self._start_strong_writes(strong_writes, left_s)
+
+    def _start_strong_writes(self, group: list[IndexedRequest], left_s: float) -> None:
+        def on_outcomes(outcomes: WriteOutcomes) -> None:
+            for position, outcome in outcomes:
+                self._record_outcome(group[position], outcome)
+            self._advance()
+
+        overload = self._service.overload
+        if not overload.can_meet_deadline(overload.writes, left_s, len(group)):
+            rejection = NodeOverloaded(overload.writes.expected_s())
+            on_outcomes([(position, rejection) for position in range(len(group))])
+            return
+        try:
+            self._backend.begin_writes([request for _, request in group], left_s, on_outcomes)  # type: ignore[misc]
+        except Exception as error:
+            for item in group:
+                self._on_outcome(item, error)
+
+    def _start_single(self, item: IndexedRequest, left_s: float) -> None:
+        _, request = item
+        on_outcome = partial(self._on_outcome, item)
+        if left_s < request.timeout_s:
+            request = replace(request, timeout_s=left_s)
+        overload = self._service.overload
+        admission = overload.reads if isinstance(request, ReadRequest) else overload.writes
+        if request.level is Level.STRONG and not overload.can_meet_deadline(admission, request.timeout_s):
+            on_outcome(NodeOverloaded(admission.expected_s()))
+            return
+        try:
+            if isinstance(request, ReadRequest):
+                self._backend.begin_read(request, on_outcome)
+            else:
+                self._backend.begin_write(request, on_outcome)
+        except Exception as error:
+            on_outcome(error)
+
+    def _on_outcome(self, item: IndexedRequest, outcome: Any) -> None:
+        """An operation is over. outcome: what the backend said, or the exception that came instead."""
+        self._record_outcome(item, outcome)
+        self._advance()
+
+    def _record_outcome(self, item: IndexedRequest, outcome: Any) -> None:
+        index, request = item
+        if self._results[index] or self._finished.done():
+            if isinstance(outcome, Exception):
+                self._log_error(request, outcome)  # it comes behind the outcome, or nobody waits for one any more
+            return
+        self._results[index] = self._build_result(request, outcome)
+        self._in_flight -= 1
+        if self._sizes is not None:
+            self._bytes_in_flight -= self._cost(request)
+        self._unfinished -= 1
+        if self._queued_by_key and (queued := self._queued_by_key.get(request.key)):
+            self._ready.appendleft(queued.popleft())
+
+    def _advance(self) -> None:
+        """Some are over."""
+        if self._finished.done():
+            return
+        if not self._unfinished:
+            self._finished.set_result(None)
+        elif self._ready and self._in_flight <= IN_FLIGHT_MAX * REFILL_FRACTION:
+            self._start_ready()
+
+    # -- what became of one ------------------------------------------------------------------------------------------
+
+    def _build_result(self, request: KeyRequest, outcome: Any) -> Result:
+        if type(outcome) is WriteOk:
+            version = version_text(outcome.version)
+            result: Result = {"status": 200, "key": request.key.decode(), "version": version, "acks": outcome.acks}
+            return result | {"hinted": 1} if outcome.hinted else result
+        is_read = isinstance(request, ReadRequest)
+        try:
+            if isinstance(request, ReadRequest) and isinstance(outcome, ReadOk):
+                return self._read_result(request, outcome)
+            raise key_problem(self._service.view, request, outcome)
+        except Exception as error:
+            problem = error if isinstance(error, Problem) else self._internal_error(request, error, is_read)
+            error.__traceback__ = None  # else this frame, and with it all results, would be part of a cycle
+            default_outcome: Outcome = "none" if is_read else "not-applied"
+            return {"key": request.key.decode(), **problem_document(problem, default_outcome, self._request_id)}
+
+    def _internal_error(self, request: KeyRequest, error: Exception, is_read: bool) -> Problem:
+        self._log_error(request, error)
+        detail = "This node failed; its log says why, under the request id."
+        return Problem("internal", detail, outcome="none" if is_read else "unknown")
+
+    def _log_error(self, request: KeyRequest, error: Exception) -> None:
+        log.error("batch operation failed", request_id=self._request_id, key=escape_key(request.key), exc_info=error)
+
+    def _read_result(self, request: ReadRequest, outcome: ReadOk) -> Result:
+        record = outcome.record
+        if record is None or record.value is None:
+            raise Problem("not-found", "The key has no value.", outcome="none")
+        self._response_bytes_left -= len(record.value)
+        if self._response_bytes_left < 0:
+            raise _response_too_large()
+        result: Result = {"status": 200, "key": request.key.decode(), "version": version_text(record.version)}
+        result |= {"acks": outcome.acks, "content_type": record.content_type}
+        return result | expires_in_field(record, self._service.wall_ms()) | value_members(record.value)
+
+
+def _response_too_large() -> Problem:
+    detail = f"The batch's values are larger than {RESPONSE_BYTES_MAX:,} bytes together; get this one alone."
+    return Problem("too-large", detail, outcome="none", limit=RESPONSE_BYTES_MAX)
+
+
+async def prepare_run(context: RequestContext, operations: Sequence[ReceivedOperation], sent_bytes: int) -> BatchRun:
+    """Wait until the value budget has room for the operations, which contain about `sent` bytes. Raises Problem."""
+    names = (
+        operation.key if type(operation) is BatchOperation else summarize(operation).key for operation in operations
+    )
+    keys = [key for name in names if type(name) is str and 0 < len(key := name.encode()) <= KEY_BYTES_MAX]
+    sizes, left_s = await context.service.budget.reserve_batch(context, keys, sent_bytes)
+    fits_at_once = sent_bytes + sum(map(sizes.__getitem__, keys)) <= IN_FLIGHT_BYTES_MAX
+    params = replace(context.params, timeout_s=left_s)
+    return BatchRun(context.service, params, context.request_id, context.caller, None if fits_at_once else sizes)

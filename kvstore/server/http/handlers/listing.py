@@ -1,0 +1,84 @@
+"""Module."""
+
+from __future__ import annotations
+
+from kvstore.api.error_mapping import expires_in_s
+from kvstore.api.paths import value_members
+from kvstore.cluster.model.requests import (
+    ListOk,
+    ListRequest,
+)
+from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
+from kvstore.server.auth.rights import Right
+from kvstore.server.http.access.authorization import Page, fetch_permitted_page
+from kvstore.server.http.access.guard import cors_headers
+from kvstore.server.http.pipeline import sessions
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.response import (
+    Response,
+    format_receipt,
+    json_response,
+    key_problem,
+)
+from kvstore.storage.ballot import version_text
+from kvstore.storage.engine import ScanEntry
+from kvstore.storage.record import Record
+
+ListItem = dict[str, str | int | float]
+
+
+async def list_keys(context: RequestContext) -> Response:
+    """GET and HEAD."""
+    params = context.params
+    (entries, next_after), receipt = await readable_page(context, params.after.encode(), params.limit)
+    now_ms = context.service.wall_ms()
+    page: dict[str, list[ListItem] | str] = {"keys": [_list_item(entry, params.values, now_ms) for _, entry in entries]}
+    if next_after is not None:
+        page["next"] = next_after.decode()
+    return json_response(page, headers=f"KV-Receipt: {receipt}\r\n{cors_headers(context.request)}")
+
+
+async def readable_page(context: RequestContext, after: bytes, limit: int) -> tuple[Page[ScanEntry], str]:
+    """Of the keys below the request's prefix that its caller may read; and the receipt. Raises Problem."""
+    sessions.reject(context)
+    service = context.service
+    params = context.params
+    level = params.level
+    needed = params.reads_needed
+    receipt = ""
+    timeout_s = params.timeout_s
+    if params.values:
+        page_bytes = min(limit * service.value_bytes_max, SCAN_VALUE_BYTES_MAX + service.value_bytes_max)
+        timeout_s = await service.budget.reserve(context, page_bytes)
+
+    async def fetch(prefix: bytes, limit: int) -> Page[ScanEntry]:
+        nonlocal receipt
+        wanted = ListRequest(prefix, after or None, limit, params.values, level, needed, timeout_s)
+        outcome = await service.backend.list(wanted)
+        if not isinstance(outcome, ListOk):
+            raise key_problem(service.view, wanted, outcome)
+        receipt = format_receipt(service.view, level, needed, outcome.acks, outcome.replicas)
+        return [(entry.key, entry) for entry in outcome.entries], outcome.next_after
+
+    readable = context.caller.rights.within(Right.READ, params.prefix.encode())
+    return await fetch_permitted_page(readable, after, limit, fetch), receipt
+
+
+def expires_in_field(record: Record, now_ms: int) -> dict[str, float]:
+    """`expires_in`, in seconds, where the value has a time to live."""
+    left_s = expires_in_s(record, now_ms)
+    return {} if left_s is None else {"expires_in": left_s}
+
+
+def _list_item(entry: ScanEntry, values: bool, now_ms: int) -> ListItem:
+    record = entry.record
+    item: ListItem = {
+        "key": entry.key.decode(),
+        "version": version_text(record.version),
+        "size": entry.size,
+        "content_type": record.content_type,
+        **expires_in_field(record, now_ms),
+    }
+    if values and record.value is not None:
+        item |= value_members(record.value)
+    return item
