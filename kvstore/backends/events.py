@@ -1,4 +1,4 @@
-"""What a watch gives, and what a store tells it."""
+"""The events that a watch delivers to the application, and the batches in which a backend reports them."""
 
 from __future__ import annotations
 
@@ -11,34 +11,53 @@ from kvstore.errors import KvstoreError
 
 
 class Event(msgspec.Struct, frozen=True):
-    """A key has changed."""
+    """A change to one key, as reported by a watch."""
 
     key: str
+    """The key that changed."""
     kind: Literal["put", "delete", "expire"]
+    """Whether the key was written, was deleted, or reached the end of its TTL."""
     version: str
-    """Of the write. An expiry has that of the value, and so has a deletion that was found by reading anew."""
+    """The version of the write.
+
+    An `expire` event has the version of the expired value. So does a `delete` event that the watch discovered by
+    listing the keys again.
+    """
     value: bytes | None = None
-    """Of a put, where values were asked for."""
+    """The new value. It is set only for a `put` event of a watch that requested values."""
     id: str = ""
-    """What `after` takes to go on from here."""
+    """The position of this event. Pass it as `after` to resume a watch just after this event."""
 
     @property
     def text(self) -> str | None:
-        """The value as UTF-8 text. Raises UnicodeDecodeError where it is none."""
+        """The value decoded as UTF-8, or None if the event has no value.
+
+        Raises:
+            UnicodeDecodeError: The value is not valid UTF-8.
+        """
         return None if self.value is None else self.value.decode()
 
 
 class EventBatch(msgspec.Struct, frozen=True):
-    """Some events, maybe none."""
+    """Zero or more events that a backend delivers to a watch together, with the state of the stream."""
 
     events: Sequence[Event]
     is_reset: bool = False
-    """Whether others may have been missed."""
+    """True if events may have been missed before this batch."""
     id: str = ""
-    """What `after` takes to go on from here. A store whose events come in the order of all its writes may give none."""
+    """The `after` argument that resumes the stream after this batch.
+
+    A backend may leave the id empty if it delivers events in the global order of its writes.
+    """
     is_current: bool = False
-    """Where there are ids: with these, all is told that was acknowledged before the store was asked for changes."""
+    """True once the stream has delivered every write that was acknowledged before the stream was opened.
+
+    Only backends that set `id` set this field.
+    """
     reuses_versions: bool = False
-    """Set with a reset when the store went back in time and may have given a known version to another value."""
+    """True on a reset if the store was restored to an earlier state, and may give a known version to a different value.
+    """
     error: KvstoreError | None = None
-    """Why the store can't be reached. It keeps retrying, and the next news without an error ends the outage."""
+    """The reason why the store is unreachable. The backend keeps retrying, and a batch without an error ends the
+    outage.
+    """

@@ -1,6 +1,8 @@
-"""What calls mean where no node carries them out: in a file, and on an engine. Pure.
+"""Validates and evaluates operations in the client's own process, for the file and the engine backends.
 
-What is asked is checked as a node checks it; what it does to a record is the cluster's own cluster/model/operations.py.
+Arguments pass the same validation as on a cluster node. The effect of an operation on a record is computed by the code
+that the cluster uses (cluster/model/operations.py), so conditions and fencing tokens mean the same in every backend.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -28,68 +30,93 @@ from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied
 from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record
 
-_NOTHING = Record(LOWEST_BALLOT, LOWEST_BALLOT, False, None)
-"""With a version, which a row needs that only remembers a fence."""
+_ABSENT = Record(LOWEST_BALLOT, LOWEST_BALLOT, False, None)
+"""The record of a key that does not exist.
+
+The record has a version because a fenced read of an absent key stores it, and every stored row needs a version.
+"""
 
 
-# -- what is asked -----------------------------------------------------------------------------------------------------
+# -- validation --------------------------------------------------------------------------------------------------------
 
 
 class ValidatedOp(NamedTuple):
-    """A comparison or a step, checked."""
+    """An operation, or a comparison of a transaction, that has passed validation."""
 
     key: bytes
     edit: edits.AtomicOperation
-    place: dict[str, Any]
-    """What a refusal says of where it stands."""
+    location: dict[str, Any]
+    """The error fields that identify the operation within its transaction. Empty outside a transaction."""
 
 
-def validate_transaction(compare: Sequence[values.Compare], steps: Sequence[values.Step]) -> list[ValidatedOp]:
-    """The comparisons, then the steps. Raises BadRequest."""
-    planned = [_planned(one, compare=place) for place, one in enumerate(compare)]
-    planned += [_planned(one, operation=place) for place, one in enumerate(steps)]
-    validation.transaction([(key, edit) for key, edit, _ in planned])
-    size_limits.check_sent(size_limits.bytes_sent(edit for _, edit, _ in planned))
-    return planned
+BatchItem = ValidatedOp | KvstoreError
+"""An operation of a batch that is valid, or the error that validation raised for the operation."""
 
 
 def validate_operation(operation: values.Operation, level: Level) -> ValidatedOp:
-    """One that is no part of a transaction. Raises BadRequest."""
-    return ValidatedOp(validation.key(operation.key.encode()), _edit_of(operation, level), {})
+    """Validate a get, put or delete that is not part of a transaction. Raise BadRequest if it is invalid."""
+    return ValidatedOp(validation.key(operation.key.encode()), _to_edit(operation, level), {})
 
 
-def _planned(one: values.Compare | values.Step, **place: int) -> ValidatedOp:
-    where = {"key": one.key, **place}
+def validate_batch(operations: Sequence[values.Operation], level: Level) -> list[BatchItem]:
+    """Validate each operation of a batch separately, and put an error in the place of each invalid operation.
+
+    Raise TooLarge if the batch as a whole has too many operations or too many bytes of values.
+    """
+    validation.operations(len(operations))
+    size_limits.check_sent(
+        sum(len(bytes_of(operation.value)) for operation in operations if isinstance(operation, values.Put))
+    )
+    items: list[BatchItem] = []
+    for operation in operations:
+        try:
+            items.append(validate_operation(operation, level))
+        except KvstoreError as error:
+            items.append(error)
+    return items
+
+
+def validate_transaction(compare: Sequence[values.Compare], steps: Sequence[values.Step]) -> list[ValidatedOp]:
+    """Validate a transaction, and return its comparisons followed by its operations. Raise BadRequest if invalid."""
+    validated = [_validate_step(comparison, compare=index) for index, comparison in enumerate(compare)]
+    validated += [_validate_step(step, operation=index) for index, step in enumerate(steps)]
+    validation.transaction([(key, edit) for key, edit, _ in validated])
+    size_limits.check_sent(size_limits.bytes_sent(edit for _, edit, _ in validated))
+    return validated
+
+
+def _validate_step(step: values.Compare | values.Step, **position: int) -> ValidatedOp:
+    location = {"key": step.key, **position}
     try:
-        return ValidatedOp(validation.key(one.key.encode()), _edit_of(one, Level.STRONG), where)
-    except KvstoreError as refusal:
-        raise _at(where, refusal) from None
+        return ValidatedOp(validation.key(step.key.encode()), _to_edit(step, Level.STRONG), location)
+    except KvstoreError as error:
+        raise _with_location(error, location) from None
 
 
-def _edit_of(one: values.Compare | values.Step, level: Level) -> edits.AtomicOperation:
-    if isinstance(one, values.Compare):
+def _to_edit(step: values.Compare | values.Step, level: Level) -> edits.AtomicOperation:
+    if isinstance(step, values.Get):
+        return edits.AtomicOperation(edits.GetAction(), fence=_parse_fence(step.fence, level, "read"))
+    if isinstance(step, values.Compare):
         return edits.AtomicOperation(
-            None, condition_of(one.version), None if one.value is None else bytes_of(one.value)
+            None, _parse_condition(step.version), None if step.value is None else bytes_of(step.value)
         )
-    fence = fence_of(one.fence, level, "read" if isinstance(one, values.Get) else "written")
-    if isinstance(one, values.Get):
-        return edits.AtomicOperation(edits.GetAction(), fence=fence)
-    ttl_ms = 0 if isinstance(one, values.Delete) or one.ttl is None else validation.ttl_ms(one.ttl * 1000)
+    fence = _parse_fence(step.fence, level, "written")
+    ttl_ms = 0 if isinstance(step, values.Delete) or step.ttl is None else validation.ttl_ms(step.ttl * 1000)
+    action = _to_action(step)
     return edits.AtomicOperation(
-        _action_of(one), validation.condition(condition_of(one.if_match), level), None, fence, ttl_ms
+        action, validation.condition(_parse_condition(step.if_match), level), None, fence, ttl_ms
     )
 
 
-def _action_of(
+def _to_action(
     step: values.Put | values.Delete | values.Edit,
 ) -> edits.SetAction | edits.AddAction | edits.AppendAction | edits.TouchAction:
-    match step:
-        case values.Delete():
-            return edits.SetAction(None)
-        case values.Touch():
-            return edits.TouchAction()
-        case values.Incr():
-            return validation.addition(step.by, step.min, step.max)
+    if isinstance(step, values.Delete):
+        return edits.SetAction(None)
+    if isinstance(step, values.Touch):
+        return edits.TouchAction()
+    if isinstance(step, values.Incr):
+        return validation.addition(step.by, step.min, step.max)
     value = bytes_of(step.value)
     content_type = validation.content_type(step.content_type or limits.DEFAULT_CONTENT_TYPE)
     validation.value_size(len(value), limits.VALUE_BYTES_MAX)
@@ -98,16 +125,7 @@ def _action_of(
     return edits.SetAction(value, content_type, step.keep_ttl, returns_old=isinstance(step, values.GetSet))
 
 
-def check_size(operations: Sequence[values.Step]) -> None:
-    """Raise TooLarge if the values of a batch have too many bytes together."""
-    size = sum(
-        len(bytes_of(one.value)) for one in operations if isinstance(one, values.Put | values.Append | values.GetSet)
-    )
-    size_limits.check_sent(size)
-
-
-def condition_of(if_match: object) -> Condition:
-    """Of an operation. Raises BadRequest."""
+def _parse_condition(if_match: object) -> Condition:
     if if_match is UNSET:
         return ALWAYS
     if if_match is None:
@@ -117,125 +135,161 @@ def condition_of(if_match: object) -> Condition:
     return Condition(ConditionKind.IF_VERSION, parse_version_argument("if_match", str(if_match)))
 
 
-def parse_version_argument(name: str, said: str | None) -> int:
-    """NONE where none is said. Raises BadRequest."""
+def parse_version_argument(name: str, text: str | None) -> int:
+    """Parse the version in the argument `name`. Return NONE if `text` is None. Raise BadRequest if it is invalid."""
     try:
-        return NONE if said is None else parse_version(said)
-    except ValueError as fault:
-        raise validation.bad(name, f"{fault}; give the version as it came") from None
+        return NONE if text is None else parse_version(text)
+    except ValueError as error:
+        # Keep this text unchanged: the legacy fingerprint of a batch includes the messages of its invalid operations.
+        raise validation.bad(name, f"{error}; give the version as it came") from None
 
 
-def fence_of(fence: values.Fence | values.Fencing | None, level: Level, done: str) -> FencingToken | None:
-    """Of an operation. done: what it would have, read or written. Raises BadRequest."""
+def _parse_fence(fence: values.Fence | values.Fencing | None, level: Level, verb: str) -> FencingToken | None:
+    """Validate the fencing token of an operation. `verb` is "read" or "written", for the error message."""
     if not isinstance(fence, values.Fence):
         return None
-    return validation.fence(fence.lock.encode(), fence.fence, level, done)
+    return validation.fence(fence.lock.encode(), fence.fence, level, verb)
 
 
 def validate_page_bounds(prefix: str, after: str | None) -> tuple[bytes, bytes | None]:
-    """Of a listing. Raises BadRequest."""
-    first = validation.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
-    return first, validation.text("after", after.encode(), KEY_BYTES_MAX) if after else None
+    """Return the `prefix` and `after` arguments of a listing as bytes. Raise BadRequest if either is invalid."""
+    encoded_prefix = validation.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
+    return encoded_prefix, validation.text("after", after.encode(), KEY_BYTES_MAX) if after else None
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
-    """The first key behind all that begin with the prefix; None where that is the end. A prefix is UTF-8: no 0xff."""
+    """Return the lowest key above all keys with this prefix, or None if the prefix is empty.
+
+    A prefix is UTF-8, so its last byte is never 0xff and can always be incremented.
+    """
     return prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
 
 
-# -- what becomes of it ------------------------------------------------------------------------------------------------
+# -- evaluation --------------------------------------------------------------------------------------------------------
 
 
-class ReadView(NamedTuple):
-    """The store as a transaction finds it."""
+class ReadView(msgspec.Struct, frozen=True):
+    """The state of the store that operations are evaluated against, with the version and time of their commit."""
 
     record: Callable[[bytes], Record | None]
+    """Returns the record of a key. The backend must already have removed an expired value."""
     lock: Callable[[str], LockState]
+    """Returns the state of the lock with a given name."""
     version: int
-    """Of what is written."""
+    """The version that written values get."""
     now_ms: int
     receipt: values.Receipt
+    """The receipt to attach to each result."""
 
 
-def evaluate(planned: Sequence[ValidatedOp], moment: ReadView) -> tuple[list[Any], dict[bytes, Record]]:
-    """The result of each step and the records to write; or only the refusal, and none."""
-    stored = cache(lambda key: moment.record(key) or _NOTHING)
-    checked = size_limits.check_transaction((one[:2] for one in planned), lambda key: len(stored(key).value or b""))
+def may_change(edit: edits.AtomicOperation) -> bool:
+    """Return True if the operation is a write, or a fenced read, which stores its fencing token with the key."""
+    return edit.writes or edit.fence is not None
+
+
+def evaluate(operations: Sequence[ValidatedOp], view: ReadView) -> tuple[list[Any], dict[bytes, Record]]:
+    """Evaluate a transaction, and return the result of each operation and the records to write.
+
+    If a comparison or an operation fails, the only result is its error, and there are no records to write.
+    """
+    stored = cache(lambda key: view.record(key) or _ABSENT)
+    checked = size_limits.check_transaction(
+        (operation[:2] for operation in operations), lambda key: len(stored(key).value or b"")
+    )
     if isinstance(checked, edits.OperationFailed):
-        _, edit, place = planned[checked.index]
-        return [_at(place, refusal_of_edit(edit, checked.reason))], {}
+        _, edit, location = operations[checked.index]
+        return [_with_location(refusal_of_edit(edit, checked.reason), location)], {}
     changed: dict[bytes, Record] = {}
     results = []
-    done = verb_of(one.edit for one in planned)
-    for key, edit, place in planned:
-        base = changed.get(key) or stored(key)
-        if edit.fence and (refusal := never_granted(moment.lock(edit.fence.lock), base, edit.fence, done)):
-            return [_at(place, refusal)], {}
-        ran = edits.evaluate([replace(edit, now_ms=moment.now_ms)], base, moment.version)
-        if isinstance(ran, edits.OperationFailed):
-            return [_at(place, refusal_of_edit(edit, ran.reason, done))], {}
-        (edited,) = ran.results
-        if ran.record != base:
-            changed[key] = ran.record
+    verb = verb_of(operation.edit for operation in operations)
+    for key, edit, location in operations:
+        result, record = evaluate_operation(key, edit, changed.get(key) or stored(key), view, verb)
+        if isinstance(result, KvstoreError):
+            return [_with_location(result, location)], {}
+        if record is not None:
+            changed[key] = record
         if edit.action is not None:
-            results.append(_result(key.decode(), edit, edited, moment.now_ms, moment.receipt))
+            results.append(result)
     return results, changed
 
 
-def never_granted(lock: LockState, base: Record | None, fence: FencingToken, done: str) -> KvstoreError | None:
-    """Why the fence is none; one that is too low for the key is called so, whether it was granted or made up."""
+def evaluate_operation(
+    key: bytes, edit: edits.AtomicOperation, base: Record | None, view: ReadView, verb: str
+) -> tuple[Any, Record | None]:
+    """Evaluate one operation against the key's current record, `base`.
+
+    Return the result or the error of the operation, and the record to write, which is None if nothing changes. `verb`
+    is "read" or "written", for the error message.
+    """
+    base = base or _ABSENT
+    if edit.fence and (error := _check_fence_granted(view.lock(edit.fence.lock), base, edit.fence, verb)):
+        return error, None
+    evaluated = edits.evaluate([replace(edit, now_ms=view.now_ms)], base, view.version)
+    if isinstance(evaluated, edits.OperationFailed):
+        return refusal_of_edit(edit, evaluated.reason, verb), None
+    result = None if edit.action is None else _to_result(key.decode(), edit, evaluated.results[0], view)
+    return result, None if evaluated.record == base else evaluated.record
+
+
+def _check_fence_granted(lock: LockState, base: Record, fence: FencingToken, verb: str) -> KvstoreError | None:
+    """Return an error if the lock has never granted this fencing token.
+
+    A token that is lower than one the key has already seen is reported as stale, whether or not it was ever granted.
+    """
     if lock.may_have_granted(fence.number):
         return None
-    if (seen := highest_fence_seen(base, fence)) > fence.number:
-        version = base.version if base is not None and base.value is not None else None
-        return refusal_of(Conflict(version, 0, (), fence=seen), done)
-    return refusal_of(InvalidFence(lock.fence), done)
+    if (highest := highest_fence_seen(base, fence)) > fence.number:
+        version = None if base.value is None else base.version
+        return refusal_of(Conflict(version, 0, (), fence=highest), verb)
+    return refusal_of(InvalidFence(lock.fence), verb)
+
+
+def _to_result(
+    key: str, edit: edits.AtomicOperation, edited: edits.OperationResult, view: ReadView
+) -> values.Value | values.Written | int | None:
+    receipt = view.receipt
+    action = edit.action
+    if (found := edited.returned_value) is not None and found.value is not None:
+        if isinstance(action, edits.AddAction):
+            return int(found.value)
+        version = version_text(found.version)
+        return values.Value(key, found.value, version, found.content_type, expires_in_s(found, view.now_ms), receipt)
+    if isinstance(action, edits.SetAction):
+        if action.returns_old:
+            return None
+    elif isinstance(action, edits.GetAction):
+        return None
+    elif isinstance(action, edits.TouchAction):
+        return True
+    level = receipt.level or str(Level.STRONG)
+    return values.Written(key, version_text(edited.version), level, receipt.acks or 1, receipt.n or 1, receipt)
+
+
+def _with_location(error: KvstoreError, location: dict[str, Any]) -> KvstoreError:
+    error.fields = {**error.fields, **location}
+    return error
 
 
 def vote_result(name: str, decision: vote.VoteDecision, is_new: bool) -> values.Decision:
-    """Of a vote, as it is told."""
+    """Convert the stored decision of a vote to the type that the client returns."""
     winner = decision.winner
     decided_at = rfc3339(decision.decided_ms)
     return values.Decision(name, winner.candidate, msgspec.json.decode(winner.value), is_new, decided_at)
 
 
-def _result(
-    key: str, edit: edits.AtomicOperation, edited: edits.OperationResult, now_ms: int, receipt: values.Receipt
-) -> values.Value | values.Written | int | None:
-    match edit.action, edited.returned_value:
-        case edits.AddAction(), Record(value=bytes(total)):
-            return int(total)
-        case _, Record(value=bytes(value)) as found:
-            version = version_text(found.version)
-            left_s = expires_in_s(found, now_ms)
-            return values.Value(key, value, version, found.content_type, left_s, receipt)
-        case edits.GetAction() | edits.SetAction(returns_old=True), _:
-            return None
-        case edits.TouchAction(), _:
-            return True
-    return values.Written(
-        key, version_text(edited.version), str(Level.STRONG), receipt.acks or 1, receipt.n or 1, receipt
-    )
-
-
-def _at(place: dict[str, Any], refusal: KvstoreError) -> KvstoreError:
-    refusal.fields = {**refusal.fields, **place}
-    return refusal
-
-
-# -- what is told again under an idempotency key -----------------------------------------------------------------------
+# -- results in idempotency records ------------------------------------------------------------------------------------
 
 
 def pack_result(result: object) -> object:
-    """A result or a refusal, fit for JSON."""
+    """Convert the result or the error of an operation to a form that an idempotency record can store as JSON."""
     return [result.code, result.detail, result.fields] if isinstance(result, KvstoreError) else result
 
 
-def unpack_result(kept: Any) -> object:
-    """The way back."""
-    match kept:
+def unpack_result(stored: Any) -> object:
+    """Rebuild the result or the error of an operation from the JSON in an idempotency record."""
+    match stored:
         case [code, detail, fields]:
             return KIND_OF_CODE.get(code, NotApplied)(detail, code=code, **fields)
         case dict():
-            return msgspec.convert(kept, values.Value if "value" in kept else values.Written)
-    return kept
+            return msgspec.convert(stored, values.Value if "value" in stored else values.Written)
+    return stored

@@ -1,4 +1,4 @@
-"""All keys below a prefix, counted or deleted part by part."""
+"""Counts or deletes all keys with a prefix, one page at a time."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from kvstore.backends.store import CallOptions, Store
 from kvstore.errors import KvstoreError, OutcomeUnknown
 
 Progress = Callable[[int], object]
-"""Told how many keys there were so far. It runs on the client's event loop, and must not wait for anything."""
+"""A callback that receives the number of keys processed so far. It runs on the client's loop and must not block."""
 
 
 async def count(store: Store, prefix: str, options: CallOptions, progress: Progress | None) -> int:
-    """How many there are."""
+    """Return the number of keys that start with `prefix`."""
     total = 0
     after = None
     while True:
@@ -28,7 +28,10 @@ async def count(store: Store, prefix: str, options: CallOptions, progress: Progr
 
 
 async def delete(store: Store, prefix: str, options: CallOptions, progress: Progress | None) -> int:
-    """How many there were. Raises OutcomeUnknown where it got part of the way."""
+    """Delete all keys that start with `prefix`, and return their number.
+
+    Raise OutcomeUnknown if a page fails after earlier pages were deleted.
+    """
     total = 0
     after = None
     while True:
@@ -38,8 +41,11 @@ async def delete(store: Store, prefix: str, options: CallOptions, progress: Prog
             if not total:
                 raise
             total += error.fields.get("deleted", 0)
-            detail = f"{total:,} keys are deleted, and others may be left ({error.code}). Delete the prefix again"
-            detail += "." if options.idempotency_key is None else ", under another idempotency key."
+            detail = (
+                f"Prefix delete incomplete ({error.code}): {total:,} keys were deleted, and others may remain. "
+                "Delete the prefix again"
+            )
+            detail += "." if options.idempotency_key is None else " with a new idempotency key."
             raise OutcomeUnknown(detail, deleted=total) from error
         total += page_count
         if progress is not None:
@@ -49,7 +55,11 @@ async def delete(store: Store, prefix: str, options: CallOptions, progress: Prog
 
 
 def _page_options(options: CallOptions, after: str | None) -> CallOptions:
-    """Each part is a request, and needs an idempotency key of its own: the same one when the call is repeated."""
+    """Return the call options for one page of a prefix delete.
+
+    Each page is a separate request and needs its own idempotency key. That key is derived from the caller's key, so a
+    repeated call uses the same key for the same page.
+    """
     if options.idempotency_key is None or after is None:
         return options
     return replace(options, idempotency_key=sha256(f"{options.idempotency_key}\0{after}".encode()).hexdigest())

@@ -1,16 +1,11 @@
-"""Store: what the client needs of whatever keeps the data, written by its consumer.
+"""The interface between the client and a backend, which is whatever holds the data.
 
-    message passing   client/over_http: the nodes of a cluster, over HTTP
-    shared memory     kvstore/embedded: a file that several processes of a host have open
-    an engine         kvstore/engines: etcd, or another existing store
+Three backends implement Store: `kvstore.backends.cluster` talks to the nodes of a kvstore cluster over HTTP,
+`kvstore.backends.file` uses a file that the processes of one host share, and `kvstore.backends.engines` uses etcd or
+another existing store.
 
-Everything that is the same for all (lock objects that renew themselves, comparing values, walking a listing, the
-client without `await`) stands above this interface, and is written once: `AsyncClient(store)` (client/asynchronous.py)
-and `Client(store)` (client/facade.py). A store is made without an event loop; open() is where it meets its own.
-
-All methods belong to one event loop. Each call has one deadline, `timeout_s` seconds from when it is made; None is the
-store's own. Operations come as client/arguments.py has checked them. What they raise is a KvstoreError; ValueError and
-TypeError for arguments that no store could take.
+Everything that is the same for all backends is written once on top of this interface, in `kvstore.client`. That
+includes self-renewing lock objects, value comparison, iteration over listings, and the synchronous client.
 """
 
 from __future__ import annotations
@@ -27,137 +22,159 @@ from kvstore.backends.events import EventBatch
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, Unavailable
 
 BatchResults = list[values.Value | values.Written | KvstoreError | None]
-"""Of a batch: one for each operation, in order."""
+"""The results of a batch: one result or error per operation, in order."""
 PageCount = tuple[int, str | None]
-"""How many keys, and behind which the next part begins; None after the last."""
+"""The number of keys in one page, and the `after` argument for the next page, which is None after the last page."""
 
 TIMEOUT_S = 5.0
-"""One call's deadline, unless it says otherwise."""
+"""The default timeout of one call."""
 WAIT_S_MAX = 600.0
 """The longest wait that a node accepts in one request, and the default wait of a lock."""
 TEMPORARY_ERRORS = (Unavailable, NoNodeReachable, OutcomeUnknown)
-"""The errors of an outage: the same lock operation may succeed later."""
+"""The errors that indicate an outage. A lock operation that failed with one of them may succeed later."""
 CALLER: ContextVar[object] = ContextVar("caller", default=None)
-"""The thread that waits for the call; None where the task that makes it is the caller."""
+"""Identifies the thread that is blocked in a call of the synchronous client. It is None for asynchronous calls."""
 
 
 class CallOptions(Struct, frozen=True):
-    """How much agreement a call pays for, and how long it may take; None is the store's own."""
+    """The options of one call, such as its consistency level and its timeout. None selects the store's default."""
 
     consistency: values.Consistency | None = None
     r: values.Count | None = None
     w: values.Count | None = None
     timeout_s: float | None = None
     idempotency_key: str | None = None
-    """The caller's own name for a write."""
+    """The caller's own identifier for a write. A second write with the same key is replayed instead of applied."""
     at_least: str | None = None
+    """A version. A read returns this version of the value or a newer one."""
     newer_than: str | None = None
-    """Versions, of a read: nothing older is shown; nothing is shown unless it is newer."""
+    """A version. A read returns the value only if its version is higher, and None otherwise."""
     session: Versions | None = None
-    """A store whose reads can fall behind keeps up with these, and adds what the call writes or sees."""
+    """The versions that the caller has seen. A read never returns an older one, and each call adds those it sees."""
 
 
 class Store(Protocol):
-    """Where the data is."""
+    """The operations that the client needs from a backend.
+
+    A store is created without an event loop, and all of its methods then run on the loop that called open(). Each call
+    has one deadline, `timeout_s` seconds after the call starts; None selects the store's default. The arguments have
+    already passed the type checks in arguments.py.
+
+    The methods raise KvstoreError. They raise ValueError or TypeError only for arguments that no backend accepts.
+    """
 
     timeout_s: float
-    """The deadline of calls that name none."""
+    """The timeout of calls that do not specify one."""
 
     async def open(self) -> None:
-        """Called before the first of the other calls, on the loop that they will run on.
+        """Prepare the store for use on the running event loop. The client calls open() before any other method.
 
-        Anew for another loop, where the one before has ended or is a parent process's: nothing that belonged to that
-        may be used or waited for.
+        The client calls open() again on a new loop if the previous loop has ended or belongs to a parent process. The
+        store must then not use or wait for anything that belonged to the previous loop.
         """
         ...
 
     async def close(self) -> None:
-        """Called after the last; once. Locks that are held are not released: their leases end by themselves."""
+        """Close the store after the last call. Held locks are not released; their leases expire by themselves."""
         ...
 
     async def read(self, operation: values.Get, options: CallOptions) -> values.Value | None:
-        """The value; None where there is none."""
+        """Return the value of a key, or None if the key does not exist."""
         ...
 
     async def write(self, operation: values.Put | values.Delete, options: CallOptions) -> values.Written:
-        """Puts or deletes; deleting what is not there succeeds."""
+        """Put or delete one key. Deleting a key that does not exist succeeds."""
         ...
 
     async def exists(self, key: str, options: CallOptions) -> bool:
-        """Whether it has a value, which is not fetched."""
+        """Return True if the key has a value. The backend does not have to fetch the value."""
         ...
 
     async def edit(self, operation: values.Edit, options: CallOptions) -> Any:
-        """Of Incr the sum, of Append a Written, of Touch True, of GetSet the Value that was there or None."""
+        """Run an atomic read-modify-write operation on one key.
+
+        The result is the new number for Incr, a Written for Append, True for Touch, and the previous Value or None for
+        GetSet.
+        """
         ...
 
     async def txn(
         self, compare: Sequence[values.Compare], steps: Sequence[values.Step], options: CallOptions
     ) -> list[Any]:
-        """All or nothing; each result is what read(), write() or edit() gives. Raises ConditionFailed, with its key."""
+        """Apply all operations of a transaction or none of them.
+
+        Return one result per operation, of the same type that read(), write() or edit() returns. Raise ConditionFailed,
+        which names the key, if a comparison or a condition fails.
+        """
         ...
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
-        """Counts a page of the keys with this prefix."""
+        """Count one page of the keys that start with `prefix` and sort after the key `after`."""
         ...
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
-        """Deletes a page of the keys with this prefix."""
+        """Delete one page of the keys that start with `prefix` and sort after the key `after`."""
         ...
 
     async def page(
         self, prefix: str, after: str | None, limit: int, options: CallOptions, *, with_values: bool
     ) -> values.Page:
-        """A part of the keys with this prefix, in byte order, those behind `after`; limit: 1 to 1,000 of them."""
+        """Return up to `limit` (1 to 1,000) keys that start with `prefix` and sort after `after`, in byte order."""
         ...
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
-        """What happens to the keys with this prefix behind that id, or from the first news on, which comes at once.
+        """Stream the changes to the keys that start with `prefix`, without end.
 
-        It has no end. An event may come again, or be older than what was read meanwhile. During an outage, the store
-        keeps retrying and yields news with an `error` after each failed attempt.
+        The stream resumes after the event id `after`. Without an id, it starts at its first batch, which the store
+        yields at once. An event may be delivered twice, or be older than a value that was read in the meantime. During
+        an outage, the store keeps retrying and yields a batch with an `error` after each failed attempt.
         """
         ...
 
     async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
-        """One result for each, in order: what was refused is an error in the list and leaves the rest alone.
+        """Run independent operations, and return one result per operation, in order.
 
-        Those on one key take effect in the order they stand in. Raises where nothing is known of any of them.
+        A failed operation has its error in the list and does not affect the others. Operations on the same key take
+        effect in the order given. The method raises only if it has no result for any operation.
         """
         ...
 
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
     ) -> values.Lease:
-        """Acquire the lock. Raise LockHeld if others still hold it after `wait_s` seconds, which may be infinite.
+        """Acquire a lock. Raise LockHeld if others still hold the lock after `wait_s` seconds, which may be infinite.
 
-        `timeout_s` limits each step, not the wait. Once the store was reached, an outage does not end the wait. If the
-        call fails or is cancelled, the store releases any grant that it may have caused, in the background.
+        `timeout_s` limits each request, not the whole wait. Once the store has been reached, an outage does not end the
+        wait. If the call fails or is cancelled, the store releases any grant that the call may have caused, in the
+        background.
         """
         ...
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Begins the lease anew. Raises LockLost where the token holds nothing any more."""
+        """Restart the lease of a held lock. Raise LockLost if the token no longer holds the lock."""
         ...
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Gives the lock back. Raises LockLost where the token held nothing any more."""
+        """Release a held lock. Raise LockLost if the token no longer holds the lock."""
         ...
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
-        """The lock as it stands; None where nobody holds it."""
+        """Return the holders of a lock and the number of its waiters, or None if the lock is free."""
         ...
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
-        """All locks with this prefix that somebody holds, in byte order."""
+        """Return all held locks whose names start with `prefix`, in byte order."""
         ...
 
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
-        """Decides the vote if nobody has, and tells what was decided. `value` is JSON."""
+        """Decide a vote for this candidate unless it is already decided, and return the decision.
+
+        `value` must be serializable as JSON.
+        """
         ...
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
-        """What the vote decided; None while nothing is."""
+        """Return the decision of a vote, or None if the vote is undecided."""
         ...
 
 
@@ -165,13 +182,13 @@ class DirectReads(Protocol):
     """An optional method of a store whose data is local. Any thread may call it, with or without an event loop."""
 
     def read_direct(self, key: str, options: CallOptions) -> values.Value | UnsetType | None:
-        """Return the value, or None if there is none, without waiting for another process.
+        """Return the value of a key, or None if the key does not exist, without waiting for another process.
 
-        Return UNSET if that is not possible, or if anything is wrong; the caller then uses read(), which says what.
-        Sessions, `at_least` and `newer_than` are not applied.
+        Return UNSET if that is not possible or if anything fails. The caller then uses read(), which raises the proper
+        error. Sessions, `at_least` and `newer_than` are not applied.
         """
         ...
 
 
 StoreOpener = Callable[[], Awaitable[Store]]
-"""The store of a client, opened if it was not."""
+"""A function that returns a client's store, and opens the store first if necessary."""

@@ -1,6 +1,7 @@
-"""Sessions, `at_least` and `newer_than` for stores whose reads are always strong: a file, or an engine.
+"""Applies sessions, `at_least` and `newer_than` to reads from a file or an engine.
 
-Such a store falls behind a version that it has given only if it goes back in time, as after a restore.
+A read with a session or `at_least` is always strong on these backends. It can therefore be older than a version that
+the store has issued only if the store was restored to an earlier state.
 """
 
 from __future__ import annotations
@@ -15,13 +16,12 @@ from kvstore.storage.ballot import BALLOT_MAX, NONE, parse_version
 
 
 class VersionFilter:
-    """The versions that a read accepts."""
+    """Checks the result of one read against the caller's session and its `at_least` and `newer_than` arguments."""
 
     def __init__(self, key: str, options: CallOptions, version_max: int = BALLOT_MAX) -> None:
-        """Raises BadRequest.
+        """Parse the versions in the call options. Raise BadRequest if one of them is invalid.
 
-        version_max: a higher version in a session is ignored, because it comes from the store that the data was copied
-        from.
+        A session version above `version_max` is ignored, because it comes from the store that the data was copied from.
         """
         self._options = options
         self._min_version = parse_version_argument("at_least", options.at_least)
@@ -33,10 +33,11 @@ class VersionFilter:
     async def apply(
         self, found: values.Value | None, last_version: Callable[[], Awaitable[int]]
     ) -> values.Value | None:
-        """Return what the read shows. Raises VersionLost.
+        """Return the value that was read, or None if it is absent or not newer than `newer_than`.
 
-        last_version: reads the highest version of the whole store. These stores keep no record of a deletion, so an
-        absent key counts as deleted if the store has reached the required version.
+        Raise VersionLost if the store is behind the required version. `last_version` reads the highest version of the
+        whole store. These backends keep no tombstones, so an absent key counts as deleted if the store has reached the
+        required version.
         """
         if found is None:
             if self._min_version != NONE and await last_version() < self._min_version:

@@ -1,1 +1,4 @@
-"""Fingerprints of requests, which tell a retry from a different request that reuses an idempotency key."""
+"""Request fingerprints, which distinguish a retry from a different request that reuses the same idempotency key.
+
+Start with fingerprints.py. legacy.py reproduces the fingerprints that older releases store and compare.
+"""

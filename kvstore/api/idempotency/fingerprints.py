@@ -1,10 +1,11 @@
-"""Decides whether a request is a retry of the one that an idempotency record was stored for.
+"""Decides whether a request is a retry of the request for which an idempotency record was stored.
 
-The cluster, the file and etcd all use `fingerprint()`. It hashes only what the caller sent and what decides the effect
-of the write. It leaves out node settings, Python names, and delivery options (consistency level, r, w, timeout).
+The cluster, file and engine backends all use `fingerprint()`. It hashes only what the caller sent and what determines
+the effect of the write. It leaves out node settings, Python names, and delivery options (consistency level, r, w,
+timeout).
 
-Every record also carries the legacy fingerprint (legacy.py), because older releases that share the store compare
-only that one.
+Every record also contains the legacy fingerprint (legacy.py), because older releases that share the store compare only
+the legacy fingerprint.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from kvstore.cluster.model.requests import ConditionKind
 from kvstore.errors import BadRequest, OutcomeUnknown
 
 VERSION = 1
-"""The first byte of every fingerprint. Changing what is hashed needs a new version, and the old recipe must stay."""
+"""The first byte of every fingerprint. A change to the hashed fields needs a new version, and must keep the old one."""
 
 _CONDITIONS = {
     ConditionKind.ALWAYS: "always",
@@ -35,30 +36,35 @@ _CONDITIONS = {
 
 
 def fingerprint(kind: str, *parts: object) -> bytes:
-    """Hash a request. The parts must be built from None, booleans, numbers, text, bytes and sequences of those."""
+    """Hash a request. Each part must be None, a boolean, a number, text, bytes, or a sequence of such values."""
     return bytes([VERSION]) + blake2b(msgpack.encode((kind, parts)), digest_size=16).digest()
 
 
 def atomic_write_fingerprint(
     edits: Iterable[tuple[bytes, AtomicOperation]], preconditions: legacy.Preconditions | None = None
 ) -> bytes:
-    """Fingerprint an atomic write. A single-key write equals the transaction that contains only that operation."""
-    headers = preconditions and [sorted(one) if isinstance(one, frozenset) else one for one in preconditions]
+    """Return the fingerprint of a single-key write or a transaction.
+
+    A single-key write has the same fingerprint as a transaction that contains only that write.
+    """
+    headers = preconditions and [
+        sorted(header) if isinstance(header, frozenset) else header for header in preconditions
+    ]
     return fingerprint("edits", [_edit_fields(key, edit) for key, edit in edits], headers)
 
 
 def batch_fingerprint(operations: Sequence[values.Operation]) -> bytes:
-    """Fingerprint a batch on a file or an engine, including the operations that fail validation."""
+    """Return the fingerprint of a batch on a file or an engine, including any operations that fail validation."""
     return fingerprint("batch", [*map(_operation_fields, operations)])
 
 
 def prefix_delete_fingerprint(prefix: bytes, after: bytes | None) -> bytes:
-    """Fingerprint one page of a prefix delete on a file or an engine."""
+    """Return the fingerprint of one page of a prefix delete on a file or an engine."""
     return fingerprint("delete-prefix", prefix, after)
 
 
 def http_request_fingerprint(request: legacy.HttpRequest) -> bytes:
-    """Fingerprint a batch, prefix delete, lock, election or vote request to a cluster."""
+    """Return the fingerprint of a batch, prefix delete, lock, election or vote request to a cluster."""
     method, path, lock_token, page, body = request
     return fingerprint("http", method, ascii(path), ascii(lock_token), page, body)
 
@@ -112,22 +118,23 @@ class FingerprintMatch(Enum):
     SAME = auto()
     DIFFERENT = auto()
     UNSURE = auto()
-    """Another release stored the record, and its fingerprint depends on something that is not known here."""
+    """Another release stored the record, and its fingerprint depends on information that this process lacks."""
 
 
 class Fingerprints(NamedTuple):
-    """The fingerprints of one request."""
+    """The current and the legacy fingerprints of one request, for comparison with a stored idempotency record."""
 
     versioned: bytes
+    """The fingerprint that `fingerprint()` computes for the request."""
     legacy: bytes
-    """The fingerprint that an older release with this process's settings computes."""
+    """The fingerprint that an older release computes for the request when it has the same settings as this process."""
     other_legacy: Callable[[], Iterable[bytes]] = tuple
-    """Yields the fingerprints that an older release with other settings computes."""
+    """Returns the fingerprints that an older release computes for the request when it has different settings."""
     is_exhaustive: bool = True
-    """False if an older release can compute a fingerprint for this request that is in neither of the two."""
+    """False if an older release may compute a fingerprint that is in neither `legacy` nor `other_legacy`."""
 
     def match(self, stored_versioned: bytes, stored_legacy: bytes) -> FingerprintMatch:
-        """Compare with a record. stored_versioned is empty if an older release wrote the record."""
+        """Compare the request with a stored record. `stored_versioned` is empty for an older release's record."""
         if stored_versioned == self.versioned or stored_legacy == self.legacy:
             return FingerprintMatch.SAME
         if stored_versioned[:1] == self.versioned[:1]:
@@ -137,19 +144,23 @@ class Fingerprints(NamedTuple):
         return FingerprintMatch.DIFFERENT if self.is_exhaustive else FingerprintMatch.UNSURE
 
     def require_same(self, stored_versioned: bytes, stored_legacy: bytes) -> None:
-        """Raise BadRequest if the record belongs to another call, and OutcomeUnknown if that cannot be decided."""
+        """Raise BadRequest if the stored record is for another request, or OutcomeUnknown if that is unclear."""
         match = self.match(stored_versioned, stored_legacy)
         if match is FingerprintMatch.UNSURE:
             raise incomparable_record_error()
         if match is FingerprintMatch.DIFFERENT:
-            detail = "This idempotency key came with another call, and nothing was done. Give each call one of its own."
+            detail = (
+                "Idempotency key reused: this key was already used for a different request. Nothing was done. "
+                "Use a new key for each distinct request."
+            )
             raise BadRequest(detail, code="idempotency-key-reused")
 
 
 def incomparable_record_error() -> OutcomeUnknown:
-    """Return the error for Match.UNSURE."""
+    """Return the error for a request that cannot be compared with the record stored under its idempotency key."""
     return OutcomeUnknown(
-        "An older release recorded a request with this idempotency key, and that record cannot be compared with this "
-        "request. Nothing was written now, but the first request may have been applied: read before you repeat it.",
+        "Outcome unknown: an older release recorded a request with this idempotency key, and that record cannot be "
+        "compared with this request. Nothing was written now, but the first request may have been applied. "
+        "Read the data before you retry.",
         code="idempotency-key-reused",
     )

@@ -1,7 +1,8 @@
-"""The unversioned fingerprint recipes of the first release that had idempotency keys. Do not change their output.
+"""The unversioned fingerprints of the first release that had idempotency keys. Their output must never change.
 
-That release hashed the msgpack or repr() form of its internal objects. This module spells those forms out as literals,
-so that renaming a class or adding a field cannot change them. tests/storage/formats pins samples from that release.
+That release hashed the msgpack or repr() form of its internal objects. This module spells out those forms as literals,
+so that renaming a class or adding a field cannot change a fingerprint. The class and field names inside the string
+literals are therefore data, and must not be renamed. tests/contracts/formats has samples from that release.
 """
 
 from __future__ import annotations
@@ -13,11 +14,13 @@ from typing import Any, NamedTuple
 from msgspec import msgpack
 
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, SetAction, TouchAction
-from kvstore.cluster.model.requests import Condition, ConditionKind, FencingToken, ReadRequest, WriteRequest
+from kvstore.cluster.model.requests import Condition, ConditionKind, FencingToken
 from kvstore.errors import BadFence, KvstoreError, NeedsStrong, TooLarge
 
 LEVELS = ("strong", "weak", "eventual")
 DEFAULT_VALUE_LIMIT = 1 << 20
+"""The default of --value-bytes-max in the older release, which included that setting in the fingerprint of an append.
+"""
 _USUAL_VALUE_LIMITS = (
     DEFAULT_VALUE_LIMIT,
     *(mebibytes << 20 for mebibytes in range(2, 17)),
@@ -26,9 +29,9 @@ _USUAL_VALUE_LIMITS = (
     *(count * unit << 10 for unit in (100, 10, 1) for count in range(1, 17)),
     *(halves << 19 for halves in range(3, 32, 2)),
 )
-"""The values of --value-bytes-max that are tried for a record of an append, the most likely first."""
+"""The values of --value-bytes-max to try when matching an older release's record of an append, most likely first."""
 _HASHED_BYTES_MAX = 64 << 20
-"""Bounds the processor time that trying those limits takes for a large request."""
+"""The most bytes to hash while trying different value limits, which bounds the processor time for a large request."""
 
 _CONDITIONS = {
     ConditionKind.ALWAYS: ("ALWAYS", 0),
@@ -39,13 +42,13 @@ _CONDITIONS = {
 _ERROR_NAMES: dict[type, str] = {TooLarge: "TooLarge", BadFence: "BadFence", NeedsStrong: "NeedsStrong"}
 
 Preconditions = tuple[frozenset[int] | str | None, int | None, frozenset[int] | str | None]
-"""If-Match, If-Unmodified-Since and If-None-Match, for a request whose headers are more than one simple condition."""
+"""The If-Match, If-Unmodified-Since and If-None-Match headers of a request that has more than one simple condition."""
 Step = tuple[bytes, AtomicOperation, Mapping[str, Any]]
-"""A key, its edit, and the fields that locate the step in an error."""
+"""A key, the operation on that key, and the error fields that identify the operation within its transaction."""
 
 
 class HttpRequest(NamedTuple):
-    """A batch, prefix delete, lock, election or vote request, without its delivery options."""
+    """The fingerprinted parts of a batch, prefix delete, lock, election or vote request to a cluster."""
 
     method: str
     path: str
@@ -59,7 +62,7 @@ class HttpRequest(NamedTuple):
 
 
 def cluster_write(key: bytes, edit: AtomicOperation, preconditions: Preconditions | None, value_limit: int) -> bytes:
-    """Fingerprint a single-key write as a node with this value limit did."""
+    """Return the legacy fingerprint of a single-key write on a node whose --value-bytes-max was `value_limit`."""
     text = "None"
     if preconditions is not None:
         text = "Preconditions(match={!r}, unmodified_since_s={!r}, none_match={!r}, modified_since_s=None)"
@@ -68,12 +71,15 @@ def cluster_write(key: bytes, edit: AtomicOperation, preconditions: Precondition
 
 
 def cluster_transaction(edits: Sequence[tuple[bytes, AtomicOperation]], value_limit: int) -> bytes:
-    """Fingerprint a transaction as a node with this value limit did."""
+    """Return the legacy fingerprint of a transaction on a node whose --value-bytes-max was `value_limit`."""
     return _hash_msgpack([(key, _edit_array(edit, value_limit)) for key, edit in edits])
 
 
 def value_limits(edits: Sequence[tuple[bytes, AtomicOperation]]) -> Sequence[int]:
-    """Return the value limits to try. The list is empty if there is no append, because only appends hashed it."""
+    """Return the values of --value-bytes-max to try when matching a legacy fingerprint.
+
+    The result is empty if there is no append among the operations, because only appends hashed that setting.
+    """
     if not any(isinstance(edit.action, AppendAction) for _, edit in edits):
         return ()
     size = sum(1024 + len(key) + len(edit.equals or getattr(edit.action, "value", None) or b"") for key, edit in edits)
@@ -81,7 +87,10 @@ def value_limits(edits: Sequence[tuple[bytes, AtomicOperation]]) -> Sequence[int
 
 
 def cluster_request(request: HttpRequest, level: str) -> bytes:
-    """Fingerprint a request that is not atomic. level is the request's, or else the node's default."""
+    """Return the legacy fingerprint of a batch, prefix delete, lock, election or vote request to a cluster.
+
+    `level` is the consistency level of the request, or the node's default if the request has none.
+    """
     prefix, after, limit, is_all = request.page or ("", "", 100, False)
     options = {
         "level": level,
@@ -112,25 +121,25 @@ def cluster_request(request: HttpRequest, level: str) -> bytes:
 
 
 def engine_steps(steps: Sequence[Step]) -> bytes:
-    """Fingerprint a single-key write or a transaction."""
+    """Return the legacy fingerprint of a single-key write or a transaction on an engine."""
     return _hash_msgpack([*map(_step_array, steps)])
 
 
 def engine_batch(steps: Sequence[Step | KvstoreError]) -> bytes:
-    """Fingerprint a batch. An operation that failed validation was hashed with the text of its error."""
+    """Return the legacy fingerprint of a batch on an engine, which includes the message of each invalid operation."""
     arrays = (
-        [one.code, one.detail, one.fields] if isinstance(one, KvstoreError) else _step_array(one) for one in steps
+        [step.code, step.detail, step.fields] if isinstance(step, KvstoreError) else _step_array(step) for step in steps
     )
     return _hash_msgpack(["batch", *arrays])
 
 
 def engine_batch_part() -> bytes:
-    """Return the constant that stood in the record of each commit of a batch."""
+    """Return the constant legacy fingerprint in the idempotency record of each commit of a batch on an engine."""
     return _hash_msgpack(None)
 
 
 def engine_prefix_delete(prefix: bytes, after: bytes | None) -> bytes:
-    """Fingerprint one page of a prefix delete."""
+    """Return the legacy fingerprint of one page of a prefix delete on an engine."""
     return _hash_msgpack((prefix, after))
 
 
@@ -152,7 +161,7 @@ def _edit_array(edit: AtomicOperation, value_limit: int) -> tuple[object, ...]:
 def _action(
     action: GetAction | SetAction | AddAction | AppendAction | TouchAction, value_limit: int
 ) -> tuple[str, int, dict[str, object]]:
-    """Return the class name, the msgpack tag and the fields that the action had."""
+    """Return the class name, the msgpack tag and the fields that an operation's action had in the older release."""
     match action:
         case GetAction():
             return "Get", 1, {}
@@ -174,31 +183,32 @@ def _hash_msgpack(content: object) -> bytes:
 # -- the file ----------------------------------------------------------------------------------------------------------
 
 
-def file_operations(steps: Sequence[WriteRequest | ReadRequest | KvstoreError], level: str) -> bytes:
-    """Fingerprint a put, a delete or a batch that was made at this consistency level."""
+def file_operations(steps: Sequence[Step | KvstoreError], level: str) -> bytes:
+    """Return the legacy fingerprint of a put, a delete or a batch on a file at the given consistency level."""
     return _hash_text(f"[{', '.join(_operation_text(step, level) for step in steps)}]")
 
 
 def file_transaction(steps: Sequence[Step]) -> bytes:
-    """Fingerprint an edit or a transaction."""
+    """Return the legacy fingerprint of an atomic operation or a transaction on a file."""
     return _hash_text(f"[{', '.join(_step_texts(steps))}]")
 
 
 def file_prefix_delete(prefix: bytes, after: bytes | None) -> bytes:
-    """Fingerprint one page of a prefix delete."""
+    """Return the legacy fingerprint of one page of a prefix delete on a file."""
     return _hash_text(f"({prefix!a}, {after!a})")
 
 
-def _operation_text(step: WriteRequest | ReadRequest | KvstoreError, level: str) -> str:
+def _operation_text(step: Step | KvstoreError, level: str) -> str:
     if isinstance(step, KvstoreError):
         return f"{_ERROR_NAMES.get(type(step), 'BadRequest')}({step.detail!a})"
+    key, edit, _ = step
     delivery = f"level=<Level.{level.upper()}: '{level}'>, needed=1, timeout_s=0.0"
-    fence = _fence_text(step.fence)
-    if isinstance(step, ReadRequest):
-        return f"ReadRequest(key={step.key!a}, {delivery}, fence={fence}, at_least=0)"
+    fence = _fence_text(edit.fence)
+    if not isinstance(action := edit.action, SetAction):
+        return f"ReadRequest(key={key!a}, {delivery}, fence={fence}, at_least=0)"
     return (
-        f"WriteRequest(key={step.key!a}, value={step.value!a}, content_type={step.content_type!a}, {delivery}, "
-        f"condition={_condition_text(step.condition)}, ttl_ms={step.ttl_ms}, fence={fence}, turn=0)"
+        f"WriteRequest(key={key!a}, value={action.value!a}, content_type={action.content_type!a}, {delivery}, "
+        f"condition={_condition_text(edit.condition)}, ttl_ms={edit.ttl_ms}, fence={fence}, turn=0)"
     )
 
 

@@ -1,1 +1,6 @@
-"""The client on an existing distributed engine: docs/engines.md. Begin with engine.py, then store.py."""
+"""The engine backend, which runs the kvstore client on an existing distributed store such as etcd.
+
+Start with engine.py, which defines the few operations that an engine must provide. store.py builds the whole Store
+interface on those operations, and layout.py describes the keys that it stores. etcd.py is the built-in engine.
+docs/engines.md describes the backend for users.
+"""

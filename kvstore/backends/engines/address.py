@@ -1,4 +1,4 @@
-"""`NAME://[USER:PASSWORD@]HOST[:PORT],...`: which engine that is, and where."""
+"""Parses an address of the form `NAME://[USER:PASSWORD@]HOST[:PORT],...`, and finds the engine that NAME refers to."""
 
 from __future__ import annotations
 
@@ -13,27 +13,39 @@ from kvstore.backends.credentials import Credentials
 from kvstore.backends.engines.engine import Engine
 
 ENTRY_POINT_GROUP = "kvstore.engines"
+"""The entry point group in which packages register engines. The name of an entry point is the engine's URL scheme."""
 _ETCD = EntryPoint("etcd", "kvstore.backends.engines.etcd:Etcd", ENTRY_POINT_GROUP)
 _SCHEME = re.compile(r"([a-z][a-z0-9+.-]*)://", re.IGNORECASE)
 _TRANSPORTS = {"": None, "s": "https", "+https": "https", "+http": "http"}
-"""By what stands behind the engine's name."""
+"""Maps the suffix of a URL scheme, such as the `s` in `etcds://`, to a transport. None selects the default."""
 
 
 @dataclass(frozen=True)
 class Address:
-    """What an engine is made of."""
+    """The parsed connection settings that the constructor of an engine class receives."""
 
     name: str
+    """The name under which the engine is registered, such as "etcd". It is the URL scheme without a TLS suffix."""
     members: tuple[tuple[str, int | None], ...]
-    """Host, and port where one was given."""
+    """The host and port of each member, in the order given. The port is None if the engine's default should be used."""
     has_tls: bool
+    """True if the engine must connect with TLS."""
     credentials: Credentials
-    """Its context() is for TLS. Its token is a kvstore cluster's, and no engine's business."""
+    """The client's TLS settings. Call `credentials.context()` to get the SSL context.
+
+    The credentials may also contain an API token for a kvstore cluster. An engine must not use or send that token.
+    """
     user: str = ""
+    """The percent-decoded user name from the address, or an empty string if the address has none."""
     password: str = field(default="", repr=False)
+    """The percent-decoded password from the address, or an empty string if the address has none."""
 
     def of_each_member(self) -> tuple[str, ...]:
-        """As text again, with user and password."""
+        """Format a separate address for each member of the engine.
+
+        Returns:
+            One URL per member. The URLs include the user name and the password, so do not log them.
+        """
         suffix = "s" if self.has_tls else "" if self.credentials.scheme == "http" else "+http"
         login = f"{quote(self.user, safe='')}:{quote(self.password, safe='')}@" if self.user else ""
         hosts = ((f"[{host}]" if ":" in host else host) + (f":{port}" if port else "") for host, port in self.members)
@@ -41,12 +53,15 @@ class Address:
 
 
 def resolve_engine(texts: Sequence[str], credentials: Credentials) -> tuple[Callable[[Address], Engine], Address]:
-    """What makes the engine, and of what. Raises ValueError, TypeError."""
+    """Parse an engine address, and return the engine's class and the Address to construct it with.
+
+    Raise ValueError or TypeError if the address or the TLS settings are invalid, or if the engine is not installed.
+    """
     text = ",".join(texts)
     scheme, *others = dict.fromkeys(map(str.lower, _SCHEME.findall(text)))
     entry, transport = _find_entry_point(scheme)
     if others:
-        raise ValueError(f"{scheme}:// and {others[0]}:// are different stores; name the members of one")
+        raise ValueError(f"Invalid address: it mixes {scheme}:// and {others[0]}://. List the members of one store.")
     transport = transport or credentials.scheme
     try:
         urls = [*map(urlsplit, parse_endpoints(_SCHEME.sub("", text)))]
@@ -68,10 +83,16 @@ def _find_entry_point(scheme: str) -> tuple[EntryPoint, str | None]:
             if scheme == entry.name + suffix:
                 return entry, transport
     known = ", ".join(f"{entry.name}://" for entry in entries)
-    raise ValueError(f"no engine for {scheme}:// is installed; write https:// or http:// for nodes, {known} or file:")
+    raise ValueError(
+        f"Unknown address scheme {scheme}://: no engine with that name is installed. "
+        f"Use https:// or http:// for a kvstore cluster, {known} for an engine, or file: for a file."
+    )
 
 
 def _invalid_address_message(scheme: str, text: str, error: ValueError) -> str:
-    if "@" in text:  # the fault may quote a piece of the password
-        return f"that is no address; write {scheme}://USER:PASSWORD@HOST:PORT, the password's signs as %2C %2F %20 ..."
+    if "@" in text:  # The parser's message could reveal part of the password.
+        return (
+            f"Invalid address. Use the form {scheme}://USER:PASSWORD@HOST:PORT, and percent-encode "
+            "special characters in the password (for example %2C for a comma)."
+        )
     return str(error).replace("http://", f"{scheme}://").partition(", such as")[0]

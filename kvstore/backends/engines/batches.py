@@ -1,4 +1,7 @@
-"""A batch, cut into parts that the engine takes. Parts go side by side; what is asked of one key goes in turn."""
+"""Splits a batch into chunks that each fit into one commit of the engine, and runs the chunks.
+
+Chunks run concurrently, but operations on the same key run in the order of the batch.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,13 @@ from kvstore.cluster.model.operations import SetAction
 from kvstore.errors import KvstoreError, OutcomeUnknown, TooLarge, Unavailable
 
 Chunk = tuple[int, ...]
-"""Places in the batch."""
+"""The indexes of the batch operations that go into one commit."""
 OVERHEAD_WRITES = 2
-"""Of each commit: its mark, and that it deletes."""
+"""The writes that a commit may need besides those of its operations: the idempotency record and the deletion marker."""
 
 
 class EngineBatch:
-    """The operations of one call, checked or refused."""
+    """One batch on an engine: its valid operations, and the results and errors collected so far."""
 
     def __init__(
         self,
@@ -46,7 +49,7 @@ class EngineBatch:
         self._has_response = False
 
     async def run(self) -> BatchResults:
-        """One for each. Raises KvstoreError where no part had an answer."""
+        """Run the batch and return one result per operation. Raise KvstoreError if every chunk failed."""
         for indexes in self._rounds():
             await map_concurrently(self._run_chunk, self._chunks(indexes))
         if self._failures and not self._has_response:
@@ -54,7 +57,7 @@ class EngineBatch:
         return self._results
 
     def _rounds(self) -> list[list[int]]:
-        """The first operation of each key, then the second, and so on."""
+        """Group the operations into sequential rounds: the first operation on each key, then the second, and so on."""
         seen: Counter[bytes] = Counter()
         rounds = defaultdict(list)
         for index, step in self._steps.items():
@@ -83,8 +86,10 @@ class EngineBatch:
             self._results[index] = result
 
     async def _commit_chunk(self, chunk: Chunk) -> BatchResults:
-        if self._failures:  # it might overtake what is in doubt
-            unsent = Unavailable("An earlier part of the batch failed, so this was not sent. Send it again.")
+        if self._failures:  # This chunk could overtake an earlier commit whose outcome is unknown.
+            unsent = Unavailable(
+                "Operation not sent, because an earlier part of the batch failed. Retry the operation."
+            )
             return [unsent] * len(chunk)
         record = (
             IdempotencyRecord(self._idempotency_key and f"{self._idempotency_key}\0{chunk[0]}-{chunk[-1]}")
@@ -94,7 +99,7 @@ class EngineBatch:
         groups = [[self._steps[index]] for index in chunk]
         try:
             results = await OptimisticTransaction(copy(self._call), self._leases, groups, self._level, record).run()
-        except TooLarge as error:  # this engine is set to take less than is usual
+        except TooLarge as error:  # The engine is configured with lower limits than usual.
             half = len(chunk) // 2
             return await self._commit_chunk(chunk[:half]) + await self._commit_chunk(chunk[half:]) if half else [error]
         except KvstoreError as error:
@@ -107,7 +112,7 @@ class EngineBatch:
 
 
 def _cost(step: ValidatedOp) -> tuple[int, int]:
-    """How many keys of the engine it touches, and about how many bytes it sends."""
+    """Return the number of engine keys that an operation touches, and roughly how many bytes it sends."""
     action = step.edit.action if isinstance(step.edit.action, SetAction) else SetAction(None)
     has_metadata = action.content_type != DEFAULT_CONTENT_TYPE or step.edit.ttl_ms > 0
     keys = 1 + has_metadata + (step.edit.fence is not None)

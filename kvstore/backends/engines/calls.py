@@ -1,4 +1,4 @@
-"""Call: one deadline, and all the tries that fit into it. The one place that repeats what an engine could not do."""
+"""Timeouts and retries for requests to an engine. An engine makes one attempt per request, and this module retries."""
 
 from __future__ import annotations
 
@@ -29,46 +29,57 @@ from kvstore.values import Receipt
 T = TypeVar("T")
 
 ATTEMPT_TIMEOUT_S = 1.0
-"""With a silent member, before another is asked. It grows with each silence, for all may be slow."""
+"""The initial time to wait for one member before trying another.
+
+It grows by half after each timeout, because all members may be slow.
+"""
 SLOW_BYTES_PER_S = 1 << 20
-"""A large commit is given that much longer."""
+"""The transfer rate assumed for a slow network. The timeout of a commit is extended by its size divided by this rate.
+"""
 PAUSE_S_MIN = 0.004
+"""The upper bound of the first random pause between attempts. The bound doubles after each attempt."""
 PAUSE_S_MAX = 0.1
+"""The longest pause between attempts, which limits how late a call notices that the engine is back."""
 GIVE_UP_FRACTION = 0.15
-"""Of a call's time. Who loses to others so late gives up: another try could only end unknown."""
+"""A call gives up after a conflict if less than this fraction of its timeout remains.
+
+Another attempt would probably time out, which would turn a clean failure into an unknown outcome.
+"""
 CONCURRENCY_MAX = 16
-"""Requests of one call."""
+"""The maximum number of requests that one call sends to the engine at the same time."""
 RETRYABLE_ERRORS = (Unavailable, NoNodeReachable, OutcomeUnknown)
+"""The engine errors after which another attempt may succeed."""
 
 
 @dataclass
 class EngineCall:
-    """What a store was asked once. A copy has the same deadline."""
+    """The deadline and the retry state of one client call on an engine. A copy of this object has the same deadline."""
 
     engine: Engine
     name: str
-    """The engine's."""
+    """The name of the engine, for error messages."""
     timeout_s: float
     retries_unreachable: bool = True
-    """Whether it tries on while no member can be reached."""
+    """Whether the call keeps retrying while all members refuse connections."""
     is_read: bool = False
     layout_version: LayoutVersion | None = None
-    """Checked before each request. All calls of a store share it."""
+    """The check of the key layout's version, which runs before a request when it is due. All calls of a store share it.
+    """
 
     def __post_init__(self) -> None:
         self.is_outcome_unknown = False
-        """Whether a commit was sent whose answer is lost."""
+        """True once the call has sent a commit that may have been applied although no response arrived."""
         self.reset_deadline()
 
     def reset_deadline(self) -> None:
-        """Its time runs from now."""
+        """Start the call's timeout from now, and reset the backoff."""
         self._deadline_s = time.monotonic() + self.timeout_s
         self._attempt_timeout_s = min(ATTEMPT_TIMEOUT_S, self.timeout_s / 2)
         self._pause_s = PAUSE_S_MIN
 
     @property
     def remaining_s(self) -> float:
-        """Until its deadline."""
+        """The number of seconds until the call's deadline."""
         return self._deadline_s - time.monotonic()
 
     @property
@@ -77,11 +88,16 @@ class EngineCall:
         return getattr(self.engine, "clock_offset_ms", 0)
 
     def now_ms(self) -> int:
-        """Return the Unix time on the engine's clock, by which values expire."""
+        """Return the Unix time in milliseconds on the engine's clock, which is the clock that decides when values
+        expire.
+        """
         return wall_ms() + self.clock_offset_ms
 
     async def retry(self, work: Callable[..., Awaitable[T]], *arguments: Any, **keywords: Any) -> T:
-        """What does no harm when it is done twice. Raises NotApplied, ReadTimedOut."""
+        """Call `work`, which must be safe to repeat, until it succeeds or the deadline passes.
+
+        Raise ReadTimedOut or a subclass of NotApplied if no attempt succeeds.
+        """
         while True:
             try:
                 await self._ensure_ready()
@@ -90,16 +106,18 @@ class EngineCall:
                 await self._back_off(error)
 
     async def read_cell(self, key: bytes) -> Cell | None:
-        """A strong read of one key."""
+        """Read one key with a linearizable read. Return None if the key does not exist."""
         found = await self.retry(self.engine.read, [key])
         return found.cells[0] if found.cells else None
 
     async def commit(
         self, expected: Mapping[bytes, int], writes: Sequence[Write], *, is_retry_safe: bool = True
     ) -> int | None:
-        """One try: its revision, or None for "look anew". Raises KvstoreError when there is no time for that.
+        """Attempt a commit once. Return its revision, or None if the caller should read the keys again and retry.
 
-        is_traceable: whether a look shows that it was applied, and of all tries only one can be.
+        Raise KvstoreError if there is no time left for a retry. Set `is_retry_safe` only if a later read can show
+        whether the commit was applied, and if at most one of several attempts can succeed. Otherwise a lost response
+        raises OutcomeUnknown.
         """
         await self.retry(self.engine.ready)
         sending_s = sum(len(write.value or b"") for write in writes) / SLOW_BYTES_PER_S
@@ -122,18 +140,21 @@ class EngineCall:
 
     @contextmanager
     def writing(self, idempotency_key: str | None = None) -> Iterator[None]:
-        """Around its commits: once one is in doubt, no error may say that nothing was applied."""
+        """Enclose the commits of a call, and turn any error into OutcomeUnknown once a commit may have been applied."""
         try:
             yield
         except KvstoreError as error:
             if not self.is_outcome_unknown:
                 raise
-            advice = "Ask again with its idempotency key" if idempotency_key else "Read before you repeat it"
-            detail = f"No member of {self.name} said in time what became of the write, so it may be applied. {advice}."
+            advice = "Retry with the same idempotency key" if idempotency_key else "Read the data before you retry"
+            detail = (
+                f"Outcome unknown: {self.name} did not confirm the write in time, so the write may or may not have "
+                f"been applied. {advice}."
+            )
             raise OutcomeUnknown(detail, idempotency_key=idempotency_key) from error
 
     def receipt(self, level: Level) -> Receipt:
-        """Of an answer that was got at this level."""
+        """Return the receipt for a result that was obtained at the given consistency level."""
         n = self.engine.replicas
         needed = n // 2 + 1 if level is Level.STRONG else 1
         return Receipt(str(level), n, needed, needed)
@@ -144,7 +165,7 @@ class EngineCall:
             if self.layout_version is not None and self.layout_version.needs_check:
                 await self._attempt(self._attempt_timeout_s, self.layout_version.check(self.engine))
         except OutcomeUnknown as error:
-            detail = f"No member of {self.name} answers in time; nothing was sent. See whether they run."
+            detail = f"Timeout connecting to {self.name}. Nothing was sent. Check that its members are running."
             raise NoNodeReachable(detail, is_silent=True) from error
 
     async def _attempt(self, attempt_timeout_s: float, work: Awaitable[T]) -> T:
@@ -153,10 +174,10 @@ class EngineCall:
                 return await work
         except TimeoutError:
             self._attempt_timeout_s = attempt_timeout_s * 1.5
-            raise OutcomeUnknown("silence") from None
+            raise OutcomeUnknown("no response") from None
 
     async def _back_off(self, error: KvstoreError) -> None:
-        """Before the next try. Raises what the call ends with, where there is none."""
+        """Pause before the next attempt. Raise the call's final error if `error` is permanent or no time is left."""
         is_refused = isinstance(error, NoNodeReachable) and "is_silent" not in error.fields
         if (
             isinstance(error, DiskFull)
@@ -168,25 +189,31 @@ class EngineCall:
             await asyncio.sleep(random.uniform(0, self._pause_s))
             self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
         elif isinstance(error, OutcomeUnknown):
-            detail = f"No answer from {self.name} in {self.timeout_s:g} s ({error}); nothing was changed. Try again."
+            detail = (
+                f"Timeout: the request to {self.name} did not succeed within {self.timeout_s:g} s ({error}). "
+                "Nothing was changed. Try again."
+            )
             raise (ReadTimedOut if self.is_read else QuorumUnavailable)(detail) from error
         else:
             raise error
 
 
 def contention_error() -> Overloaded:
-    """Of a call that never had its turn."""
-    return Overloaded("Others were changing the same keys until the time was over; nothing was written. Try again.")
+    """Return the error for a call that ran out of time because other calls kept changing the same keys."""
+    return Overloaded("Timeout: other requests kept changing the same keys. Nothing was written. Try again.")
 
 
 async def map_concurrently(work: Callable[[Any], Awaitable[T]], items: Iterable[Any]) -> dict[Any, T]:
-    """The result for each thing, CONCURRENCY_MAX at a time. Raises the first error, and ends the rest."""
+    """Run `work` on each item, CONCURRENCY_MAX at a time, and return the results keyed by item.
+
+    The first error cancels the remaining work and is raised.
+    """
     pending = list(items)
     results = {}
     if len(pending) < 2:
         return {item: await work(item) for item in pending}
 
-    async def work_on() -> None:
+    async def worker() -> None:
         while pending:
             item = pending.pop()
             results[item] = await work(item)
@@ -194,7 +221,7 @@ async def map_concurrently(work: Callable[[Any], Awaitable[T]], items: Iterable[
     try:
         async with asyncio.TaskGroup() as tasks:
             for _ in pending[:CONCURRENCY_MAX]:
-                tasks.create_task(work_on())
+                tasks.create_task(worker())
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
     return results

@@ -1,13 +1,7 @@
-"""Engine: what the client needs of an existing store. Ordered keys with revisions, commits, leases, and changes.
+"""The interface that an engine implements, and the types that its methods take and return.
 
-All else is built on that once, by the other modules here. An engine tries each call once and needs no deadline: its
-caller cancels what takes too long, and repeats what is safe to repeat. What it raises says what became of the call:
-
-    Unavailable, NoNodeReachable    not applied, and never will be; worth another try, unless is_lasting=True
-    DiskFull, any other NotApplied  not applied, and final: TooLarge, NotAllowed, Unsupported
-    OutcomeUnknown                  no answer, or one that leaves it open; of reads, too
-
-After a call that failed or was cancelled it should turn to another member.
+An engine provides ordered keys with revisions, conditional commits, leases, and a stream of changes. The other modules
+of this package build transactions, locks, watches and everything else on those operations.
 """
 
 from __future__ import annotations
@@ -19,125 +13,247 @@ from kvstore.errors import Unavailable
 
 
 class Cell(NamedTuple):
-    """A key with its value."""
+    """A key and its value, as stored in an engine."""
 
     key: bytes
     value: bytes
     revision: int
-    """Of the commit that wrote it. Revisions are above 0, and grow with each commit of the whole engine."""
+    """The revision of the commit that last wrote the key.
+
+    Revisions are positive, and each commit anywhere in the engine gets a higher revision than the previous commit.
+    """
     lease: int = 0
-    """The key is deleted when this lease ends; 0 is none."""
+    """The id of the lease that the key is attached to, or 0 for none. The engine deletes the key when its lease ends.
+    """
 
 
 class Found(NamedTuple):
-    """What was there at one revision."""
+    """The result of Engine.read() or Engine.scan(): a consistent snapshot of some keys at one revision."""
 
     cells: list[Cell]
+    """The keys that exist, with their values. A scan returns them in byte order."""
     revision: int
+    """The revision of the engine at which the keys were read."""
     next: bytes | None = None
-    """Of a scan: the key at which the rest begins; None where there is no rest."""
+    """The key at which an incomplete scan continues. It is None if the scan reached the end of its range, and for a
+    read.
+    """
 
 
 class Write(NamedTuple):
-    """A part of a commit."""
+    """A put or a delete of one key, as part of Engine.commit()."""
 
     key: bytes
     value: bytes | None
-    """None deletes."""
+    """The new value, or None to delete the key."""
     lease: int = 0
+    """The id of the lease to attach the key to, or 0 for a key that does not expire."""
 
 
 class Change(NamedTuple):
-    """What a commit, or the end of a lease, did to a key."""
+    """A change to one key, caused by a commit or by the end of a lease. Engine.changes() yields these."""
 
     key: bytes
     value: bytes | None
+    """The new value, or None if the key was deleted."""
     revision: int
+    """The revision at which the key changed."""
     before: Cell | None = None
-    """What the change deleted or overwrote. Without it, a watch is reset when it reconnects or resumes."""
+    """The cell that the change overwrote or deleted, or None if the key did not exist.
+
+    If an engine never fills in this field, its watches report a reset whenever they reconnect or resume.
+    """
 
 
 class LeasedPut(Change):
-    """A put that binds its key to a lease. An engine whose leases never last longer than granted need not use it."""
+    """A Change that writes a value and attaches the key to a lease.
+
+    A watch tracks the expiry time of such values, so that it can report an expiry even if the lease ends late. An
+    engine whose leases never last longer than granted can yield a plain Change instead.
+    """
 
     __slots__ = ()
 
 
 class Lease(NamedTuple):
-    """A time to live that keys can be bound to."""
+    """A time to live that keys can be attached to. The engine deletes the keys when the lease ends."""
 
     id: int
+    """The engine's identifier for the lease. It must not be 0, which means "no lease"."""
     ttl_s: float
+    """The duration that the engine granted, in seconds. It may be longer than the requested duration."""
 
 
 class Compacted(Unavailable):
-    """The engine no longer remembers that revision."""
+    """Raised by an engine when it has discarded the history that a read or a watch at an old revision needs."""
 
     code = "compacted"
 
 
 class Engine(Protocol):
-    """Made of an Address (address.py) on the event loop that uses it, without any I/O.
+    """The operations that kvstore needs from an existing store, such as etcd, in order to keep its data there.
 
-    An engine may also have an attribute `clock_offset_ms`, which says how far the store's clock is ahead of this
-    machine's. Expiry times then follow the store's clock.
+    The client constructs an engine class with one argument, an Address, on the event loop that will use the engine. The
+    constructor must not do any I/O.
+
+    An engine makes one attempt per call and needs no timeouts. The client cancels a call that takes too long, and
+    retries when that is safe. After a call has failed or was cancelled, the engine should send the next call to a
+    different member. Every method reports the outcome of a failed call through the type of its exception:
+
+    - Unavailable or NoNodeReachable: the call was not applied and never will be. The client retries,
+      unless the error was created with `is_lasting=True`.
+    - DiskFull, or any other NotApplied such as TooLarge, NotAllowed or Unsupported: the call was not
+      applied, and a retry would fail too. The client passes the error on to the application.
+    - OutcomeUnknown: there was no response, or the response does not say whether the call was applied.
+      Reads raise this error too.
+
+    An engine may also have an integer attribute `clock_offset_ms`, which says how far the store's clock is ahead of the
+    local clock. Expiry times then follow the store's clock.
     """
 
     writes_max: int
+    """The number of writes that one commit normally accepts. The client splits batches to stay within this number."""
     bytes_max: int
-    """What one commit usually takes: batches are cut to that."""
+    """The total size of keys and values that one commit normally accepts. The client splits batches to stay within it.
+    """
     replicas: int
-    """How many members hold a key, once ready() has returned. A majority of them has each commit."""
+    """The number of members that store each key. It must be set by the time that ready() returns.
+
+    Each commit must be stored on a majority of those members.
+    """
 
     async def ready(self) -> None:
-        """Connects and logs in, if need be. Called before each of the other calls, by many tasks at once."""
+        """Connect and log in, unless that has already been done.
+
+        The client calls ready() before each of the other calls, often from many tasks at once, so it should be cheap
+        when there is nothing to do.
+
+        Raises:
+            NoNodeReachable: No member accepts a connection.
+            NotAllowed: The store rejected the login.
+        """
         ...
 
     async def close(self) -> None:
-        """Called last, unless its loop has ended or is a parent process's."""
+        """Close all connections to the store.
+
+        This is the last call. The client skips it if the engine's event loop has ended or belongs to a parent process.
+        """
         ...
 
     async def read(self, keys: Sequence[bytes], *, is_strong: bool = True, at: int = 0) -> Found:
-        """Those of the keys that have a value, all at one revision: `at` if it is given. Raises Compacted.
+        """Read several keys at a single revision.
 
-        is_strong: linearizable; else any member's state will do.
+        Args:
+            keys: The keys to read. There may be more of them than `writes_max`.
+            is_strong: If True, the read must be linearizable. If False, any member may answer from its own state.
+            at: The revision to read at, or 0 for the current revision.
+
+        Returns:
+            The cells of the keys that exist, and the revision at which they were read.
+
+        Raises:
+            Compacted: The store no longer has the revision `at`.
         """
         ...
 
     async def scan(
         self, first: bytes, end: bytes, limit: int, *, is_strong: bool = True, at: int = 0, with_values: bool = True
     ) -> Found:
-        """The same of first <= key < end, in byte order. It may stop before `limit` keys, even before the first."""
+        """Read a range of keys in byte order, at a single revision.
+
+        The scan may return fewer than `limit` keys, or none at all, as long as `Found.next` says where to continue.
+
+        Args:
+            first: The start of the range, inclusive.
+            end: The end of the range, exclusive.
+            limit: The maximum number of keys to return.
+            is_strong: If True, the read must be linearizable. If False, any member may answer from its own state.
+            at: The revision to read at, or 0 for the current revision.
+            with_values: If False, the engine may leave the values empty. Revisions and leases are still needed.
+
+        Returns:
+            The cells, the revision at which they were read, and the key at which to continue, if any.
+
+        Raises:
+            Compacted: The store no longer has the revision `at`.
+        """
         ...
 
     async def commit(self, expected: Mapping[bytes, int], writes: Sequence[Write]) -> int | None:
-        """Makes all writes, durably and at one new revision, which it returns. No key is written twice.
+        """Apply all writes atomically and durably at one new revision, if some keys still have the expected revisions.
 
-        None, and no write, unless each expected key has that revision (0: no value) and each lease lives.
+        Args:
+            expected: The revision that each of these keys must have. 0 means that the key must not exist.
+            writes: The puts and deletes to apply. No key occurs twice.
+
+        Returns:
+            The new revision. None if nothing was written, because a key had another revision or a lease had ended.
+
+        Raises:
+            TooLarge: The commit exceeds a limit of the store. The client then splits a batch in two.
+            OutcomeUnknown: The commit may or may not have been applied.
         """
         ...
 
     def changes(self, first: bytes, end: bytes, after: int) -> AsyncGenerator[list[Change]]:
-        """Every change of first <= key < end behind that revision, in order, for ever. Raises Compacted.
+        """Stream every change to a range of keys after a given revision, in order and without end.
 
-        Those of one revision come together. Nobody cancels it for being silent: it must notice a member that hangs.
-        An empty list says that the stream is established, which ends a watch's outage.
-        While nothing changes, it should yield an empty list about once a second, so that the watch can check expiries.
+        The client never cancels a stream for being silent, so the engine must detect a member that hangs and raise an
+        error.
+
+        Args:
+            first: The start of the range, inclusive.
+            end: The end of the range, exclusive.
+            after: The stream starts with the first change whose revision is higher than this one.
+
+        Yields:
+            Lists of changes. All changes of one revision must be in the same list. An empty list confirms that the
+            stream is established, which ends a watch's outage. While nothing changes, the engine should yield an
+            empty list about once a second, so that the watch can check for expired values.
+
+        Raises:
+            Compacted: The store no longer has all changes after the revision `after`.
         """
         ...
 
     async def lease(self, ttl_s: float) -> Lease:
-        """A new one: the shortest that the engine has of at least so many seconds."""
+        """Create a new lease.
+
+        Args:
+            ttl_s: The minimum duration of the lease, in seconds.
+
+        Returns:
+            A lease with the shortest duration that the store supports and that is at least `ttl_s`.
+        """
         ...
 
     async def renew(self, lease: int) -> bool:
-        """Begins its time anew; False where it has ended."""
+        """Restart the countdown of a lease from its full duration.
+
+        Args:
+            lease: The id of the lease.
+
+        Returns:
+            True if the lease was renewed, and False if it had already ended.
+        """
         ...
 
     async def revoke(self, lease: int) -> None:
-        """Ends it now, unless it has ended."""
+        """End a lease now, which deletes the keys attached to it. Revoking a lease that has already ended succeeds.
+
+        Args:
+            lease: The id of the lease.
+        """
         ...
 
     async def left_s(self, lease: int) -> float:
-        """Until it ends; 0 where it has."""
+        """Return the remaining time of a lease.
+
+        Args:
+            lease: The id of the lease.
+
+        Returns:
+            The number of seconds until the lease ends, or 0 if it has already ended.
+        """
         ...

@@ -1,4 +1,4 @@
-"""etcd 3.4 and later as an Engine, through its JSON gateway. The methods are described in engine.py."""
+"""The engine for etcd 3.4 and later, which talks to etcd's JSON gateway over HTTP."""
 
 from __future__ import annotations
 
@@ -34,15 +34,20 @@ from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
 T = TypeVar("T")
 
 PORT = 2379
+"""etcd's default client port."""
 HEAD_START_S = 0.05
-"""Of each member before the next, when one is chosen."""
+"""The delay between probes of successive members when choosing a member, so that earlier members are preferred."""
 PROBE_TIMEOUT_S = 5.0
+"""The timeout of the request that checks whether a member is up."""
 WATCH_IDLE_S = 1.0
-"""So long a watch may be silent before its member is asked whether it lives; it has as long to say so."""
+"""The time that a watch stream may be silent before its member is probed. It is also the timeout of that probe."""
 WALK_KEYS_MAX = 4_000
-"""A range of more keys is narrowed: see scan(). To walk so many costs etcd about as much as a request."""
+"""A scan narrows its key range if the range has more keys than this.
+
+Counting this many keys costs etcd about as much as one more request.
+"""
 SCANS_MAX = 1_024
-"""Whose widths are remembered."""
+"""The number of scan positions for which the narrowed key range is remembered."""
 
 
 _ADVICE = {
@@ -50,10 +55,14 @@ _ADVICE = {
     "the node with --tls-cert": "etcd with --cert-file",
     "--tls-client-ca": "--trusted-ca-file",
 }
+"""Replaces advice about kvstore nodes in a connection error with the equivalent advice for etcd."""
 
 
 class Etcd:
-    """The members at an address. One is asked until it fails."""
+    """The Engine implementation for etcd. It sends all requests to one member, and fails over when that member fails.
+
+    The Engine protocol documents each method in full.
+    """
 
     writes_max = 128
     bytes_max = 1 << 20
@@ -62,17 +71,19 @@ class Etcd:
         self._address = address
         scheme = "https" if address.has_tls else "http"
         self._members = [f"{scheme}://{addresses.Address(host, port or PORT)}" for host, port in address.members]
-        """The first is asked."""
+        """The URLs of the members. Requests go to the first URL."""
         self._is_chosen = False
         self._choosing = asyncio.Lock()
         self._token: str | None = None
-        self.replicas = self.clock_offset_ms = self._revision = 0
+        self.replicas = 0
+        self.clock_offset_ms = 0
+        self._revision = 0
         self._scan_depths: dict[bytes, tuple[int, int]] = {}
         self._http = Connections(self._members, address.credentials)
         self._http.open()
 
     async def ready(self) -> None:
-        """Chooses a member that answers."""
+        """Choose a member that responds, log in, and count the voting members, unless these steps are already done."""
         async with self._choosing:
             if not self._is_chosen:
                 await self._choose_member()
@@ -82,7 +93,10 @@ class Etcd:
                 self.replicas = await self._count_voters()
 
     async def _count_voters(self) -> int:
-        """Only receipts use this number, so the number of members in the address is an acceptable substitute."""
+        """Return the number of voting members.
+
+        Only receipts use this number, so the number of members in the address is an acceptable substitute.
+        """
         try:
             listed = await self._call("cluster/member/list", {}, needs_leader=False)
         except errors.NotAllowed:  # etcd 3.4.42, 3.5.28 and 3.6.9 list their members only to root.
@@ -90,13 +104,13 @@ class Etcd:
         return sum(not member.get("isLearner") for member in listed["members"])
 
     async def close(self) -> None:
-        """Closes the connections."""
+        """Close the HTTP connections to all members."""
         await self._http.close()
 
     # -- keys ------------------------------------------------------------------------------------------------------
 
     async def read(self, keys: Sequence[bytes], *, is_strong: bool = True, at: int = 0) -> Found:
-        """In as many transactions as it takes, the later ones at the revision of the first."""
+        """Read keys in as many etcd transactions as necessary. Later transactions read at the revision of the first."""
         cells: list[Cell] = []
         start = 0
         chunk_size = self.writes_max
@@ -105,7 +119,7 @@ class Etcd:
             ranges = [{"request_range": {"key": key, **options}} for key in chunk]
             try:
                 response = await self._call("kv/txn", {"success": ranges}, needs_leader=is_strong)
-            except errors.DiskFull:  # a full etcd refuses even transactions that only read
+            except errors.DiskFull:  # When etcd is out of space, it rejects even read-only transactions.
                 return await self._read_one_by_one(keys, is_strong, at)
             except errors.TooLarge:  # The response is too large for the gateway, or --max-txn-ops is lower than usual.
                 if not (chunk_size := len(chunk) // 2):
@@ -127,12 +141,15 @@ class Etcd:
     async def scan(
         self, first: bytes, end: bytes, limit: int, *, is_strong: bool = True, at: int = 0, with_values: bool = True
     ) -> Found:
-        """etcd walks the whole range to count it, whatever the limit, which makes a long listing quadratic.
+        """Read a range of keys, and narrow the range that is sent to etcd when it contains many keys.
 
-        So a scan that goes on from another asks only for keys that share `depth` bytes with its first: more bytes
-        while there are too many such keys, and fewer, in growing strides, when they run out.
+        etcd walks the whole range to count its keys, whatever the limit, which would make a long listing take quadratic
+        time. A scan that continues an earlier scan therefore requests only the keys that share their first `depth`
+        bytes with `first`. The depth increases while too many keys match, and decreases in growing strides when the
+        matching keys run out.
         """
-        depth, stride = self._scan_depths.get(first, (0, 1))  # stays, for a repetition or a listing beside this one
+        # The entry is not removed, because a retry or a concurrent listing may need it too.
+        depth, stride = self._scan_depths.get(first, (0, 1))
         shared = first[:depth].rstrip(b"\xff")
         stop = min(end, shared[:-1] + bytes([shared[-1] + 1])) if shared else end
         options = {"serializable": not is_strong, "revision": at, "keys_only": not with_values}
@@ -143,7 +160,7 @@ class Etcd:
             following = cells[-1].key + b"\0"
             stride = 1
             if int(response["count"]) > WALK_KEYS_MAX:
-                common = os.path.commonprefix([cells[0].key, following])  # noqa: RUF071 - byte by byte is meant
+                common = os.path.commonprefix([cells[0].key, following])  # noqa: RUF071 - keys, not paths
                 depth = max(depth + 1, (depth + len(common)) // 2)
         elif stop == end:
             return Found(cells, revision)
@@ -152,7 +169,7 @@ class Etcd:
             depth = max(0, depth - stride)
             stride = 1 if cells else 2 * stride
         self._scan_depths[following] = depth, stride
-        if cells:  # a page that is full here goes on behind its last key
+        if cells:  # If these cells fill the caller's page, the next page starts just after the last key.
             self._scan_depths[cells[-1].key + b"\0"] = depth, stride
         while len(self._scan_depths) > SCANS_MAX:
             del self._scan_depths[next(iter(self._scan_depths))]
@@ -169,17 +186,17 @@ class Etcd:
                 limit = max(1, limit // 4)
 
     async def commit(self, expected: Mapping[bytes, int], writes: Sequence[Write]) -> int | None:
-        """One transaction."""
+        """Apply the writes in one etcd transaction that compares the `mod_revision` of each expected key."""
         compare = [{"key": key, "target": "MOD", "mod_revision": revision} for key, revision in expected.items()]
         before = self._revision
         try:
             response = await self._call("kv/txn", {"compare": compare, "success": [*map(encode_write, writes)]})
         except LeaseEnded:
             return None
-        except errors.DiskFull as full:  # etcd says so of the write that has just filled it, too
+        except errors.DiskFull as full:  # etcd also returns this error for an applied write that exceeded the quota.
             if await self._is_unchanged(writes[-1].key, before):
                 raise
-            raise errors.OutcomeUnknown("it is full") from full
+            raise errors.OutcomeUnknown("etcd has run out of space") from full
         return response_revision(response) if response.get("succeeded") else None
 
     async def _is_unchanged(self, key: bytes, since: int) -> bool:
@@ -188,7 +205,11 @@ class Etcd:
         return False
 
     async def changes(self, first: bytes, end: bytes, after: int) -> AsyncGenerator[list[Change]]:
-        """Begins a revision early: a watch from the very revision of a compaction misses its deletions unnoticed."""
+        """Stream the changes to a range of keys from an etcd watch.
+
+        The watch starts one revision early. A watch that starts exactly at a compacted revision would silently miss the
+        deletions of that revision.
+        """
         span = {"key": first, "range_end": end}
         member = self._members[0]
         token = self._token
@@ -228,21 +249,25 @@ class Etcd:
     # -- leases ----------------------------------------------------------------------------------------------------
 
     async def lease(self, ttl_s: float) -> Lease:
-        """Of whole seconds, and one and a half election timeouts at least."""
+        """Create a lease. etcd grants whole seconds, and at least one and a half times its election timeout."""
         response = await self._call("lease/grant", {"TTL": math.ceil(ttl_s)})
         return Lease(int(response["ID"]), int(response["TTL"]))
 
     async def renew(self, lease: int) -> bool:
-        """A stream of one request."""
+        """Renew a lease by sending a single request on etcd's keep-alive stream."""
         return int((await self._call("lease/keepalive", {"ID": str(lease)})).get("TTL", 0)) > 0
 
     async def revoke(self, lease: int) -> None:
-        """Deletes its keys."""
+        """Revoke a lease, which deletes the keys attached to it."""
         with suppress(LeaseEnded):
             await self._call("lease/revoke", {"ID": str(lease)})
 
     async def left_s(self, lease: int) -> float:
-        """In whole seconds, rounded down. A leader that has not taken the leases over yet says "for ever"."""
+        """Return the remaining time of a lease in whole seconds, rounded down.
+
+        A new leader that has not taken over the leases yet reports an infinite time, so the result is capped at the
+        granted TTL.
+        """
         response = await self._call("lease/timetolive", {"ID": str(lease)})
         return max(0.0, min(float(response.get("TTL", 0)), float(response.get("grantedTTL", 0))))
 
@@ -266,7 +291,7 @@ class Etcd:
         self, member: str, path: str, request: object, needs_leader: bool = True
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         headers = {"Content-Type": "application/json"}
-        if needs_leader:  # a member that is cut off then refuses at once, and ends its watches
+        if needs_leader:  # With this header, a member without a leader fails at once and closes its watches.
             headers["Grpc-Metadata-Hasleader"] = "true"
         if self._token:
             headers["Authorization"] = self._token
@@ -275,7 +300,7 @@ class Etcd:
 
     @asynccontextmanager
     async def _handling_errors(self, member: str) -> AsyncIterator[None]:
-        """Says what a failure means for the data, and sees to it that the next try goes better."""
+        """Convert a request's failure to a client error, and fail over or discard the token before the retry."""
         token = self._token
         try:
             yield
@@ -285,17 +310,20 @@ class Etcd:
         except errors.NotAllowed as refusal:
             if token or not self._user_and_password()[0] or "user name is empty" not in refusal.detail:
                 raise
-            self._token = self._token or None  # it was sent between two logins, or before etcd asked for any
+            # The request was sent between two logins, or before authentication was enabled in etcd.
+            self._token = self._token or None
             raise LoginEnded(refusal.detail) from None
         except (errors.Unavailable, errors.OutcomeUnknown):
             self._fail_over_from(member)
             raise
         except errors.NoNodeReachable as fault:
             self._fail_over_from(member)
-            raise errors.Unavailable(f"{member} is out of reach ({fault}); nothing was sent. Try again.") from fault
+            raise errors.Unavailable(f"Cannot connect to {member} ({fault}). Nothing was sent. Try again.") from fault
         except (aiohttp.ClientError, OSError) as error:
             self._fail_over_from(member)
-            raise errors.OutcomeUnknown(f"the answer of {member} broke off") from error
+            raise errors.OutcomeUnknown(
+                f"the connection to {member} was lost before the response was complete"
+            ) from error
 
     def _fail_over_from(self, member: str) -> None:
         if self._members[0] == member:
@@ -303,17 +331,17 @@ class Etcd:
             self._is_chosen = False
 
     async def _choose_member(self) -> None:
-        async def greeted(index: int, member: str) -> tuple[str, errors.KvstoreError | None]:
+        async def probe_after_delay(index: int, member: str) -> tuple[str, errors.KvstoreError | None]:
             await asyncio.sleep(index * HEAD_START_S)
             return member, await self._probe(member)
 
-        probes = [asyncio.ensure_future(greeted(*one)) for one in enumerate(self._members)]
+        probes = [asyncio.ensure_future(probe_after_delay(index, member)) for index, member in enumerate(self._members)]
         failures = {}
         try:
             for probe in asyncio.as_completed(probes):
                 member, error = await probe
                 if error is None:
-                    self._members.sort(key=lambda one: one != member)
+                    self._members.sort(key=lambda other: other != member)
                     self._is_chosen = True
                     return
                 failures[member] = error
@@ -327,10 +355,12 @@ class Etcd:
             response = await self._http.ask(member, "GET", "/version", PROBE_TIMEOUT_S, with_token=False)
         except errors.KvstoreError as error:
             return error
-        return None if b"etcdserver" in response.body else errors.NoNodeReachable("what answers there is no etcd")
+        return (
+            None if b"etcdserver" in response.body else errors.NoNodeReachable("the server at this address is not etcd")
+        )
 
     async def _while_alive(self, member: str, work: Awaitable[T]) -> T:
-        """Waits for as long as the member shows signs of life. Raises TimeoutError."""
+        """Wait for `work` while the member responds to probes. Raise TimeoutError if the member stops responding."""
         task = asyncio.ensure_future(work)
         try:
             while not (await asyncio.wait([task], timeout=WATCH_IDLE_S))[0]:
@@ -338,7 +368,7 @@ class Etcd:
             return task.result()
         finally:
             if not task.cancel() and not task.cancelled():
-                task.exception()  # it is heard of, also where the member was given up first
+                task.exception()  # Retrieve the exception, so that asyncio does not log it after a timeout.
 
     async def _require_alive(self, member: str) -> None:
         async with asyncio.timeout(WATCH_IDLE_S):
@@ -353,7 +383,7 @@ class Etcd:
         return user, password or os.environ.get("ETCDCTL_PASSWORD", "")
 
     async def _log_in(self) -> str:
-        """The token; empty where there is no user, or etcd asks for none."""
+        """Log in and return the token, which is empty if no user is configured or authentication is disabled."""
         user, password = self._user_and_password()
         with suppress(errors.Unsupported):
             if user:
@@ -367,7 +397,7 @@ def _unreachable_error(failures: Mapping[str, errors.KvstoreError]) -> errors.No
         reasons = reasons.replace(node_advice, etcd_advice)
     return errors.NoNodeReachable(
         f"Cannot connect to any etcd member ({reasons}). Nothing was sent. "
-        "Check that etcd is running, and that the address says whether it uses TLS.",
+        "Check that etcd is running, and that the address scheme matches its TLS setting.",
         is_lasting=all(error.fields.get("is_lasting") for error in failures.values()),
         **(combined_problem_fields(failures.values()) or {"connection_problem": PROTOCOL}),
     )

@@ -1,6 +1,6 @@
-"""The JSON format of etcd's gateway: its responses, its watch streams and its error messages.
+"""Encodes and decodes the JSON of etcd's gRPC gateway: its responses, its watch streams and its error messages.
 
-The gateway writes bytes as base64 and numbers as strings, and leaves out whatever is zero or empty.
+The gateway writes bytes as base64 and numbers as strings, and omits every field that is zero or empty.
 """
 
 from __future__ import annotations
@@ -17,49 +17,58 @@ from kvstore.backends.engines.engine import Cell, Change, Compacted, LeasedPut, 
 
 
 class LeaseEnded(errors.NotApplied):
-    """The lease has expired or was revoked."""
+    """Raised when an etcd request refers to a lease that has expired or was revoked."""
 
     code = "lease-ended"
 
 
 class LoginEnded(errors.Unavailable):
-    """The authentication token is no longer valid. A retry logs in again."""
+    """Raised when etcd no longer accepts the authentication token. The next attempt logs in again."""
 
     code = "login-ended"
 
 
 class MessageTooLarge(errors.TooLarge):
-    """gRPC refused a request or a response. Up to 3.4.16, etcd's gateway accepts no response above 4 MiB."""
+    """Raised when gRPC rejects a message as too large. Up to 3.4.16, etcd's gateway accepts no response above 4 MiB."""
 
 
-_LOGIN_ADVICE = "Write etcd://USER:PASSWORD@HOST, or set ETCDCTL_USER to USER:PASSWORD."
-_REQUEST_TOO_LARGE = errors.TooLarge, "Send less at once, or raise etcd's --max-request-bytes."
+_LOGIN_ADVICE = "Use the address etcd://USER:PASSWORD@HOST, or set ETCDCTL_USER to USER:PASSWORD."
+_REQUEST_TOO_LARGE = errors.TooLarge, "Send a smaller request, or raise etcd's --max-request-bytes."
 _NOT_APPLIED_ERRORS: dict[str, tuple[type[errors.NotApplied], str]] = {
-    "no leader": (errors.QuorumUnavailable, "A majority of its members must run, and reach each other."),
+    "no leader": (errors.QuorumUnavailable, "Check that a majority of the etcd members are up and connected."),
     "too many requests": (errors.Overloaded, "Try again later."),
     "future revision": (errors.Unavailable, "Try again."),
-    "not supported for learner": (errors.Unavailable, "Name members that vote."),
+    "not supported for learner": (errors.Unavailable, "List only voting members in the address."),
     "has been compacted": (Compacted, "Try again."),
     "lease not found": (LeaseEnded, "Try again."),
-    "too many operations": (errors.TooLarge, "Name fewer keys, or raise etcd's --max-txn-ops."),
+    "too many operations": (errors.TooLarge, "Use fewer keys, or raise etcd's --max-txn-ops."),
     "request is too large": _REQUEST_TOO_LARGE,
-    "vs. 4194304)": (MessageTooLarge, "Send less at once. To read a value above 4 MiB, use etcd 3.4.17 or later."),
+    "vs. 4194304)": (MessageTooLarge, "Send a smaller request. Reading a value above 4 MiB needs etcd 3.4.17+."),
     "larger than max": _REQUEST_TOO_LARGE,
-    "space exceeded": (errors.DiskFull, "It is at its --quota-backend-bytes: compact, defragment, disarm the alarm."),
+    "space exceeded": (
+        errors.DiskFull,
+        "etcd has reached its --quota-backend-bytes. Compact and defragment etcd, then disarm the alarm.",
+    ),
     "invalid auth token": (LoginEnded, "Try again."),
     "revision of auth store is old": (LoginEnded, "Try again."),
     "authentication failed": (errors.NotAllowed, _LOGIN_ADVICE),
     "user name is empty": (errors.NotAllowed, _LOGIN_ADVICE),
-    "authentication is not enabled": (errors.Unsupported, "Leave the user out."),
-    "permission denied": (errors.NotAllowed, "The user needs rights to its keys, and readwrite below __kvstore/."),
+    "authentication is not enabled": (errors.Unsupported, "Remove the user name from the address."),
+    "permission denied": (
+        errors.NotAllowed,
+        "Grant the etcd user permission for the application's keys, and readwrite permission for __kvstore/.",
+    ),
     "CommonName of client": (errors.NotAllowed, "Use a client certificate without a common name."),
-    "Not Found": (errors.Unsupported, "It must be 3.4 or later, and run with --enable-grpc-gateway."),
+    "Not Found": (errors.Unsupported, "Use etcd 3.4 or later, and run it with --enable-grpc-gateway."),
 }
-"""By etcd's words, all that surely was not applied. Anything else leaves the outcome open."""
+"""The etcd error messages which guarantee that the request was not applied, with the error type and advice for each.
+
+Any other error leaves the outcome of the request unknown.
+"""
 
 
 def decode_response(body: bytes | bytearray) -> Any:
-    """Decode a response, or one line of a stream. Raises KvstoreError if it reports an error."""
+    """Decode an etcd response, or one line of a stream. Raise KvstoreError if the response reports an error."""
     with suppress(msgspec.DecodeError):
         match msgspec.json.decode(body):
             case {"result": result} | ({"header": _} as result):
@@ -72,23 +81,25 @@ def decode_response(body: bytes | bytearray) -> Any:
 def _error(message: str) -> errors.KvstoreError:
     for fragment, (kind, advice) in _NOT_APPLIED_ERRORS.items():
         if fragment in message:
-            detail = f'etcd says "{message.rpartition("etcdserver: ")[2]}"; nothing was changed. {advice}'
+            detail = (
+                f'etcd rejected the request: "{message.rpartition("etcdserver: ")[2]}". Nothing was changed. {advice}'
+            )
             return kind(detail, code="unauthenticated" if advice == _LOGIN_ADVICE else None)
     return errors.OutcomeUnknown(message)
 
 
 def response_revision(response: Any) -> int:
-    """Return the revision in the header of a response."""
+    """Return the revision in the header of an etcd response."""
     return int(response["header"].get("revision", 0))
 
 
 def decode_cell(kv: Any) -> Cell:
-    """Decode a key-value pair."""
+    """Convert a key-value pair from etcd's JSON to a Cell."""
     return Cell(b64decode(kv["key"]), b64decode(kv.get("value", "")), int(kv["mod_revision"]), int(kv.get("lease", 0)))
 
 
 def encode_write(write: Write) -> object:
-    """Encode a write as an operation of a transaction."""
+    """Convert a Write to the JSON of one operation in an etcd transaction."""
     if write.value is None:
         return {"request_delete_range": {"key": write.key}}
     return {"request_put": {"key": write.key, "value": write.value, "lease": str(write.lease)}}
@@ -100,15 +111,15 @@ class WatchDecoder:
     def __init__(self) -> None:
         self._unread = bytearray()
         self._incomplete: list[Change] = []
-        """etcd splits a large response into fragments, and the last revision of one may continue in the next."""
+        """The changes of a revision that may continue in the next fragment, when etcd splits a large response."""
 
     @property
     def is_idle(self) -> bool:
-        """Whether all bytes so far have been returned as changes."""
+        """True if the decoder holds no partial line and no incomplete revision."""
         return not self._unread and not self._incomplete
 
     def feed(self, chunk: bytes) -> list[Change]:
-        """Return the changes that this chunk completes. Raises KvstoreError if etcd has canceled the watch."""
+        """Decode more bytes and return the complete changes. Raise KvstoreError if etcd cancelled the watch."""
         self._unread += chunk
         if b"\n" not in chunk:
             return []
@@ -123,14 +134,16 @@ class WatchDecoder:
         return changes[: len(changes) - len(self._incomplete)]
 
     def finish(self) -> NoReturn:
-        """Raise the error with which the stream has ended."""
+        """Raise the error that ended the watch stream. A watch stream never ends normally."""
         decode_response(self._unread)
-        raise errors.OutcomeUnknown("the watch was ended")
+        raise errors.OutcomeUnknown("etcd closed the watch stream")
 
 
 def _changes(result: Any) -> Iterator[Change]:
     if result.get("canceled"):
-        raise _error("it has been compacted" if "compact_revision" in result else result.get("cancel_reason", ""))
+        raise _error(
+            "the revision has been compacted" if "compact_revision" in result else result.get("cancel_reason", "")
+        )
     for event in result.get("events", ()):
         key, value, revision, lease = decode_cell(event["kv"])
         before = decode_cell(event["prev_kv"]) if "prev_kv" in event else None

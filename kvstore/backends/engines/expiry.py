@@ -1,7 +1,8 @@
-"""Enforces the expiry time of a value when its lease lasts longer.
+"""Enforces the expiry time of a value when its lease lasts longer than the TTL.
 
 etcd restarts the countdown of every lease when it elects a leader, so a lease alone can keep a value forever. The
-expiry time in the value's note (layout.py) decides whether the value exists. The lease only frees the space.
+expiry time in the value's metadata (layout.py) therefore decides whether the value exists. The lease only frees the
+space.
 """
 
 from __future__ import annotations
@@ -27,16 +28,20 @@ from kvstore.storage.ballot import version_text
 GRACE_MS = 1_500
 """A watch gives the engine this long to delete an expired key before it reports the expiry itself."""
 TRACKED_MAX = 10_000
-"""A watch remembers about this many expiry times, the earliest ones. It scans the notes again when they have passed."""
+"""The approximate number of expiry times that a watch keeps in memory.
+
+The watch keeps the earliest times, and scans the metadata again when those times have passed.
+"""
 POLL_S = 0.5
+"""The minimum interval at which a watch checks for values that have expired but are still stored."""
 SCAN_S = 0.1
-"""A watch looks for overdue values at most every POLL_S, and each time spends about SCAN_S on an unfinished scan."""
+"""The time that each check for expired values may spend on scanning metadata. The scan continues at the next check."""
 _MetadataCells = dict[tuple[bytes, int], Cell]
-"""Notes by the key and the revision of their value."""
+"""Metadata cells, keyed by the key and the revision of the value that they describe."""
 
 
 def is_expired(cell: Cell, metadata_cells: Mapping[bytes, Cell], now_ms: int) -> bool:
-    """Return whether the value is past its expiry time. Values that other programs wrote have no such time."""
+    """Return True if a value is past its expiry time. A value that another program wrote has no expiry time."""
     return 0 < layout.value_metadata(cell, metadata_cells).expires_at_ms <= now_ms
 
 
@@ -55,10 +60,10 @@ async def delete_expired(call: EngineCall, cells: Sequence[Cell]) -> bool:
 
 
 class ExpiryTracker:
-    """Finds the values under a watched prefix that have expired but are still stored. It only reads."""
+    """Finds the values under a watched prefix that have expired but are still stored. The tracker never writes."""
 
     def __init__(self, call: EngineCall, prefix: bytes, start_revision: int) -> None:
-        """`began_at` is the engine's revision when the watch began. Changes up to it are replayed history."""
+        """`start_revision` is the engine's revision when the watch started. Changes up to it are replayed history."""
         self._call = call
         self._start_revision = start_revision
         self._first, self._end = layout.key_range(METADATA + prefix)
@@ -71,10 +76,11 @@ class ExpiryTracker:
         """The revision of each stored value whose expiry has been reported."""
 
     async def observe(self, changes: Sequence[Change]) -> Callable[[Event], Event | None]:
-        """Track these changes, and return a function that corrects their events, or returns None to drop one.
+        """Track the expiry times of changed keys, and return a function that corrects or drops the changes' events.
 
         The put of a value that has already expired becomes an `expire` event, or is dropped if a later change follows.
-        An expiry that was reported before the engine deleted the key is not reported again.
+        If an expiry was reported before the engine deleted the key, the deletion's event is dropped. The returned
+        function returns None for a dropped event.
         """
         puts = [change for change in changes if isinstance(change, LeasedPut)]
         stored = await self._read_metadata({put.key for put in puts}, 0) if puts else {}
@@ -100,9 +106,10 @@ class ExpiryTracker:
         return corrected
 
     async def overdue(self, position: int, event_id: str) -> list[Event]:
-        """Return an `expire` event, once, for each value that has expired and that the engine has not deleted.
+        """Return an `expire` event for each expired value that is still stored and has not been reported yet.
 
-        The watch has reported all changes up to the revision `position`, and `event_id` resumes it from there.
+        `position` is the revision up to which the watch has reported all changes, and `event_id` resumes the watch from
+        that revision.
         """
         if time.monotonic() < self._next_poll_s:
             return []
@@ -110,7 +117,7 @@ class ExpiryTracker:
         due_ms = self._call.now_ms() - GRACE_MS
         await self._scan(due_ms)
         due = {key: at for key, (end_ms, at) in self._pending.items() if end_ms <= due_ms and at <= position}
-        # The watch may be behind: a value that was given a new TTL in time has another revision by now.
+        # The watch may lag behind the engine. A value whose TTL was extended in time has a newer revision by now.
         stored = await map_concurrently(
             lambda key: call.retry(self._current_revision, key), islice(due, LIST_LIMIT_MAX)
         )
@@ -134,7 +141,7 @@ class ExpiryTracker:
         while self._scan_from is not None and time.monotonic() < stop_s:
             try:
                 found = await call.retry(call.engine.scan, self._scan_from, self._end, LIST_LIMIT_MAX)
-            except NotAllowed:  # This user may not read notes, so only the leases end its values.
+            except NotAllowed:  # This user may not read metadata, so its watch relies on the leases alone.
                 self._scan_from = None
                 return
             for metadata_cell in found.cells:
@@ -143,7 +150,7 @@ class ExpiryTracker:
             self._scan_from = found.next
 
     def _track(self, metadata_cell: Cell) -> int:
-        """Remember the expiry time in this note and return it. 0 means that the value does not expire."""
+        """Remember the expiry time in a metadata cell and return that time, which is 0 if the value does not expire."""
         key = metadata_cell.key.removeprefix(METADATA)
         end_ms = layout.decode(metadata_cell, ValueMetadata).expires_at_ms
         if 0 < end_ms < self._rescan_at_ms and self._reported.get(key) != metadata_cell.revision:
@@ -157,9 +164,9 @@ class ExpiryTracker:
         return end_ms
 
     async def _read_replaced_metadata(self, puts: Sequence[Change], stored: _MetadataCells) -> _MetadataCells:
-        """Read the notes of replayed puts whose values have been replaced or deleted since.
+        """Read the historical metadata of replayed puts whose values have since been replaced or deleted.
 
-        Live changes are not worth a read each, because the event that replaced the value follows immediately.
+        Live changes do not justify one read each, because the event that replaced the value follows immediately.
         """
         replaced: defaultdict[int, list[bytes]] = defaultdict(list)
         for put in puts:

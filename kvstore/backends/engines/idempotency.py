@@ -1,6 +1,8 @@
-"""Marks: a write commits a key of its own with it, on condition that this is not there yet.
+"""Idempotency records on an engine, which make a write safe to retry.
 
-So of all its tries one at most is applied, however late the others arrive, and whoever finds the mark knows which.
+A write commits its record atomically with its data, on the condition that the record does not exist yet. At most one
+attempt of the write can therefore be applied, however late the other attempts arrive. The record says which attempt was
+applied.
 """
 
 from __future__ import annotations
@@ -20,6 +22,8 @@ _Hex = Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{2})*$")]
 
 
 class _StoredRecord(msgspec.Struct, omit_defaults=True):
+    """The JSON form of an idempotency record in the engine."""
+
     attempt: int
     legacy_fingerprint: _Hex = msgspec.field(default="", name="asked")
     """The legacy fingerprint, in hexadecimal."""
@@ -29,16 +33,23 @@ class _StoredRecord(msgspec.Struct, omit_defaults=True):
 
 
 _BATCH_CHUNK = Fingerprints(fingerprint("batch-part"), legacy.engine_batch_part())
-"""The commits of a batch need no fingerprints of their own, because the mark of the whole batch is checked first."""
+"""The fingerprints in the record of each commit of a batch.
+
+A constant is enough, because the record of the whole batch is checked before any of its commits.
+"""
 
 
 class IdempotencyRecord:
-    """That of one write."""
+    """The idempotency record of one write, which the write either commits or finds already stored."""
 
     def __init__(
         self, idempotency_key: str | None = None, request: Fingerprints = _BATCH_CHUNK, *, is_generated: bool = False
     ) -> None:
-        """Without a key nobody can ask again later, and the results stay in memory. is_new: the key is brand new."""
+        """Prepare the record for a write without storing it.
+
+        Without an `idempotency_key`, no later call can request the results, so they are kept only in memory.
+        `is_generated` is True if the client has just generated the key, so that no earlier record can exist.
+        """
         self.idempotency_key = idempotency_key
         self.key = layout.IDEMPOTENCY + layout.digest((idempotency_key or secrets.token_hex()).encode()).encode()
         self.has_caller_key = idempotency_key is not None and not is_generated
@@ -46,16 +57,17 @@ class IdempotencyRecord:
         self._attempt_results: list[list[Any]] = []
 
     def write(self, results: list[Any], lease: int) -> Write:
-        """For a try that has these results."""
+        """Return the engine write that stores this record for an attempt with the given results."""
         stored = _StoredRecord(len(self._attempt_results))
         if self.idempotency_key:
-            stored.legacy_fingerprint, stored.fingerprint = self._request.legacy.hex(), self._request.versioned.hex()
+            stored.legacy_fingerprint = self._request.legacy.hex()
+            stored.fingerprint = self._request.versioned.hex()
             stored.results = [*map(local_ops.pack_result, results)]
         self._attempt_results.append(results)
         return Write(self.key, msgspec.json.encode(stored), lease)
 
     def results(self, found: Cell) -> list[Any]:
-        """Those of the try that was applied. Raises BadRequest where that was another call's."""
+        """Return the results of the attempt that stored the record. Raise BadRequest if the key was reused."""
         stored = layout.decode(found, _StoredRecord)
         if not self.idempotency_key:
             return self._attempt_results[stored.attempt]

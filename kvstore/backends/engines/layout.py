@@ -1,7 +1,11 @@
-"""What stands where in an engine. Keys and values stand as they are; all else is JSON below one prefix.
+"""The layout of the keys that kvstore stores in an engine.
 
-A note counts only while it has the revision of its key, so whoever writes the key without it has made it void.
-A change to this layout that older clients would misread needs a new version in layout_version.py.
+The application's keys and values are stored unchanged, so other programs can use them too. Everything else is stored as
+JSON under the reserved prefix `__kvstore/`.
+
+A value's metadata is valid only while it has the same revision as the value. A program that overwrites the value
+without the metadata therefore invalidates the metadata. Any change to this layout that older clients would misread
+needs a new version in layout_version.py.
 """
 
 from __future__ import annotations
@@ -22,19 +26,27 @@ from kvstore.errors import BadRequest, NotApplied, Unsupported
 T = TypeVar("T")
 
 RESERVED = b"__kvstore/"
-METADATA, FENCES, LOCK, VOTE, IDEMPOTENCY = (
-    RESERVED + part for part in (b"note/", b"fences/", b"lock/", b"vote/", b"once/")
-)
+"""The prefix of all keys that kvstore stores for its own use."""
+METADATA = RESERVED + b"note/"
+"""The prefix under which a value's content type and expiry time are stored, followed by the value's key."""
+FENCES = RESERVED + b"fences/"
+"""The prefix under which the highest fencing tokens that a key has seen are stored, followed by that key."""
+LOCK = RESERVED + b"lock/"
+"""The prefix of the state of each lock, and of the claims of its holders and waiters."""
+VOTE = RESERVED + b"vote/"
+"""The prefix of the decision of each vote."""
+IDEMPOTENCY = RESERVED + b"once/"
+"""The prefix of idempotency records, followed by the digest of the idempotency key."""
 DELETED = RESERVED + b"deleted"
-"""Written with each deletion of ours, which tells it from an expiry."""
+"""A marker key that every deleting commit of kvstore also writes, so that a watch can tell a delete from an expiry."""
 EXPIRED = b'"expired"'
-"""The value of DELETED when a client deletes values because they have expired. Otherwise the value is empty."""
+"""The value of the DELETED marker when a client deletes values because they have expired. It is otherwise empty."""
 FORMAT = RESERVED + b"format"
-"""Holds the version of this layout."""
+"""The key that holds the version of the key layout."""
 
 
 class ValueMetadata(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What an engine does not keep of a value."""
+    """The properties of a value that an engine does not store itself: the content type and the expiry time."""
 
     content_type: str = DEFAULT_CONTENT_TYPE
     expires_at_ms: int = 0
@@ -44,7 +56,7 @@ NO_METADATA = ValueMetadata()
 
 
 def value_metadata(cell: Cell, other_cells: Mapping[bytes, Cell]) -> ValueMetadata:
-    """beside: other cells of the same revision, by key."""
+    """Return the metadata of a value, or the defaults. `other_cells` must have been read together with the value."""
     metadata = other_cells.get(METADATA + cell.key)
     return (
         decode(metadata, ValueMetadata) if metadata is not None and metadata.revision == cell.revision else NO_METADATA
@@ -52,39 +64,40 @@ def value_metadata(cell: Cell, other_cells: Mapping[bytes, Cell]) -> ValueMetada
 
 
 def key_range(prefix: bytes) -> tuple[bytes, bytes]:
-    """The first key with this prefix, and the first behind all of them."""
+    """Return the start (inclusive) and the end (exclusive) of the range of keys with a prefix."""
     return prefix or b"\x01", local_ops.prefix_end(prefix) or b"\xff"
 
 
 def lock_prefix(prefix: str) -> bytes:
-    """Of all locks whose names begin so."""
+    """Return the common prefix of the engine keys of all locks whose names start with `prefix`."""
     return LOCK + quote(prefix).encode()
 
 
 def lock_key(name: str, token_digest: bytes = b"") -> bytes:
-    """Of a lock's state; with a digest, of the place of one who holds it or waits."""
+    """Return the key of a lock's state or, given a token digest, the key of that holder's or waiter's claim."""
     return lock_prefix(name) + b"#" + token_digest.hex().encode()
 
 
 def lock_name(cell: Cell) -> str:
-    """The way back."""
+    """Return the name of the lock that a state cell or a claim cell belongs to."""
     return unquote(cell.key.removeprefix(LOCK).partition(b"#")[0])
 
 
 def digest(data: bytes) -> str:
-    """Of an idempotency key, or of all that a call means."""
+    """Return a 128-bit hash of `data` in hexadecimal, for use in engine keys and event ids."""
     return blake2b(data, digest_size=16).hexdigest()
 
 
 def check_not_reserved(key: bytes) -> None:
-    """Of an application's key. Raises Unsupported."""
+    """Raise Unsupported if an application's key starts with the reserved prefix."""
     if key.startswith(RESERVED):
+        # Keep this text unchanged: the legacy fingerprint of a batch includes the messages of its invalid operations.
         detail = f"On an engine, keys below {RESERVED.decode()} are reserved; nothing was done. Choose another key."
         raise Unsupported(detail, feature="reserved-prefix")
 
 
 def is_visible(key: bytes) -> bool:
-    """Whether listings and watches have it: not ours, nor another program's that no call could name."""
+    """Return True if listings and watches show this key. They hide reserved keys and keys that are invalid."""
     try:
         return not validation.key(key).startswith(RESERVED)
     except BadRequest:
@@ -92,9 +105,12 @@ def is_visible(key: bytes) -> bool:
 
 
 def decode(cell: Cell, kind: type[T]) -> T:
-    """One of ours. Raises NotApplied."""
+    """Decode the JSON in a cell under the reserved prefix. Raise NotApplied if the JSON is invalid."""
     try:
         return msgspec.json.decode(cell.value, type=kind)
     except msgspec.DecodeError as error:
-        detail = f"Another program has written {cell.key.decode(errors='replace')} ({error}). Restore or delete it."
+        detail = (
+            f"Corrupt internal key {cell.key.decode(errors='replace')} ({error}). Another program has probably "
+            "overwritten it. Nothing was changed. Restore or delete that key."
+        )
         raise NotApplied(detail, code="damaged") from None

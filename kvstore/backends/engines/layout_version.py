@@ -1,4 +1,4 @@
-"""Checks and records the format version of the key layout that layout.py describes.
+"""Checks and records the version of the key layout (layout.py) that an engine's data uses.
 
 A store without the version key has version 1, because the first release did not write that key.
 """
@@ -16,6 +16,7 @@ from kvstore.backends.engines.engine import Engine, Write
 from kvstore.errors import KvstoreError, NotAllowed, Unsupported
 
 VERSION = 1
+"""The only layout version that this release reads and writes."""
 RECHECK_S = 60.0
 """A running client reads the version again after this time, in case a newer release has migrated the store."""
 
@@ -25,7 +26,7 @@ class _StoredVersion(msgspec.Struct):
 
 
 class LayoutVersion:
-    """What one client knows about the layout version of its store."""
+    """Checks that an engine's key layout is one that this release supports, and caches the result for RECHECK_S."""
 
     def __init__(self) -> None:
         self._valid_until_s = 0.0
@@ -33,7 +34,7 @@ class LayoutVersion:
 
     @property
     def needs_check(self) -> bool:
-        """Whether check() must be called before the next request."""
+        """True if the layout version has never been checked, or the last check is too old."""
         return time.monotonic() >= self._valid_until_s
 
     async def check(self, engine: Engine) -> None:
@@ -44,16 +45,16 @@ class LayoutVersion:
             self._is_missing = not cells
             if cells and (version := layout.decode(cells[0], _StoredVersion).version) != VERSION:
                 raise Unsupported(
-                    f"The keys in this store have layout version {version} (see {layout.FORMAT.decode()}), but this "
-                    f"release of kvstore supports only version {VERSION}; nothing was done. Upgrade kvstore.",
+                    f"Unsupported key layout: this store has layout version {version} (see {layout.FORMAT.decode()}), "
+                    f"but this release of kvstore supports only version {VERSION}. Nothing was done. Upgrade kvstore.",
                     feature="layout-version",
                 )
         self._valid_until_s = time.monotonic() + RECHECK_S
 
     async def record(self, engine: Engine, timeout_s: float) -> None:
-        """Create the version key if it is missing. This follows a successful write, so readers never write it.
+        """Create the version key if it is missing. It is called after a successful write, so readers never write.
 
-        A failure is ignored: a missing key means the same version, and the next check leads to another attempt.
+        A failure is ignored, because a missing key means the same version, and the next check leads to another attempt.
         """
         if not self._is_missing:
             return

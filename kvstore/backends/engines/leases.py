@@ -1,4 +1,4 @@
-"""What a client remembers of an engine's leases."""
+"""Obtains leases from an engine, and shares them between keys because creating a lease costs as much as a commit."""
 
 from __future__ import annotations
 
@@ -15,18 +15,24 @@ from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
 from kvstore.errors import Unsupported
 
 RECORD_LEASE_REUSE_S = 10.0
-"""So long the marks of writes are bound to the same lease. Longer, and the engine would delete too many in one step."""
+"""The time for which new idempotency records are attached to the same lease.
+
+With a longer time, the engine would have to delete too many keys at once when the lease ends.
+"""
 POOL_S = 60
-"""So long a pool is used, and only for values that live as long: to them a second more means little."""
+"""The lifetime of a pool of shared leases, and the shortest TTL that uses the pool.
+
+A shared lease may end slightly late, which matters little for a TTL this long.
+"""
 LEASE_KEYS_MAX = 128
-"""A lease is shared by about this many marks or values.
+"""The approximate number of idempotency records or values that share one lease.
 
 Since 3.4.44, 3.5.30 and 3.6.11, etcd checks a user's permission for every key of a lease at each put with that lease.
 """
 
 
 class LeaseCache:
-    """Those of one engine."""
+    """The leases that one client has obtained from its engine and can attach further keys to."""
 
     def __init__(self) -> None:
         self._shortest_s = 0.0
@@ -36,9 +42,10 @@ class LeaseCache:
         self._pool = _LeasePool()
 
     async def check_ttl(self, call: EngineCall, ttl_ms: int) -> None:
-        """Raises Unsupported for a time to live that is shorter than any lease."""
+        """Raise Unsupported if a TTL is shorter than the shortest lease that the engine grants."""
         self._shortest_s = self._shortest_s or (await call.retry(call.engine.lease, TTL_S_MIN)).ttl_s
         if ttl_ms < self._shortest_s * 1000:
+            # Keep this text unchanged: the legacy fingerprint of a batch includes the messages of invalid operations.
             raise Unsupported(
                 f"A ttl of {ttl_ms / 1000:g}s is not supported by this {call.name}, whose shortest lease is "
                 f"{self._shortest_s:g}s; nothing was done. Ask for that, or more.",
@@ -47,7 +54,10 @@ class LeaseCache:
             )
 
     async def for_values(self, call: EngineCall, ttls_s: Mapping[bytes, float], *, is_bulk: bool) -> dict[bytes, int]:
-        """By key, one that lasts so long. is_bulk: it may last up to two seconds longer, and be that of others, too."""
+        """Return, for each key, the id of a lease that lasts at least the key's TTL.
+
+        With `is_bulk`, a lease may be shared with other writes and may last up to two seconds longer.
+        """
         exact = {key: ttl_s for key, ttl_s in ttls_s.items() if not is_bulk or ttl_s < POOL_S}
         granted = await map_concurrently(partial(call.retry, call.engine.lease), set(exact.values()))
         if self._pool.is_stale:
@@ -56,7 +66,7 @@ class LeaseCache:
         return pooled | {key: granted[ttl_s].id for key, ttl_s in exact.items()}
 
     async def for_idempotency_record(self, call: EngineCall) -> int:
-        """One that lasts as long as an idempotency key is to be remembered."""
+        """Return the id of a lease that lasts at least as long as an idempotency record must be kept."""
         self._shared_uses += 1
         if (now_s := time.monotonic()) >= self._shared_until_s or self._shared_uses > LEASE_KEYS_MAX:
             self._shared_uses = 1  # Concurrent writes keep using a full lease until the new one is granted.
@@ -66,12 +76,13 @@ class LeaseCache:
         return self._shared
 
     def invalidate(self) -> None:
-        """Somebody may have revoked one that is remembered."""
-        self._shared_until_s, self._pool = 0.0, _LeasePool()
+        """Forget all cached leases, because a failed commit suggests that one of them was revoked."""
+        self._shared_until_s = 0.0
+        self._pool = _LeasePool()
 
 
 class _LeasePool:
-    """Leases by the second in which they end. A new one costs the engine as much as a commit does."""
+    """Shared leases for values, grouped by the second in which each lease ends."""
 
     def __init__(self) -> None:
         self._created_s = time.monotonic()
@@ -81,12 +92,12 @@ class _LeasePool:
 
     @property
     def is_stale(self) -> bool:
-        """Whether it is old, or this machine has slept, which the leases have not."""
+        """True if the pool is too old, or if this machine was suspended while the leases kept counting down."""
         age_s = time.monotonic() - self._created_s
         return age_s > POOL_S or wall_ms() / 1000 - self._created_wall_s > age_s + 1
 
     async def leases(self, call: EngineCall, ttls_s: Mapping[bytes, float]) -> dict[bytes, int]:
-        """By key, one that lasts at least so long."""
+        """Return, for each key, the id of a shared lease that lasts at least the key's TTL."""
         now_s = time.monotonic()
         buckets = {key: self._assign_bucket(math.ceil(now_s + ttl_s)) for key, ttl_s in ttls_s.items()}
 
@@ -98,6 +109,6 @@ class _LeasePool:
         return {key: self._leases[bucket] for key, bucket in buckets.items()}
 
     def _assign_bucket(self, end_s: int) -> tuple[int, int]:
-        """For one more key: that second, and which of its leases."""
+        """Count one more key that expires in the second `end_s`, and return that second with the index of its lease."""
         self._key_counts[end_s] += 1
         return end_s, self._key_counts[end_s] // LEASE_KEYS_MAX

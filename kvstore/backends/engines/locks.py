@@ -1,7 +1,8 @@
-"""Locks on an engine: the cluster's own state of a lock (cluster/model/locks/state.py), with the engine's leases.
+"""Locks on an engine. They use the same lock state as a cluster (cluster/model/locks/state.py), with engine leases.
 
-Whoever holds a lock or waits for it has a place: a key beside the state, bound to a lease. A grant whose place is gone
-is over. Places without a grant are the line, in the order of their revisions, and only the first may take the lock.
+Each holder and each waiter has a claim, which is a key next to the lock's state that is attached to a lease. A grant
+has ended when its claim is gone. The claims without a grant form the queue, in the order of their revisions, and only
+the first waiter in the queue may take the lock.
 """
 
 from __future__ import annotations
@@ -19,31 +20,33 @@ from kvstore.api.error_mapping import lock_held
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import PAUSE_S_MAX, RETRYABLE_ERRORS, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, Write
-from kvstore.backends.engines.reads import scan_all, wall_ms
+from kvstore.backends.engines.reads import scan_all
+from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, after_acquire
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable
 from kvstore.values import Holder, LockInfo
 
 WAITER_LEASE_S = 4.0
-"""The lease of one who waits: so long a dead one holds up the line."""
+"""The lease duration of a waiter's claim, which is also how long a dead waiter can block the queue."""
 WAITER_RENEW_S = 1.0
-"""How often that is renewed."""
+"""The interval at which a waiter renews its claim and reads the lock again."""
 LEASES_MAX = 32
-"""How many of its latest leases a waiter revokes when it gives up. Older ones carry no key, and expire."""
+"""The number of its most recent leases that a waiter revokes when it gives up. Older leases have no keys and expire."""
 HOLDS = b'"holds"'
+"""The value of a holder's claim."""
 WAITS = b'"waits"'
+"""The value of a waiter's claim."""
 
 
 class LockSnapshot:
-    """A lock at one revision."""
+    """The state, the holders and the queue of one lock, decoded from its keys at one revision."""
 
     def __init__(self, name: str, cells: Iterable[Cell]) -> None:
         self.name = name
         self.claims = {cell.key: cell for cell in cells}
         state_cell = self.claims.pop(layout.lock_key(name), None)
-        self.state, self.revision = (
-            (layout.decode(state_cell, LockState), state_cell.revision) if state_cell else (LockState(), 0)
-        )
+        self.state = layout.decode(state_cell, LockState) if state_cell else LockState()
+        self.revision = state_cell.revision if state_cell else 0
         grants = {layout.lock_key(name, grant.token): grant for grant in self.state.grants}
         holding = {key for key, claim in self.claims.items() if claim.value == HOLDS}
         self.held = {key: grant for key, grant in grants.items() if key in holding}
@@ -51,7 +54,7 @@ class LockSnapshot:
         self.queue = sorted(self.claims.keys() - self.held.keys(), key=lambda key: self.claims[key].revision)
 
     async def info(self, call: EngineCall) -> LockInfo:
-        """Of one that is held."""
+        """Describe the lock, which must have a holder. The remaining time of each lease comes from the engine."""
         remaining_s = await map_concurrently(
             lambda key: call.retry(call.engine.left_s, self.claims[key].lease), self.held
         )
@@ -66,7 +69,7 @@ class LockSnapshot:
 
 
 async def list_held_locks(call: EngineCall, prefix: bytes) -> list[LockInfo]:
-    """The locks that somebody holds, of those whose keys begin so."""
+    """Return all held locks whose engine keys start with `prefix`, sorted by name."""
     found = await call.retry(scan_all, call.engine, *layout.key_range(prefix))
     locks = [LockSnapshot(name, cells) for name, cells in groupby(found.cells, layout.lock_name)]
     infos = await map_concurrently(lambda lock: lock.info(call), [lock for lock in locks if lock.held])
@@ -74,11 +77,11 @@ async def list_held_locks(call: EngineCall, prefix: bytes) -> list[LockInfo]:
 
 
 class EngineLockWaiter:
-    """One wish for a lock, until it is granted or given up."""
+    """One request for a lock on an engine, from the first attempt until the lock is granted or the request ends."""
 
     def __init__(self, call: EngineCall, name: str, request: LockRequest, wait_s: float, *, was_reached: bool) -> None:
         self.was_reached = was_reached
-        """Whether the engine is known to exist at its address. Only then does the wait go on through an outage."""
+        """True if the engine is known to exist at its address. Only then does the wait continue through an outage."""
         self._call = call
         self._engine = call.engine
         self._name = name
@@ -88,12 +91,15 @@ class EngineLockWaiter:
         self._claim_key = layout.lock_key(name, request.token)
         self._leases: deque[int] = deque(maxlen=LEASES_MAX)
         self._last_revision = 0
-        """The revision of the last look."""
+        """The engine's revision when the lock was last read."""
         self._changed_keys: asyncio.Queue[bytes] = asyncio.Queue()
         self._watch_task: asyncio.Task[None] | None = None
 
     async def acquire(self) -> LockGrant:
-        """Raises LockHeld when the wait is over, and other KvstoreErrors. give_up() is to follow any of them."""
+        """Wait for the lock and return the grant. Raise LockHeld when the waiting time is used up.
+
+        The caller must call cancel() after any exception.
+        """
         try:
             with self._call.writing():
                 while True:
@@ -115,9 +121,9 @@ class EngineLockWaiter:
         return outcome
 
     async def cancel(self) -> None:
-        """Without their leases, its place is gone, and commits that are still on their way fail."""
+        """Revoke this request's leases, which deletes its claim and makes any of its commits still in flight fail."""
         self._call.reset_deadline()
-        with suppress(KvstoreError):  # they end by themselves, only later
+        with suppress(KvstoreError):  # A lease that cannot be revoked expires by itself.
             await map_concurrently(lambda lease: self._call.retry(self._engine.revoke, lease), self._leases)
 
     @property
@@ -125,12 +131,12 @@ class EngineLockWaiter:
         return self._deadline_s - time.monotonic()
 
     async def _step(self) -> LockGrant | LockHeld | None:
-        """Looks at the lock, and does what is next."""
+        """Read the lock, and then take it, join its queue, or wait for a change. Return None if the wait continues."""
         found = await self._call.retry(scan_all, self._engine, *layout.key_range(self._state_key))
         lock = LockSnapshot(self._name, found.cells)
         self._last_revision = found.revision
         self.was_reached = True
-        if self._claim_key in lock.held:  # by a commit whose answer was lost
+        if self._claim_key in lock.held:  # An earlier commit succeeded, but its response was lost.
             return lock.held[self._claim_key]
         ahead = [*takewhile(self._claim_key.__ne__, lock.queue)]
         if not ahead and (state := after_acquire(lock.state, self._request, lock.ended_grants, wall_ms())):
@@ -145,7 +151,7 @@ class EngineLockWaiter:
         return None
 
     async def _commit(self, lock: LockSnapshot, ttl_s: float, state: LockState | None) -> bool:
-        """Its place under a new lease, and the lock's state where one is given."""
+        """Write this request's claim under a new lease. With a `state`, also write that state and so take the lock."""
         lease = await self._call.retry(self._engine.lease, ttl_s)
         self._leases.append(lease.id)
         claim = lock.claims.get(self._claim_key)
@@ -164,7 +170,7 @@ class EngineLockWaiter:
         return lock_held(info.holder, info.permits, permits, min(holder.expires_in or 0 for holder in info.holders))
 
     async def _wait_for_change(self, claim_keys: list[bytes]) -> None:
-        """Or until it is time to look anyway: a watch that fails only makes the wait longer."""
+        """Wait until one of the claims changes, but at most WAITER_RENEW_S, in case the watch has failed."""
         if self._watch_task is None or self._watch_task.done():
             self._watch_task = asyncio.get_running_loop().create_task(self._watch())
         with suppress(TimeoutError):

@@ -1,4 +1,4 @@
-"""Values with their notes, and pages of them."""
+"""Reads values from an engine together with their metadata, and assembles the pages of a listing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from functools import partial
 
 from kvstore.api.error_mapping import expires_in_s
 from kvstore.api.limits import BATCH_BYTES_MAX, LIST_LIMIT_MAX, VALUE_BYTES_MAX
-from kvstore.backends.engines import expiry, layout, server_clock
+from kvstore.backends.engines import expiry, layout
 from kvstore.backends.engines.calls import EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, Engine, Found
 from kvstore.backends.engines.layout import METADATA, RESERVED
@@ -20,18 +20,24 @@ from kvstore.storage.record import Record
 from kvstore.values import Entry, Page
 
 FIRST_SCAN_KEYS = BATCH_BYTES_MAX // VALUE_BYTES_MAX
-"""Of a page, before anything is known of the size of its values."""
+"""The number of keys in the first scan for a page. This many values fit into a page even at the maximum value size."""
 SCAN_KEYS_MAX = 256
-"""Of any later scan with values: large ones may follow small ones, and the engine holds its whole answer in memory."""
+"""The maximum number of keys in any scan with values.
 
-wall_ms = server_clock.wall_ms
+Large values may follow small ones, and the engine holds its whole response in memory.
+"""
+
+
 log = logging.getLogger("kvstore.client")
 
 
 async def build_records(
     call: EngineCall, cells: Sequence[Cell], other_cells: Mapping[bytes, Cell]
 ) -> dict[bytes, Record]:
-    """By key. beside: their notes, among others. When another program's value expires, only its lease knows."""
+    """Combine value cells with their metadata in `other_cells`, and return the records by key.
+
+    A value that another program attached to a lease has no metadata, so its expiry time is requested from the lease.
+    """
     with_metadata = [(cell, layout.value_metadata(cell, other_cells)) for cell in cells]
     foreign_leases = {cell.lease for cell, metadata in with_metadata if cell.lease and not metadata.expires_at_ms}
     remaining_s = await map_concurrently(partial(call.retry, call.engine.left_s), foreign_leases)
@@ -45,7 +51,7 @@ async def build_records(
 
 
 async def scan_all(engine: Engine, first: bytes, end: bytes, *, is_strong: bool = True, at: int = 0) -> Found:
-    """All of first <= key < end, at one revision."""
+    """Read all keys from `first` (inclusive) to `end` (exclusive) at one revision, in as many scans as necessary."""
     cells: list[Cell] = []
     while True:
         found = await engine.scan(first, end, LIST_LIMIT_MAX, is_strong=is_strong, at=at)
@@ -57,7 +63,7 @@ async def scan_all(engine: Engine, first: bytes, end: bytes, *, is_strong: bool 
 
 
 class PageScanner:
-    """One page of the keys with a prefix."""
+    """Reads one page of the keys with a prefix from an engine, and skips reserved and expired keys."""
 
     def __init__(self, call: EngineCall, level: Level, prefix: bytes, after: bytes | None) -> None:
         self._call = call
@@ -69,13 +75,13 @@ class PageScanner:
         self._ranges = [
             (low, high) for low, high in ((first, min(end, reserved)), (max(first, after_reserved), end)) if low < high
         ]
-        """The spans still to be scanned, on both sides of the reserved one."""
+        """The key ranges that remain to be scanned, before and after the reserved prefix."""
         self._scan_keys_max = SCAN_KEYS_MAX
         self._last_key: str | None = None
-        """The last key that was scanned, which may have expired. The next page begins after it."""
+        """The last key that was scanned, which may have expired. The next page starts after this key."""
 
     async def keys(self) -> tuple[list[str], str | None]:
-        """The keys alone, and behind which the next page begins."""
+        """Return the keys of the page without their values, and the `after` argument for the next page."""
         keys: list[str] = []
         while self._ranges and len(keys) < LIST_LIMIT_MAX and not self._should_stop:
             found, metadata_cells = await self._call.retry(self._scan_keys, LIST_LIMIT_MAX - len(keys))
@@ -83,7 +89,10 @@ class PageScanner:
         return keys, self._last_key if self._ranges else None
 
     async def page(self, limit: int, with_values: bool) -> Page:
-        """Values are fetched either way, for their sizes. A page that has taken half of its time ends early."""
+        """Return the entries of the page. The page ends early once it has used half of the call's timeout.
+
+        Values are fetched even without `with_values`, because each entry includes the size of its value.
+        """
         entries: list[Entry] = []
         call = self._call
         keys_that_fit = FIRST_SCAN_KEYS
@@ -99,25 +108,25 @@ class PageScanner:
 
     @property
     def _should_stop(self) -> bool:
-        """Whether the page has made progress and used half of its time. It then ends, even if it is empty."""
+        """True if the scan has made progress and used half of the call's timeout. The page then ends, even if empty."""
         return self._last_key is not None and self._call.remaining_s < self._call.timeout_s / 2
 
     async def _scan(self, limit: int, *, with_values: bool) -> Found:
         return await self._call.engine.scan(*self._ranges[0], limit, is_strong=self._is_strong, with_values=with_values)
 
     async def _scan_keys(self, limit: int) -> tuple[Found, dict[bytes, Cell]]:
-        """Scan without values, and read notes only where a value can expire."""
+        """Scan keys without their values, and read metadata only for keys that have a lease and so can expire."""
         found = await self._scan(limit, with_values=False)
         try:
             return found, await self._read_metadata([cell for cell in found.cells if cell.lease], found.revision)
-        except NotAllowed:  # A user who may not read notes can still count keys.
+        except NotAllowed:  # A user who may not read metadata can still count keys.
             return found, {}
 
     async def _scan_with_metadata(self, limit: int) -> tuple[Found, dict[bytes, Cell]]:
         limit = min(limit, self._scan_keys_max)
         try:
             found = await self._scan(limit, with_values=True)
-        except (asyncio.CancelledError, OutcomeUnknown):  # the answer may be too large to come in time
+        except (asyncio.CancelledError, OutcomeUnknown):  # The response may be too large to arrive in time.
             self._scan_keys_max = max(1, limit // FIRST_SCAN_KEYS)
             raise
         self._scan_keys_max = min(2 * self._scan_keys_max, SCAN_KEYS_MAX)
@@ -136,7 +145,11 @@ class PageScanner:
         self._ranges[:1] = [] if found.next is None else [(found.next, self._ranges[0][1])]
         visible = [cell for cell in found.cells if layout.is_visible(cell.key)]
         if skipped := len(found.cells) - len(visible):
-            log.warning("%d keys of %s are left out: not UTF-8, too long, or with a NUL", skipped, self._call.name)
+            log.warning(
+                "Skipped %d keys in %s that are not valid UTF-8, are too long, or contain a NUL byte",
+                skipped,
+                self._call.name,
+            )
         if visible:
             self._last_key = visible[-1].key.decode()
         now_ms = self._call.now_ms()

@@ -1,7 +1,7 @@
-"""Detects that an engine was restored from a snapshot while a watch was away.
+"""Detects that an engine was restored from a snapshot while a watch was disconnected.
 
-A restored engine uses the revisions after its snapshot a second time, so a revision alone does not identify a state.
-A watch therefore keeps a fingerprint of its prefix: a hash of every key with its revision, and of the values that the
+A restored engine uses the revisions after its snapshot a second time, so a revision alone does not identify a state. A
+watch therefore keeps a fingerprint of its prefix: a hash of every key with its revision, and of the values that the
 newest revision wrote. Each change updates the fingerprint in constant time and memory. Before the watch continues from
 a revision, it reads the prefix at that revision and compares the two fingerprints.
 """
@@ -19,7 +19,7 @@ from kvstore.backends.engines.engine import Change, Compacted, Found
 
 
 class PrefixFingerprint(NamedTuple):
-    """The state of a prefix at one revision. Each hash is the XOR of one hash per key."""
+    """A summary of all keys under a watched prefix at one revision. Each hash is the XOR of one hash per key."""
 
     revision: int
     keys_hash: int = 0
@@ -27,7 +27,7 @@ class PrefixFingerprint(NamedTuple):
 
     @property
     def digest(self) -> str:
-        """Both hashes as 16 hexadecimal digits."""
+        """The hash of the keys and the hash of the values, combined into 16 hexadecimal digits."""
         return f"{self.keys_hash ^ self.values_hash:016x}"
 
     def after(self, revision: int, changes: Iterable[Change]) -> PrefixFingerprint:
@@ -46,10 +46,14 @@ class PrefixFingerprint(NamedTuple):
 
 
 async def read_fingerprint(call: EngineCall, prefix: bytes, revision: int) -> PrefixFingerprint:
-    """Compute the fingerprint from the engine's keys. Each request gets the call's full timeout. Raises Compacted."""
+    """Compute the fingerprint of a prefix by reading its keys at a revision. Raise Compacted if the revision is gone.
+
+    Each scan gets the call's full timeout.
+    """
     first, end = layout.key_range(prefix)
     reserved, after_reserved = layout.key_range(layout.RESERVED)
-    keys_hash = values_hash = 0
+    keys_hash = 0
+    values_hash = 0
     for low, high in ((first, min(end, reserved)), (max(first, after_reserved), end)):
         start: bytes | None = low
         while start is not None and start < high:

@@ -1,4 +1,4 @@
-"""EngineStore: any engine as a Store."""
+"""The Store implementation for etcd and other engines, built only on the Engine interface in engine.py."""
 
 from __future__ import annotations
 
@@ -28,352 +28,318 @@ from kvstore.backends.engines.engine import Engine, Write
 from kvstore.backends.engines.idempotency import IdempotencyRecord
 from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.leases import LeaseCache
-from kvstore.backends.engines.reads import PageScanner, wall_ms
-from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, may_change, with_commit_version
+from kvstore.backends.engines.reads import PageScanner
+from kvstore.backends.engines.server_clock import wall_ms
+from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, with_commit_version
 from kvstore.backends.events import EventBatch
-from kvstore.backends.local_ops import ValidatedOp
+from kvstore.backends.local_ops import BatchItem, ValidatedOp
+from kvstore.backends.local_store import LocalStore
 from kvstore.backends.store import BatchResults, CallOptions, PageCount
-from kvstore.backends.version_filter import VersionFilter, record_in_session
+from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import vote
-from kvstore.cluster.model.locks.state import LockRequest, token_digest
+from kvstore.cluster.model.locks.state import LockGrant, LockRequest, token_digest
 from kvstore.errors import BadRequest, KvstoreError, LockHeld, OutcomeUnknown, TooLarge, Unsupported
 
 REVISION_MAX = 1 << 48
-"""No engine makes this many commits. The versions of a cluster or a file contain a time, and are far higher."""
+"""An upper bound for the revisions of an engine, none of which makes this many commits.
+
+Versions from a cluster or a file contain a timestamp and are far higher, so this bound tells the two kinds apart.
+"""
 
 
-class EngineStore:
-    """The engine at an address. The methods are described in client/store.py."""
+class EngineStore(LocalStore):
+    """A store whose data is in an engine such as etcd. The Store protocol documents each method in full."""
 
     def __init__(
-        self, address: Sequence[str], credentials: Credentials, timeout_s: float, idempotent: bool, is_patient: bool
+        self,
+        address: Sequence[str],
+        credentials: Credentials,
+        timeout_s: float,
+        idempotent: bool,
+        retries_unreachable: bool,
     ) -> None:
-        """idempotent: whether every write bears a mark (marks.py). is_patient: see Call. Raises ValueError."""
-        self._made_of = address, credentials, timeout_s, idempotent, is_patient
-        self._make, self._address = resolve_engine(address, credentials)
-        self.timeout_s = timeout_s
+        """Parse the address without connecting. Raise ValueError if the address is invalid.
+
+        Args:
+            address: One or more URLs of the engine's members, such as `etcd://host1,host2`.
+            credentials: The TLS settings.
+            timeout_s: The default timeout of a call.
+            idempotent: Whether every write commits an idempotency record, which makes the write safe to retry.
+            retries_unreachable: Whether a call keeps retrying while all members refuse connections.
+        """
+        super().__init__(timeout_s)
+        self._constructor_arguments = address, credentials, timeout_s, idempotent, retries_unreachable
+        self._engine_factory, self._address = resolve_engine(address, credentials)
         self._idempotent = idempotent
-        self._is_patient = is_patient
+        self._retries_unreachable = retries_unreachable
         self._engine: Engine | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles as what it was made of, for a process that is given it."""
-        return EngineStore, self._made_of
+        """Pickle only the constructor arguments, so that another process opens its own connections."""
+        return EngineStore, self._constructor_arguments
 
     async def open(self) -> None:
-        """Nothing is sent before the first call."""
-        self._engine, self._leases = self._make(self._address), LeaseCache()
+        """Create the engine object on the running event loop. Nothing is sent until the first call."""
+        await super().open()
+        self._engine = self._engine_factory(self._address)
+        self._leases = LeaseCache()
         self._layout_version = LayoutVersion()
         self._loop = asyncio.get_running_loop()
-        self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
-        self._cleaning: set[asyncio.Task[None]] = set()
-        self._has_locked = False
-        """Whether a lock request has reached the engine. From then on, a failure means an outage and not a typo."""
+        self._key_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        self._was_reached = False
+        """True once a lock request has reached the engine. A later failure is then an outage, not a wrong address."""
 
     async def close(self) -> None:
-        """Closes the connections, once the lines of locks are left."""
+        """Close the connections to the engine, after all cancelled lock requests have left their queues."""
         if self._engine is None or self._loop is not asyncio.get_running_loop():
             return
-        while self._cleaning:
-            await asyncio.wait(self._cleaning)
+        await super().close()
         await self._engine.close()
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
-    async def read(self, what: values.Get, terms: CallOptions) -> values.Value | None:
-        """The value; None where there is none."""
-        wanted = VersionFilter(what.key, terms, REVISION_MAX)
-        (found,) = await self._carried_out([local_ops.validate_operation(what, self._level(terms))], terms)
-        return await wanted.apply(found, lambda: self._revision(terms))
-
-    async def exists(self, key: str, terms: CallOptions) -> bool:
-        """Whether it has a value."""
-        return await self.read(values.Get(key), terms) is not None
-
-    async def write(self, what: values.Put | values.Delete, terms: CallOptions) -> values.Written:
-        """Puts or deletes."""
-        written: values.Written
-        if isinstance(what, values.Put) and what.keep_ttl:
-            (written,) = await self.txn([], [what], terms)
-        else:
-            (written,) = await self._carried_out([local_ops.validate_operation(what, self._level(terms))], terms)
-        return written
-
-    async def edit(self, what: values.Edit, terms: CallOptions) -> Any:
-        """A transaction of one step."""
-        return (await self.txn([], [what], terms))[0]
-
-    async def txn(
-        self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: CallOptions
-    ) -> list[Any]:
-        """All or nothing."""
-        validation.require_strong("change that depends on the value", self._level(terms), "written")
-        return await self._carried_out(local_ops.validate_transaction(compare, steps), terms)
-
-    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> BatchResults:
-        """One result for each, in order."""
-        level = self._level(terms)
-        key = terms.idempotency_key
-        validation.operations(len(operations))
-        local_ops.check_size(operations)
-        call = self._call(terms.timeout_s, is_read=all(isinstance(one, values.Get) for one in operations))
-        steps: list[ValidatedOp | KvstoreError] = []
-        for operation in operations:
-            try:
-                steps.append(await self._checked(call, local_ops.validate_operation(operation, level)))
-            except BadRequest as refusal:
-                steps.append(refusal)
-        if key is not None:  # before any part: the key may have come with another call
-            steps = await self._as_first_checked(copy(call), key, operations, steps)
-        return await EngineBatch(call, self._leases, steps, level, key, self._idempotent).run()
-
-    async def _as_first_checked(
-        self,
-        call: EngineCall,
-        key: str,
-        operations: Sequence[values.Operation],
-        steps: list[ValidatedOp | KvstoreError],
-    ) -> list[ValidatedOp | KvstoreError]:
-        """Record which operations of a batch are refused, and return the steps of the first call with this key.
-
-        Refusals depend on the level and on the engine's settings. They also decide how the batch is split into commits,
-        and a retry finds the marks of those commits only if it is split in the same way.
-        """
-        refusals = [step if isinstance(step, KvstoreError) else None for step in steps]
-        request = Fingerprints(
-            fingerprints.batch_fingerprint(operations), legacy.engine_batch(steps), tuple, not any(refusals)
-        )
-        first = await self._marked(
-            call, IdempotencyRecord(key, request), [len(steps), *refusals] if any(refusals) else [len(steps)]
-        )
-        if not first:  # an older release recorded it, with the same refusals
-            return steps
-        return [
-            refusal or local_ops.validate_operation(one, Level.STRONG)
-            for one, refusal in zip_longest(operations, first[1:])
-        ]
+    async def read(self, operation: values.Get, options: CallOptions) -> values.Value | None:
+        """Return the value of a key, or None if the key does not exist."""
+        version_filter = VersionFilter(operation.key, options, REVISION_MAX)
+        validated = local_ops.validate_operation(operation, self._consistency_level(options))
+        (found,) = self._finish(await self._run_transaction([validated], options), options)
+        return await version_filter.apply(found, lambda: self._current_revision(options))
 
     async def page(
-        self, prefix: str, after: str | None, limit: int, terms: CallOptions, *, with_values: bool
+        self, prefix: str, after: str | None, limit: int, options: CallOptions, *, with_values: bool
     ) -> values.Page:
-        """A part of the keys with this prefix."""
-        listing = PageScanner(
-            self._call(terms.timeout_s, is_read=True),
-            self._level(terms),
-            *local_ops.validate_page_bounds(prefix, after),
-        )
-        return await listing.page(validation.limit(limit), with_values)
+        """Return one page of the keys with a prefix."""
+        return await self._scanner(prefix, after, options).page(validation.limit(limit), with_values)
 
-    async def count_page(self, prefix: str, after: str | None, terms: CallOptions) -> PageCount:
-        """Counts a page."""
-        listing = PageScanner(
-            self._call(terms.timeout_s, is_read=True),
-            self._level(terms),
-            *local_ops.validate_page_bounds(prefix, after),
-        )
-        keys, following = await listing.keys()
-        return len(keys), following
+    async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
+        """Count one page of the keys with a prefix, without fetching their values."""
+        keys, next_after = await self._scanner(prefix, after, options).keys()
+        return len(keys), next_after
 
-    async def delete_page(self, prefix: str, after: str | None, terms: CallOptions) -> PageCount:
-        """Deletes a page, as a batch."""
-        level = self._level(terms)
+    async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
+        """List one page of the keys with a prefix, and delete those keys as a batch."""
+        level = self._consistency_level(options)
         bounds = local_ops.validate_page_bounds(prefix, after)
-        call = self._call(terms.timeout_s)
+        call = self._call(options.timeout_s)
         request = Fingerprints(fingerprints.prefix_delete_fingerprint(*bounds), legacy.engine_prefix_delete(*bounds))
-        mark = IdempotencyRecord(terms.idempotency_key, request)
-        if mark.has_caller_key and (found := await call.read_cell(mark.key)):
-            deleted, following = mark.results(found)
-            return deleted, following
-        keys, following = await PageScanner(call, Level.STRONG, *bounds).keys()
-        steps = [local_ops.validate_operation(values.Delete(key), level) for key in keys]
-        results = await EngineBatch(call, self._leases, steps, level, None, self._idempotent).run()
-        if (deleted := sum(isinstance(one, values.Written) for one in results)) < len(keys):
-            detail = f"{deleted:,} keys are deleted, and others may be left. Delete the prefix again."
-            raise OutcomeUnknown(detail, deleted=deleted)
-        if mark.has_caller_key:
-            call.is_outcome_unknown = True  # whatever fails now, keys are deleted
-            with call.writing(mark.idempotency_key):
-                await self._marked(call, mark, [deleted, following])
-        return deleted, following
+        record = IdempotencyRecord(options.idempotency_key, request)
+        if record.has_caller_key and (found := await call.read_cell(record.key)):
+            deleted, next_after = record.results(found)
+            return deleted, next_after
+        keys, next_after = await PageScanner(call, Level.STRONG, *bounds).keys()
+        deletes = [local_ops.validate_operation(values.Delete(key), level) for key in keys]
+        results = await EngineBatch(call, self._leases, deletes, level, None, self._idempotent).run()
+        if (deleted := sum(isinstance(result, values.Written) for result in results)) < len(keys):
+            detail = f"Prefix delete incomplete: {deleted:,} keys were deleted, and others may remain."
+            raise OutcomeUnknown(f"{detail} Delete the prefix again.", deleted=deleted)
+        if record.has_caller_key:
+            call.is_outcome_unknown = True  # The keys are deleted, so no later error may say that nothing was applied.
+            with call.writing(record.idempotency_key):
+                await self._store_record(call, record, [deleted, next_after])
+        return deleted, next_after
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
-        """Whichever program makes them."""
-        return watch.changes(
-            self._call(None, is_read=True), local_ops.validate_page_bounds(prefix, None)[0], after, with_values
-        )
+        """Stream the changes to the keys with a prefix, including the changes that other programs make."""
+        encoded_prefix, _ = local_ops.validate_page_bounds(prefix, None)
+        return watch.changes(self._call(None, is_read=True), encoded_prefix, after, with_values)
 
-    async def _carried_out(self, planned: Sequence[ValidatedOp], terms: CallOptions) -> list[Any]:
-        call = self._call(terms.timeout_s, is_read=not any(step.edit.writes for step in planned))
-        mark = self._mark(planned, terms)
+    async def _run_batch(
+        self, operations: Sequence[values.Operation], items: Sequence[BatchItem], level: Level, options: CallOptions
+    ) -> BatchResults:
+        key = options.idempotency_key
+        is_read = all(isinstance(operation, values.Get) for operation in operations)
+        call = self._call(options.timeout_s, is_read=is_read)
+        checked = list(items)
+        for index, item in enumerate(items):
+            if isinstance(item, ValidatedOp):
+                try:
+                    await self._check_supported(call, item)
+                except BadRequest as error:
+                    checked[index] = error
+        if key is not None:  # This comes before any commit, because the key may belong to a different request.
+            checked = await self._items_of_first_call(copy(call), key, operations, checked)
+        return await EngineBatch(call, self._leases, checked, level, key, self._idempotent).run()
+
+    async def _items_of_first_call(
+        self, call: EngineCall, key: str, operations: Sequence[values.Operation], items: list[BatchItem]
+    ) -> list[BatchItem]:
+        """Record which operations of a batch are invalid, and return the items that the first call with `key` had.
+
+        Validation depends on the consistency level and on the engine's settings, and its outcome decides how the batch
+        is split into commits. A retry finds the idempotency records of those commits only if it is split identically.
+        """
+        errors = [item if isinstance(item, KvstoreError) else None for item in items]
+        versioned = fingerprints.batch_fingerprint(operations)
+        request = Fingerprints(versioned, legacy.engine_batch(items), is_exhaustive=not any(errors))
+        results = [len(items), *errors] if any(errors) else [len(items)]
+        first_results = await self._store_record(call, IdempotencyRecord(key, request), results)
+        if not first_results:  # An older release wrote the record, and found the same operations invalid.
+            return items
+        return [
+            error or local_ops.validate_operation(operation, Level.STRONG)
+            for operation, error in zip_longest(operations, first_results[1:])
+        ]
+
+    async def _run_operation(self, operation: ValidatedOp, level: Level, options: CallOptions) -> list[Any]:
+        return await self._run_transaction([operation], options)
+
+    async def _run_transaction(self, operations: Sequence[ValidatedOp], options: CallOptions) -> list[Any]:
+        call = self._call(options.timeout_s, is_read=not any(operation.edit.writes for operation in operations))
+        record = self._idempotency_record(operations, options)
         try:
-            results = await self._committed(call, planned, mark, terms)
-        except (TooLarge, Unsupported):  # the engine's limits may have been different when the first call was applied
-            if mark is None or not mark.has_caller_key or (found := await call.read_cell(mark.key)) is None:
+            for operation in operations:
+                await self._check_supported(call, operation)
+            # A strong read satisfies any session or `at_least`, unless the engine was restored. See VersionFilter.
+            needs_strong = options.session is not None or options.at_least
+            level = Level.STRONG if needs_strong else self._consistency_level(options)
+            transaction = OptimisticTransaction(call, self._leases, [operations], level, record)
+            contended_keys = {key for key, edit, _ in operations if edit.writes and not is_blind(edit)}
+            async with self._lock_keys(call, contended_keys):
+                return await transaction.run()
+        except (TooLarge, Unsupported):  # The engine may have had other limits when it applied the first call.
+            if record is None or not record.has_caller_key or (found := await call.read_cell(record.key)) is None:
                 raise
-            results = with_commit_version(found.revision, mark.results(found))
-        if results and isinstance(results[0], KvstoreError):
-            raise results[0]
-        record_in_session(terms, results)
-        return results
+            return with_commit_version(found.revision, record.results(found))
 
-    async def _committed(
-        self, call: EngineCall, planned: Sequence[ValidatedOp], mark: IdempotencyRecord | None, terms: CallOptions
-    ) -> list[Any]:
-        for step in planned:
-            await self._checked(call, step)
-        # A strong read can't fall behind, unless the engine was restored: see Wanted.
-        level = Level.STRONG if terms.session is not None or terms.at_least else self._level(terms)
-        transaction = OptimisticTransaction(call, self._leases, [planned], level, mark)
-        async with self._turn(call, {key for key, edit, _ in planned if edit.writes and not is_blind(edit)}):
-            return await transaction.run()
-
-    async def _revision(self, terms: CallOptions) -> int:
-        call = self._call(terms.timeout_s, is_read=True)
+    async def _current_revision(self, options: CallOptions) -> int:
+        call = self._call(options.timeout_s, is_read=True)
         return (await call.retry(call.engine.read, [layout.DELETED])).revision
 
-    async def _checked(self, call: EngineCall, step: ValidatedOp) -> ValidatedOp:
-        layout.check_not_reserved(step.key)
-        if step.edit.ttl_ms:
-            await self._leases.check_ttl(call, step.edit.ttl_ms)
-        return step
+    def _scanner(self, prefix: str, after: str | None, options: CallOptions) -> PageScanner:
+        call = self._call(options.timeout_s, is_read=True)
+        return PageScanner(call, self._consistency_level(options), *local_ops.validate_page_bounds(prefix, after))
 
-    def _mark(self, planned: Sequence[ValidatedOp], terms: CallOptions) -> IdempotencyRecord | None:
-        if terms.idempotency_key is not None:
-            return IdempotencyRecord(terms.idempotency_key, _fingerprints_of(planned))
-        if not self._idempotent or not any(may_change(step.edit) for step in planned):
+    async def _check_supported(self, call: EngineCall, operation: ValidatedOp) -> None:
+        """Raise Unsupported if the operation names a reserved key, or a TTL that is too short for the engine."""
+        layout.check_not_reserved(operation.key)
+        if operation.edit.ttl_ms:
+            await self._leases.check_ttl(call, operation.edit.ttl_ms)
+
+    def _idempotency_record(self, operations: Sequence[ValidatedOp], options: CallOptions) -> IdempotencyRecord | None:
+        """Return the idempotency record to commit with the operations, or None if they need no record."""
+        if options.idempotency_key is not None:
+            return IdempotencyRecord(options.idempotency_key, _fingerprints(operations))
+        if not self._idempotent or not any(local_ops.may_change(operation.edit) for operation in operations):
             return None
-        for step in planned:
-            match step.edit.action:
-                case (
-                    edits.GetAction() | edits.SetAction(returns_old=True)
-                ):  # values are not stored a second time unasked
+        for operation in operations:
+            match operation.edit.action:
+                case edits.GetAction() | edits.SetAction(returns_old=True):
+                    # The results contain values. Store a second copy of a value only if the caller gave a key.
                     return IdempotencyRecord()
-        return IdempotencyRecord(secrets.token_hex(16), _fingerprints_of(planned), is_generated=True)
+        return IdempotencyRecord(secrets.token_hex(16), _fingerprints(operations), is_generated=True)
 
-    async def _marked(self, call: EngineCall, mark: IdempotencyRecord, results: list[Any]) -> list[Any]:
-        """Commits the mark alone, unless it is there. The results that it holds."""
-        while (found := await call.read_cell(mark.key)) is None:
-            if await call.commit({mark.key: 0}, [mark.write(results, await self._leases.for_idempotency_record(call))]):
+    async def _store_record(self, call: EngineCall, record: IdempotencyRecord, results: list[Any]) -> list[Any]:
+        """Commit an idempotency record by itself unless it already exists, and return the results that it holds."""
+        while (found := await call.read_cell(record.key)) is None:
+            lease = await self._leases.for_idempotency_record(call)
+            if await call.commit({record.key: 0}, [record.write(results, lease)]):
                 return results
             self._leases.invalidate()
-        return mark.results(found)
+        return record.results(found)
 
     @asynccontextmanager
-    async def _turn(self, call: EngineCall, keys: set[bytes]) -> AsyncIterator[None]:
-        """This client's calls change a key one after the other, rather than spoil each other's tries."""
-        async with AsyncExitStack() as turns:
+    async def _lock_keys(self, call: EngineCall, keys: set[bytes]) -> AsyncIterator[None]:
+        """Make this client's calls on the same keys run one at a time, so that their commits do not conflict."""
+        async with AsyncExitStack() as stack:
             try:
                 async with asyncio.timeout(call.remaining_s):
                     for key in sorted(keys):
-                        await turns.enter_async_context(self._turns.setdefault(key, asyncio.Lock()))
+                        await stack.enter_async_context(self._key_locks.setdefault(key, asyncio.Lock()))
             except TimeoutError:
                 raise contention_error() from None
             yield
 
     # -- locks -----------------------------------------------------------------------------------------------------
 
-    async def acquire(
-        self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
-    ) -> values.Lease:
-        """Takes the lock. When the call is cancelled, or fails, what may have been granted is given back."""
-        token = secrets.token_hex(24)
-        call = self._call(timeout_s)
-        ttl_ms = validation.lease_ms(ttl_s * 1000)
-        wish = LockRequest(validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits))
-        name = validation.lock_name(name.encode())
-        wait_s = validation.total_wait_s(wait_s)
-        wait = locks.EngineLockWaiter(call, name, wish, wait_s, was_reached=self._has_locked)
+    async def _acquire(self, name: str, request: LockRequest, wait_s: float, timeout_s: float | None) -> LockGrant:
+        waiter = locks.EngineLockWaiter(self._call(timeout_s), name, request, wait_s, was_reached=self._was_reached)
         try:
-            grant = await wait.acquire()
+            return await waiter.acquire()
         except BaseException as error:
-            leaving = self._loop.create_task(wait.cancel())
-            self._cleaning.add(leaving)
-            leaving.add_done_callback(self._cleaning.discard)
+            cleanup = self._start_cleanup(waiter.cancel())
             if isinstance(error, LockHeld):
-                await asyncio.wait([leaving])
+                await asyncio.wait([cleanup])
             raise
         finally:
-            self._has_locked |= wait.was_reached
-        return values.Lease(name, owner, token, grant.fence, ttl_s)
+            self._was_reached |= waiter.was_reached
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Begins the lease anew."""
+        """Restart the lease of a held lock. Raise LockLost if the token no longer holds the lock."""
         call = self._call(timeout_s)
-        if not await call.retry(call.engine.renew, await _lease_of(call, name, token)):
+        if not await call.retry(call.engine.renew, await _holder_lease(call, name, token)):
             raise lock_lost()
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Gives the lock back, by ending its lease."""
+        """Release a held lock by revoking its lease. Raise LockLost if the token no longer holds the lock."""
         call = self._call(timeout_s)
-        lease = await _lease_of(call, name, token)
-        call.is_outcome_unknown = True  # of any try that fails from here on
+        lease = await _holder_lease(call, name, token)
+        call.is_outcome_unknown = True  # Any revoke request that fails from here on may still have been applied.
         with call.writing():
             await call.retry(call.engine.revoke, lease)
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
-        """The lock as it stands; None where nobody holds it."""
+        """Return the holders of a lock and the number of its waiters, or None if the lock is free."""
         key = layout.lock_key(validation.lock_name(name.encode()))
         return next(iter(await locks.list_held_locks(self._call(timeout_s, is_read=True), key)), None)
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
-        """All locks with this prefix that somebody holds."""
+        """Return all held locks whose names start with `prefix`."""
         local_ops.validate_page_bounds(prefix, None)
         return await locks.list_held_locks(self._call(timeout_s, is_read=True), layout.lock_prefix(prefix))
 
     # -- votes -----------------------------------------------------------------------------------------------------
 
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
-        """Decides the vote if nobody has."""
+        """Decide a vote for this candidate unless the vote is already decided, and return the decision."""
         proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
         key = _vote_key(name)
         call = self._call(timeout_s)
-        ours = vote.VoteDecision(proposal, wall_ms())
+        proposed = vote.VoteDecision(proposal, wall_ms())
         with call.writing():
             while (found := await call.read_cell(key)) is None:
-                if await call.commit({key: 0}, [Write(key, msgspec.json.encode(ours))]):
-                    return local_ops.vote_result(name, ours, True)
+                if await call.commit({key: 0}, [Write(key, msgspec.json.encode(proposed))]):
+                    return local_ops.vote_result(name, proposed, True)
         decided = layout.decode(found, vote.VoteDecision)
-        return local_ops.vote_result(name, decided, call.is_outcome_unknown and decided == ours)
+        return local_ops.vote_result(name, decided, call.is_outcome_unknown and decided == proposed)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
-        """What the vote decided; None while nothing is."""
+        """Return the decision of a vote, or None if the vote is undecided."""
         found = await self._call(timeout_s, is_read=True).read_cell(_vote_key(name))
         return None if found is None else local_ops.vote_result(name, layout.decode(found, vote.VoteDecision), False)
 
-    # ---------------------------------------------------------------------------------------------------------------
+    # -- call options ----------------------------------------------------------------------------------------------
 
     def _call(self, timeout_s: float | None, *, is_read: bool = False) -> EngineCall:
-        assert self._engine is not None, "open() comes first"
-        timeout_s = self.timeout_s if timeout_s is None else timeout_s
-        return EngineCall(self._engine, self._address.name, timeout_s, self._is_patient, is_read, self._layout_version)
+        assert self._engine is not None, "open() must be called first"
+        timeout_s = self._timeout_or_default(timeout_s)
+        name = self._address.name
+        return EngineCall(self._engine, name, timeout_s, self._retries_unreachable, is_read, self._layout_version)
 
-    def _level(self, terms: CallOptions) -> Level:
-        """Strong unless another is named. Raises BadRequest."""
-        for count, said in (("r", terms.r), ("w", terms.w)):
-            if said is not None:
+    def _consistency_level(self, options: CallOptions) -> Level:
+        for argument, count in (("r", options.r), ("w", options.w)):
+            if count is not None:
                 raise Unsupported(
-                    f"{count}={said} is not supported by {self._address.name}, which decides itself how many members "
-                    f"answer; nothing was done. Leave {count} out, and choose a level.",
-                    feature=count,
+                    f"Unsupported argument {argument}={count}: {self._address.name} chooses its own quorum size. "
+                    f"Nothing was done. Omit {argument}, and set a consistency level instead.",
+                    feature=argument,
                 )
-        return Level.STRONG if terms.consistency is None else validation.level(terms.consistency)
+        return Level.STRONG if options.consistency is None else validation.level(options.consistency)
 
 
-def _fingerprints_of(planned: Sequence[ValidatedOp]) -> Fingerprints:
-    return Fingerprints(
-        fingerprints.atomic_write_fingerprint(step[:2] for step in planned), legacy.engine_steps(planned)
-    )
+def _fingerprints(operations: Sequence[ValidatedOp]) -> Fingerprints:
+    versioned = fingerprints.atomic_write_fingerprint(operation[:2] for operation in operations)
+    return Fingerprints(versioned, legacy.engine_steps(operations))
 
 
-async def _lease_of(call: EngineCall, name: str, token: str) -> int:
-    place = await call.read_cell(
-        layout.lock_key(validation.lock_name(name.encode()), token_digest(validation.token(token)))
-    )
-    if place is None or place.value != locks.HOLDS:
+async def _holder_lease(call: EngineCall, name: str, token: str) -> int:
+    """Return the id of the lease under which the token holds the lock. Raise LockLost if it does not hold the lock."""
+    claim_key = layout.lock_key(validation.lock_name(name.encode()), token_digest(validation.token(token)))
+    claim = await call.read_cell(claim_key)
+    if claim is None or claim.value != locks.HOLDS:
         raise lock_lost()
-    return place.lease
+    return claim.lease
 
 
 def _vote_key(name: str) -> bytes:

@@ -1,6 +1,8 @@
-"""Every call about keys: read what it depends on, work out what follows, and commit that if nothing has changed since.
+"""Runs operations on an engine with optimistic concurrency control.
 
-Kung and Robinson, "On optimistic methods for concurrency control" (1981). A plain put or delete depends on nothing.
+A transaction reads the keys that it depends on, computes its writes locally, and commits them on the condition that
+none of those keys has changed. After a conflict it starts again. An unconditional put or delete needs no read. See Kung
+and Robinson, "On optimistic methods for concurrency control" (1981).
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from kvstore.backends.engines.idempotency import IdempotencyRecord
 from kvstore.backends.engines.layout import DELETED, FENCES, METADATA, NO_METADATA, ValueMetadata
 from kvstore.backends.engines.leases import LeaseCache
 from kvstore.backends.engines.reads import build_records
-from kvstore.backends.local_ops import ValidatedOp
+from kvstore.backends.local_ops import ValidatedOp, may_change
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import LockState
 from kvstore.cluster.model.operations import AtomicOperation, SetAction
@@ -29,20 +31,15 @@ from kvstore.storage.record import Record
 from kvstore.values import Value, Written
 
 PENDING = BALLOT_MAX
-"""Stands for the version of what is written until the commit has told it."""
+"""A placeholder for the version of written values, which is not known until the commit returns its revision."""
 CLOCK_STEP_MS = 2_000
-"""If the response to a lease request shows that a clock has jumped by more, the expiry times are computed again."""
+"""Expiry times are computed again if a lease response moves the estimate of the engine's clock by more than this."""
 _PENDING_TEXT = version_text(PENDING)
 _ABSENT = Record(NONE, NONE, False, None)
 
 
-def may_change(edit: AtomicOperation) -> bool:
-    """Whether it is more than a read: a change, or one under a fence that is to be remembered."""
-    return edit.writes or edit.fence is not None
-
-
 def is_blind(edit: AtomicOperation) -> bool:
-    """Whether it does the same whatever the key holds."""
+    """Return True for an unconditional put or delete, whose effect does not depend on the key's current value."""
     match edit:
         case AtomicOperation(SetAction(keeps_ttl=False, returns_old=False), fence=None):
             return edit.condition == ALWAYS
@@ -57,7 +54,11 @@ def _creates(edit: AtomicOperation) -> bool:
 
 
 class OptimisticTransaction:
-    """Groups of steps in one commit. Each group is all or nothing; no two have a key in common."""
+    """Commits one or more groups of operations to an engine in a single commit.
+
+    Each group is applied completely or not at all, and no two groups share a key. A client transaction is one group. In
+    a chunk of a batch, each operation is a group of its own.
+    """
 
     def __init__(
         self,
@@ -67,14 +68,14 @@ class OptimisticTransaction:
         level: Level,
         idempotency: IdempotencyRecord | None,
     ) -> None:
-        """level: of one that only reads."""
+        """`level` applies only if all operations are plain reads. A transaction that may write is always strong."""
         self._call = call
         self._leases = leases
         self._groups = groups
         steps = [step for group in groups for step in group]
-        self._level, self._idempotency = (
-            (Level.STRONG, idempotency) if any(may_change(step.edit) for step in steps) else (level, None)
-        )
+        may_write = any(may_change(step.edit) for step in steps)
+        self._level = Level.STRONG if may_write else level
+        self._idempotency = idempotency if may_write else None
         self._read_keys = {key for key, edit, _ in steps if not is_blind(edit)}
         self._fenced_keys = {key for key, edit, _ in steps if edit.fence}
         self._locks = {edit.fence.lock for _, edit, _ in steps if edit.fence}
@@ -84,12 +85,18 @@ class OptimisticTransaction:
             *([self._idempotency.key] if self._idempotency else []),
         ]
         self._only_creates = len(groups) > 1 and all(_creates(step.edit) for step in steps)
-        """As a copy's batches do. It takes the keys for absent without a look: the commit tells if they are not."""
+        """True for a batch that only creates keys, such as a batch of `kvstore copy`.
+
+        The first attempt then skips the read and assumes that the keys are absent. The commit fails if one exists.
+        """
         self._cells: dict[bytes, Cell] = {}
         self._records: dict[bytes, Record] = {}
 
     async def run(self) -> list[Any]:
-        """Of each step; of a group that is refused, only the refusal. Raises KvstoreError."""
+        """Run the transaction, retrying after conflicts, and return one result per operation.
+
+        A group that fails contributes only its error. Raise KvstoreError if the transaction cannot be completed.
+        """
         call = self._call
         idempotency = self._idempotency
         with call.writing(idempotency.idempotency_key if idempotency else None):
@@ -116,7 +123,7 @@ class OptimisticTransaction:
 
     @property
     def _must_record(self) -> bool:
-        """Whether even a refusal has to be committed: an earlier try may still be on its way."""
+        """True if even a failed condition must commit the idempotency record, to block any attempt in flight."""
         return self._idempotency is not None and (self._idempotency.has_caller_key or self._call.is_outcome_unknown)
 
     async def _read(self) -> None:
@@ -177,14 +184,14 @@ class OptimisticTransaction:
         if record.value is None:
             yield Write(METADATA + key, None)
             return
-        # A lease that is kept may be another program's, which renews it: its end is not ours to note.
+        # An existing lease may belong to another program that renews it, so its expiry time must not be recorded.
         is_own_lease = new_lease or (lease and layout.value_metadata(self._cells[key], self._cells).expires_at_ms)
         if (metadata := ValueMetadata(record.content_type, record.expires_at_ms if is_own_lease else 0)) != NO_METADATA:
             yield Write(METADATA + key, msgspec.json.encode(metadata), lease)
 
 
 def with_commit_version(revision: int, results: list[Any]) -> list[Any]:
-    """Fill in the version of what was written, which is the revision of the commit."""
+    """Replace the placeholder version in the results with the revision of the commit."""
     version = version_text(revision)
     return [
         replace(result, version=version)

@@ -1,8 +1,8 @@
-"""An engine's changes as events.
+"""Converts an engine's stream of changes to watch events, and resumes the stream after an outage.
 
-An event's id has the form `rREVISION[.KEY]-PREFIX-FINGERPRINT`. KEY is a digest of the event's key, and is there if
-more events of the same revision follow. The last two parts let a resumed watch detect a restore: see fingerprint.py.
-Ids of earlier releases lack them, and are accepted without that check.
+An event id has the form `rREVISION[.KEY]-PREFIX-FINGERPRINT`. KEY is a digest of the event's key, and is present if
+more events of the same revision follow. The last two parts let a resumed watch detect that the engine was restored (see
+restore_detection.py). Ids from earlier releases lack those parts, and are accepted without the check.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvstore.errors import ReadFailed
 from kvstore.storage.ballot import version_text
 
 _EVENT_ID = re.compile(
-    r"(?P<place>r(?P<revision>[1-9][0-9]{0,18})(?P<key>\.[0-9a-f]{12})?)"
+    r"(?P<position>r(?P<revision>[1-9][0-9]{0,18})(?P<key>\.[0-9a-f]{12})?)"
     r"(-(?P<prefix>[0-9a-f]{6})-(?P<digest>[0-9a-f]{16}))?"
 )
 PROBE_TIMEOUT_S = 3.0
@@ -32,11 +32,11 @@ PROBE_TIMEOUT_S = 3.0
 
 
 class _HistoryLost(Exception):
-    """The engine's history is not the one that the watch has followed."""
+    """Raised when the engine's history differs from the history that the watch has followed, as after a restore."""
 
 
 async def changes(call: EngineCall, prefix: bytes, after: str | None, with_values: bool) -> AsyncGenerator[EventBatch]:
-    """See Store.changes."""
+    """Stream the changes to the keys with a prefix, as Store.changes() specifies."""
     cursor = _Cursor(call, prefix, with_values)
     yield EventBatch((), is_reset=not await cursor.start(after))
     reset: EventBatch | None = None
@@ -51,7 +51,7 @@ async def changes(call: EngineCall, prefix: bytes, after: str | None, with_value
                 reset = None
             elif has_failed:
                 await cursor.verify()
-                if not is_stream_failing:  # otherwise only a response on the stream ends the outage
+                if not is_stream_failing:  # If the stream itself failed, only a response on it ends the outage.
                     yield EventBatch(())
             is_stream_failing = True
             async with aclosing(call.engine.changes(*layout.key_range(prefix), cursor.revision)) as stream:
@@ -83,11 +83,14 @@ class _Cursor:
         """The stream continues after this revision."""
         self._fingerprint = PrefixFingerprint(0)
         self._resumed_at = ""
-        """The start of the id from which the watch resumed. Events up to that one were delivered before."""
+        """The position part of the id at which the watch resumed. Events up to that position were already delivered."""
         self._expiries = ExpiryTracker(call, prefix, 0)
 
     async def start(self, after: str | None) -> bool:
-        """Move to the given id, or to the present without one. Return False, at the present, if the id is unusable."""
+        """Move the cursor to the event id `after`, or to the current revision if there is no id.
+
+        If the id is invalid or its history is gone, move to the current revision and return False.
+        """
         now = await _current_revision(self._call)
         self._expiries = ExpiryTracker(self._call, self._prefix, now)
         if after and (parts := _EVENT_ID.fullmatch(after)):
@@ -98,7 +101,7 @@ class _Cursor:
                 pass
             else:
                 self.revision = revision - bool(parts["key"])
-                self._resumed_at = parts["place"] + "-"
+                self._resumed_at = parts["position"] + "-"
                 return True
         self._fingerprint = await read_fingerprint(self._call, self._prefix, now)
         self.revision = self._fingerprint.revision
@@ -106,7 +109,7 @@ class _Cursor:
         return not after
 
     async def verify(self) -> None:
-        """Check that the engine still has the history up to this position. Raises _HistoryLost or Compacted."""
+        """Raise _HistoryLost or Compacted unless the engine still has the history that led to the cursor's position."""
         await self._check(self._fingerprint.revision, self._fingerprint.digest)
 
     async def _check(self, revision: int, digest: str | None) -> None:
@@ -118,7 +121,7 @@ class _Cursor:
         self._fingerprint = found
 
     async def advance(self, batch: list[Change]) -> list[Event]:
-        """Turn the changes into events and move past them. The position stays where it was if this raises."""
+        """Convert changes to events and move the cursor past them. The cursor does not move if the method raises."""
         call = self._call
         visible = [change for change in batch if layout.is_visible(change.key)]
         deleted = [(change.revision, change.before) for change in visible if change.value is None]

@@ -1,8 +1,9 @@
-"""Idempotency keys in a file: the results of a write are committed with it, and told again for ten minutes.
+"""Idempotency records in a shared file. A write commits its results with it, and retries replay them for ten minutes.
 
-They stand in registers, which no listing shows, so a version that knows nothing of them shares the file as ever. A
-record has two entries: the results with the legacy fingerprint, and the versioned fingerprint. Each entry has a second
-register that says when it expires. An older release reads only the first entry, and deletes both when they expire.
+The records are stored in registers, which listings do not show, so a release without idempotency keys can still share
+the file. A record has two entries: the results with the legacy fingerprint, and the versioned fingerprint. Each entry
+has a second register whose name contains the expiry time. An older release reads only the first entry, and deletes both
+entries when they expire.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ import msgspec
 from kvstore.api.idempotency import legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends import local_ops
-from kvstore.backends.file.entries import SWEEP_MAX, Step
+from kvstore.backends.file.entries import SWEEP_MAX
+from kvstore.backends.local_ops import BatchItem
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
 from kvstore.cluster.model.keys import REGISTER_PREFIX
@@ -26,14 +28,17 @@ from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 
 Work = Callable[[WriteTransaction, int], list[Any]]
-"""(file, now_ms) -> results, refusals among them."""
+"""A function that takes a write transaction and the Unix time in milliseconds, and returns results or errors."""
 _DIGEST_BYTES = 16
 _RECORD_PREFIX = REGISTER_PREFIX + b"answer/"
 _EXPIRY_PREFIX = REGISTER_PREFIX + b"answer-until/"
 
 
 def run_once(idempotency_key: str, request: Fingerprints, work: Work, file: WriteTransaction, now_ms: int) -> list[Any]:
-    """Do the work unless this key has a record, and return the first call's results. Raises KvstoreError."""
+    """Run `work` and record its results, or return the recorded results if the idempotency key was used before.
+
+    Also delete a few expired records. Raise KvstoreError if the key was used for a different request.
+    """
     for expiry_key, _ in file.registers(_EXPIRY_PREFIX, _expiry_key(now_ms), SWEEP_MAX):
         file.drop_register(expiry_key)
         file.drop_register(_RECORD_PREFIX + expiry_key[-_DIGEST_BYTES:])
@@ -48,7 +53,10 @@ def run_once(idempotency_key: str, request: Fingerprints, work: Work, file: Writ
 
 
 def recorded_results(idempotency_key: str, request: Fingerprints, file: ReadTransaction) -> list[Any] | None:
-    """Return the results of the first call with this key, if any. Raises KvstoreError if that was another call."""
+    """Return the results recorded under an idempotency key, or None if there is no record.
+
+    Raise KvstoreError if the key was used for a different request.
+    """
     results, versioned = (file.register(_RECORD_PREFIX + name) for name in _register_names(idempotency_key))
     if results.value is None:
         return None
@@ -58,11 +66,12 @@ def recorded_results(idempotency_key: str, request: Fingerprints, file: ReadTran
     return [*map(local_ops.unpack_result, msgspec.json.decode(results.value))]
 
 
-def fingerprints_of(versioned: bytes, steps: Sequence[Step], level: Level) -> Fingerprints:
-    """Add the legacy fingerprints of a put, a delete or a batch, which depended on the consistency level."""
-    at_level = partial(legacy.file_operations, steps)
-    has_refusals = any(isinstance(step, KvstoreError) for step in steps)  # their wording was hashed, too
-    return Fingerprints(versioned, at_level(level.value), lambda: map(at_level, legacy.LEVELS), not has_refusals)
+def with_legacy_fingerprints(versioned: bytes, items: Sequence[BatchItem], level: Level) -> Fingerprints:
+    """Add the legacy fingerprints of a put, a delete or a batch, which depend on the consistency level."""
+    at_level = partial(legacy.file_operations, items)
+    # The legacy fingerprint includes the message of each invalid operation, and its wording varies between releases.
+    has_errors = any(isinstance(item, KvstoreError) for item in items)
+    return Fingerprints(versioned, at_level(level.value), lambda: map(at_level, legacy.LEVELS), not has_errors)
 
 
 def _register_names(idempotency_key: str) -> tuple[bytes, bytes]:

@@ -1,11 +1,14 @@
-"""FileStore: a file as a Store. Each call is one atomic step; locks and votes are the cluster's own, over a row."""
+"""The Store implementation for a shared file.
+
+Every call on keys runs in one SQLite transaction. Locks and votes use the same algorithms as a cluster, with a row of
+the file as their atomic register.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import random
-import secrets
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
@@ -23,26 +26,24 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import local_ops
 from kvstore.backends.events import EventBatch
 from kvstore.backends.file import entries, idempotency, watch
-from kvstore.backends.file.entries import NeedsWriteTransaction, storage_error
-from kvstore.backends.file.register import (
-    FileLeaseTracker,
-    FileLockWaiter,
-    FileRegister,
-    LockRegister,
-    monotonic_clock_id,
-)
+from kvstore.backends.file.boot_id import monotonic_clock_id
+from kvstore.backends.file.entries import NeedsWriteTransaction
+from kvstore.backends.file.lock_waiter import FileLockWaiter
+from kvstore.backends.file.register import Contender, FileLeaseTracker, FileRegister, LockRegister
+from kvstore.backends.file.storage_errors import register_client_error, to_client_error
 from kvstore.backends.file.transaction_runner import TransactionRunner
+from kvstore.backends.local_ops import BatchItem, ValidatedOp
+from kvstore.backends.local_store import LocalStore
 from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, PageCount
-from kvstore.backends.version_filter import VersionFilter, record_in_session
-from kvstore.cluster.model.keys import KEY_BYTES_MAX
+from kvstore.backends.version_filter import VersionFilter
+from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import state as lock_state
 from kvstore.cluster.model.locks.lock import RegisterLock
-from kvstore.cluster.model.locks.register import MayBeChanged, RegisterError
-from kvstore.cluster.model.locks.state import LockRequest, LockState, lock_key, lock_name_of, token_digest
+from kvstore.cluster.model.locks.register import RegisterError
+from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, lock_key, lock_name_of, token_digest
 from kvstore.cluster.model.locks.vote import Vote, vote_key
-from kvstore.cluster.model.requests import WriteRequest
 from kvstore.cluster.runtime.clock import Clock, SystemClock
-from kvstore.errors import KvstoreError, LockHeld, OutcomeUnknown, Unavailable
+from kvstore.errors import KvstoreError, LockHeld, Unavailable
 from kvstore.storage.engine import StorageError
 from kvstore.storage.shared_file.direct import DirectReadDeclined
 from kvstore.storage.shared_file.file import SharedFile
@@ -51,19 +52,21 @@ from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransa
 
 T = TypeVar("T")
 
-TOKEN_BYTES = 24
-"""Of chance, in each token: nobody guesses 192 bits."""
-GIVE_UP_S = 5.0
-"""For leaving a lock's line behind the back of a call that was cancelled."""
+CLEANUP_TIMEOUT_S = 5.0
+"""The timeout for leaving a lock's queue in the background after an acquire has failed or was cancelled."""
 LOCKS_PAGE = 1_000
-LOOKUP_S = 0.25
-"""The time for reading an idempotency record after a write has failed."""
+"""The number of locks that a listing of locks reads per transaction."""
+RECORD_LOOKUP_TIMEOUT_S = 0.25
+"""The timeout for reading an idempotency record after a write has failed. It is short because it delays the error."""
 READS_PER_YIELD = 16
-"""A direct read never suspends its task. After this many, the task yields so that a polling loop starves no other."""
+"""A task yields to the event loop after this many reads.
+
+A direct read never suspends its task, so a polling loop would otherwise starve all other tasks.
+"""
 
 
-class FileStore:
-    """The file at a path. The methods are described in client/store.py."""
+class FileStore(LocalStore):
+    """A store in one file that the processes of a host share. The Store protocol documents each method in full."""
 
     def __init__(
         self,
@@ -71,308 +74,246 @@ class FileStore:
         *,
         timeout_s: float = TIMEOUT_S,
         clock: Clock | None = None,
-        source: random.Random | None = None,
+        randomness: random.Random | None = None,
     ) -> None:
-        """Touches nothing yet. Raises ValueError for a path that names no file."""
+        """Create the store without opening the file. Raise ValueError if the path is empty or ":memory:".
+
+        Tests can pass a `clock`, and a source of `randomness` for the pauses between retries.
+        """
         if os.fsdecode(path) in ("", ":memory:"):
-            raise ValueError(f"{os.fsdecode(path)!r} names no file; processes share a file on a disk")
+            raise ValueError(f"Invalid path {os.fsdecode(path)!r}: the file backend needs the path of a file on disk.")
+        super().__init__(timeout_s)
         self._path = path
         self._clock = clock or SystemClock()
-        self._random = source or random.Random()
-        self.timeout_s = timeout_s
+        self._random = randomness or random.Random()
         self._file = SharedFile(path)
         self._runner = TransactionRunner(self._file, self._random)
-        self._reads = 0
-        self._era = monotonic_clock_id()
-        self._times = FileLeaseTracker(self._clock)
-        self._cleaning: set[asyncio.Task[None]] = set()
+        self._read_count = 0
+        self._clock_id = monotonic_clock_id()
+        self._leases = FileLeaseTracker(self._clock)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles as what it was made of, for a process that is given it."""
+        """Pickle only the absolute path and the timeout, so that another process opens the file for itself."""
         return partial(FileStore, timeout_s=self.timeout_s), (os.path.abspath(self._path),)
 
     async def open(self) -> None:
-        """Opens the file, and makes it if need be: what is wrong with it is told at once."""
-        self._cleaning = set()
+        """Open or create the file now, so that an unusable file is reported before the first operation."""
+        await super().open()
         await self._read(lambda file: None, None)
 
     async def close(self) -> None:
-        """Closes the file, once what is under way is done."""
-        while self._cleaning:
-            await asyncio.wait(self._cleaning)
+        """Close the file after all running transactions have finished."""
+        await super().close()
         await self._runner.close()
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
-    async def read(self, what: values.Get, terms: CallOptions) -> values.Value | None:
-        """The value; None where there is none."""
-        wanted = VersionFilter(what.key, terms)
-        self._reads += 1
-        if self._reads % READS_PER_YIELD == 0:
+    async def read(self, operation: values.Get, options: CallOptions) -> values.Value | None:
+        """Return the value of a key, or None if the key does not exist. Read on the calling thread if possible."""
+        version_filter = VersionFilter(operation.key, options)
+        self._read_count += 1
+        if self._read_count % READS_PER_YIELD == 0:
             await asyncio.sleep(0)
-        found = self.read_direct(what.key, terms, may_queue=False) if what.fence is None else UNSET
+        found = self.read_direct(operation.key, options, may_queue=False) if operation.fence is None else UNSET
         if found is UNSET:
-            (result,) = await self._carried_out(what, terms)
-            if isinstance(result, KvstoreError):
-                raise result
-            assert not isinstance(result, values.Written)
-            found = result
-        return await wanted.apply(found, partial(self._read, ReadTransaction.last_version, terms.timeout_s))
+            level = self._consistency_level(options)
+            (found,) = await self._run_operation(local_ops.validate_operation(operation, level), level, options)
+            if isinstance(found, KvstoreError):
+                raise found
+        assert found is not UNSET
+        return await version_filter.apply(found, partial(self._read, ReadTransaction.last_version, options.timeout_s))
 
-    def read_direct(self, key: str, terms: CallOptions, may_queue: bool = True) -> values.Value | UnsetType | None:
-        """See DirectReads. may_queue: whether to wait for the direct read of another thread."""
+    def read_direct(self, key: str, options: CallOptions, may_queue: bool = True) -> values.Value | UnsetType | None:
+        """Read a key on the calling thread. Return UNSET if the caller must use read() instead.
+
+        If `may_queue` is True, the call waits for a direct read that another thread is running.
+        """
         try:
-            level, encoded = entries.level_of(terms), validation.key(key.encode())
-            record = self._file.read_direct(encoded, may_queue)
+            level = self._consistency_level(options)
+            encoded_key = validation.key(key.encode())
+            record = self._file.read_direct(encoded_key, may_queue)
         except (DirectReadDeclined, KvstoreError, UnicodeEncodeError):
             return UNSET
         now_ms = self._clock.wall_ms()
         if record is not None and record.is_expired(now_ms):
-            return UNSET  # it has to be deleted on disk before it is reported as absent
-        return entries.value_of(encoded, record, level, now_ms)
+            return UNSET  # An expired value must be deleted on disk before it is reported as absent.
+        return entries.to_value(encoded_key, record, level, now_ms)
 
-    async def exists(self, key: str, terms: CallOptions) -> bool:
-        """Whether it has a value."""
-        return await self.read(values.Get(key), terms) is not None
-
-    async def write(self, what: values.Put | values.Delete, terms: CallOptions) -> values.Written:
-        """Puts or deletes."""
-        if isinstance(what, values.Put) and what.keep_ttl:
-            (written,) = await self.txn([], [what], terms)
-        else:
-            (written,) = await self._carried_out(what, terms)
-        if isinstance(written, KvstoreError):
-            raise written
-        assert isinstance(written, values.Written)
-        record_in_session(terms, [written])
-        return written
-
-    async def edit(self, what: values.Edit, terms: CallOptions) -> Any:
-        """A transaction of one step."""
-        return (await self.txn([], [what], terms))[0]
-
-    async def txn(
-        self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: CallOptions
-    ) -> list[Any]:
-        """All or nothing."""
-        validation.require_strong("change that depends on the value", entries.level_of(terms), "written")
-        planned = local_ops.validate_transaction(compare, steps)
-        is_read = not any(one.edit.writes for one in planned)
-
-        def identify() -> Fingerprints:
-            return Fingerprints(
-                fingerprints.atomic_write_fingerprint(one[:2] for one in planned), legacy.file_transaction(planned)
-            )
-
-        results = await self._once(identify, partial(entries.transact, planned), terms, is_read=is_read)
-        if results and isinstance(results[0], KvstoreError):
-            raise results[0]
-        record_in_session(terms, results)
-        return results
-
-    async def count_page(self, prefix: str, after: str | None, terms: CallOptions) -> PageCount:
-        """Counts a page."""
-        page = await self.page(prefix, after, LIST_LIMIT_MAX, terms, with_values=False)
+    async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
+        """Count one page of the keys with a prefix."""
+        page = await self.page(prefix, after, LIST_LIMIT_MAX, options, with_values=False)
         return len(page.entries), page.next
 
-    async def delete_page(self, prefix: str, after: str | None, terms: CallOptions) -> PageCount:
-        """Deletes a page, within one transaction."""
-        entries.level_of(terms)
+    async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
+        """Delete one page of the keys with a prefix, in one transaction."""
+        self._consistency_level(options)
         bounds = local_ops.validate_page_bounds(prefix, after)
 
         def identify() -> Fingerprints:
             return Fingerprints(fingerprints.prefix_delete_fingerprint(*bounds), legacy.file_prefix_delete(*bounds))
 
-        deleted, following = await self._once(identify, partial(entries.delete_page, *bounds), terms)
-        return deleted, following
+        deleted, next_after = await self._write_once(identify, partial(entries.delete_page, *bounds), options)
+        return deleted, next_after
 
     async def page(
-        self, prefix: str, after: str | None, limit: int, terms: CallOptions, *, with_values: bool
+        self, prefix: str, after: str | None, limit: int, options: CallOptions, *, with_values: bool
     ) -> values.Page:
-        """A part of the keys with this prefix."""
-        entries.level_of(terms)
-        first, behind = local_ops.validate_page_bounds(prefix, after)
+        """Return one page of the keys with a prefix."""
+        self._consistency_level(options)
+        encoded_prefix, encoded_after = local_ops.validate_page_bounds(prefix, after)
         count = validation.limit(limit)
         now_ms = self._clock.wall_ms()
-        return await self._settled(
-            lambda file: entries.page(file, first, behind, count, with_values, now_ms), terms.timeout_s
+        return await self._read_or_write(
+            lambda file: entries.page(file, encoded_prefix, encoded_after, count, with_values, now_ms),
+            options.timeout_s,
         )
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
-        """Whichever process makes them."""
-        first = validation.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
-        return watch.changes(partial(self._settled, timeout_s=None), self._clock, first, after, with_values)
+        """Stream the changes that any process makes to the keys with a prefix."""
+        encoded_prefix, _ = local_ops.validate_page_bounds(prefix, None)
+        run_read = partial(self._read_or_write, timeout_s=None)
+        return watch.changes(run_read, self._clock, encoded_prefix, after, with_values)
 
-    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> BatchResults:
-        """One result for each, in order, within one transaction."""
-        steps = entries.steps_of(operations, entries.level_of(terms))
-        return await self._run_steps(steps, partial(fingerprints.batch_fingerprint, operations), terms)
+    def _consistency_level(self, options: CallOptions) -> Level:
+        level = Level.STRONG if options.consistency is None else validation.level(options.consistency)
+        if options.r is not None:
+            validation.replicas("r", options.r, level, entries.REPLICAS)
+        if options.w is not None:
+            validation.replicas("w", options.w, level, entries.REPLICAS)
+        return level
 
-    async def _carried_out(self, operation: values.Operation, terms: CallOptions) -> BatchResults:
-        level = entries.level_of(terms)
-        step = entries.step_of(operation, level)
-        return await self._run_steps(
-            [step],
-            lambda: fingerprints.atomic_write_fingerprint([local_ops.validate_operation(operation, level)[:2]]),
-            terms,
+    async def _run_operation(self, operation: ValidatedOp, level: Level, options: CallOptions) -> list[Any]:
+        return await self._run_items(
+            [operation], lambda: fingerprints.atomic_write_fingerprint([operation[:2]]), level, options
         )
 
-    async def _run_steps(
-        self, steps: Sequence[entries.Step], versioned: Callable[[], bytes], terms: CallOptions
+    async def _run_batch(
+        self, operations: Sequence[values.Operation], items: Sequence[BatchItem], level: Level, options: CallOptions
     ) -> BatchResults:
-        now_ms = self._clock.wall_ms()
-        if not any(map(entries.may_change, steps)):
-            return await self._settled(lambda file: entries.carry_out(file, steps, now_ms), terms.timeout_s)
-        return await self._once(
-            lambda: idempotency.fingerprints_of(versioned(), steps, entries.level_of(terms)),
-            lambda file, at_ms: entries.carry_out(file, steps, at_ms),
-            terms,
-            is_read=not any(isinstance(step, WriteRequest) for step in steps),
+        return await self._run_items(items, partial(fingerprints.batch_fingerprint, operations), level, options)
+
+    async def _run_items(
+        self, items: Sequence[BatchItem], fingerprint: Callable[[], bytes], level: Level, options: CallOptions
+    ) -> BatchResults:
+        """Run independent operations in one transaction, which takes the write lock only if it has to."""
+        work = partial(entries.run_operations, items, level)
+        edits = [item.edit for item in items if isinstance(item, ValidatedOp)]
+        if not any(map(local_ops.may_change, edits)):
+            return await self._read_or_write(partial(work, now_ms=self._clock.wall_ms()), options.timeout_s)
+        return await self._write_once(
+            lambda: idempotency.with_legacy_fingerprints(fingerprint(), items, level),
+            work,
+            options,
+            is_read=not any(edit.writes for edit in edits),
         )
 
-    async def _once(
-        self, identify: Callable[[], Fingerprints], work: idempotency.Work, terms: CallOptions, *, is_read: bool = False
+    async def _run_transaction(self, operations: Sequence[ValidatedOp], options: CallOptions) -> list[Any]:
+        def identify() -> Fingerprints:
+            versioned = fingerprints.atomic_write_fingerprint(operation[:2] for operation in operations)
+            return Fingerprints(versioned, legacy.file_transaction(operations))
+
+        is_read = not any(operation.edit.writes for operation in operations)
+        return await self._write_once(identify, partial(entries.run_transaction, operations), options, is_read=is_read)
+
+    async def _write_once(
+        self,
+        identify: Callable[[], Fingerprints],
+        work: idempotency.Work,
+        options: CallOptions,
+        *,
+        is_read: bool = False,
     ) -> list[Any]:
-        """Writes, unless that was done under the call's idempotency key."""
-        if (key := terms.idempotency_key) is None:
-            return await self._write(lambda file: work(file, self._clock.wall_ms()), terms.timeout_s, is_read=is_read)
+        """Run `work` in a write transaction, or replay the results recorded under the call's idempotency key.
+
+        `identify` computes the fingerprints of the request. It is called only if there is an idempotency key.
+        """
+        timeout_s = options.timeout_s
+        if (key := options.idempotency_key) is None:
+            return await self._write(lambda file: work(file, self._clock.wall_ms()), timeout_s, is_read=is_read)
         request = identify()
-        once = partial(idempotency.run_once, key, request, work)
+        run_once = partial(idempotency.run_once, key, request, work)
         try:
-            return await self._write(lambda file: once(file, self._clock.wall_ms()), terms.timeout_s, is_read=is_read)
-        except Unavailable:  # the file is locked, read-only or full, but a record in it may still be readable
+            return await self._write(lambda file: run_once(file, self._clock.wall_ms()), timeout_s, is_read=is_read)
+        except Unavailable:  # The file is locked, read-only or full, but its idempotency record may still be readable.
             with suppress(StorageError):
-                if (
-                    results := await self._runner.read(partial(idempotency.recorded_results, key, request), LOOKUP_S)
-                ) is not None:
+                lookup = partial(idempotency.recorded_results, key, request)
+                if (results := await self._runner.read(lookup, RECORD_LOOKUP_TIMEOUT_S)) is not None:
                     return results
             raise
 
     # -- locks -----------------------------------------------------------------------------------------------------
 
-    async def acquire(
-        self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
-    ) -> values.Lease:
-        """Takes the lock. When the call is cancelled, or fails, what may have been granted is given back."""
-        token = secrets.token_hex(TOKEN_BYTES)
-        ttl_ms = validation.lease_ms(ttl_s * 1000)
-        wait_s = validation.total_wait_s(wait_s)
-        wish = LockRequest(validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits))
-        lock, register = self._lock(name)
-        wait = FileLockWaiter(lock, register, self._times, wish, wait_s, self._random)
+    async def _acquire(self, name: str, request: LockRequest, wait_s: float, timeout_s: float | None) -> LockGrant:
+        lock, register = self._lock(name, Contender(request.token, request.owner, is_waiting=wait_s > 0))
+        waiter = FileLockWaiter(lock, register, self._leases, request, wait_s, self._random)
         try:
-            grant = await wait.acquire(self._deadline(timeout_s))
+            return await waiter.acquire(self._timeout_or_default(timeout_s))
         except BaseException as error:
             if wait_s > 0 or not isinstance(error, LockHeld):
-                self._clean(wait.cancel(GIVE_UP_S))
+                self._start_cleanup(waiter.cancel(CLEANUP_TIMEOUT_S))
             if isinstance(error, RegisterError):
-                raise _register_error(error, False) from error
+                raise register_client_error(error, is_read=False) from error
             raise
-        return values.Lease(name, owner, token, grant.fence, ttl_s)
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Begins the lease anew."""
-        await self._by_token(RegisterLock.renew, name, token, timeout_s)
+        """Restart the lease of a held lock. Raise LockLost if the token no longer holds the lock."""
+        await self._run_as_holder(RegisterLock.renew, name, token, timeout_s)
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Gives the lock back."""
-        await self._by_token(RegisterLock.release, name, token, timeout_s)
+        """Release a held lock. Raise LockLost if the token no longer holds the lock."""
+        await self._run_as_holder(RegisterLock.release, name, token, timeout_s)
 
-    async def _by_token(
+    async def _run_as_holder(
         self,
-        step: Callable[[RegisterLock, bytes, float], Coroutine[Any, Any, T]],
+        method: Callable[[RegisterLock, bytes, float], Coroutine[Any, Any, T]],
         name: str,
         token: str,
         timeout_s: float | None,
     ) -> None:
         digest = token_digest(validation.token(token))
-        if await self._stepped(step(self._lock(name)[0], digest, self._deadline(timeout_s))) is None:
+        lock, _ = self._lock(name)
+        if await _with_client_errors(method(lock, digest, self._timeout_or_default(timeout_s))) is None:
             raise lock_lost()
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
-        """The lock as it stands; None where nobody holds it."""
+        """Return the holders of a lock and the number of its waiters, or None if the lock is free."""
         key = lock_key(validation.lock_name(name.encode()))
-        return self._shown(key, await self._read(lambda file: file.register(key), timeout_s))
+        return self._describe_lock(key, await self._read(lambda file: file.register(key), timeout_s))
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
-        """All locks with this prefix that somebody holds."""
-        validation.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
+        """Return all held locks whose names start with `prefix`."""
+        local_ops.validate_page_bounds(prefix, None)
         first = lock_key(prefix)
         bound = local_ops.prefix_end(first)
         assert bound is not None
-        shown: list[values.LockInfo] = []
+        held: list[values.LockInfo] = []
         while True:
             found = await self._read(
                 partial(ReadTransaction.registers, first=first, bound=bound, limit=LOCKS_PAGE), timeout_s
             )
-            shown += [info for key, cell in found if (info := self._shown(key, cell)) is not None]
+            held += [info for key, cell in found if (info := self._describe_lock(key, cell)) is not None]
             if len(found) < LOCKS_PAGE:
-                return shown
+                return held
             first = found[-1][0] + b"\0"
 
-    # -- votes -----------------------------------------------------------------------------------------------------
-
-    async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
-        """Decides the vote if nobody has."""
-        proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
-        voted = await self._stepped(self._vote(name).propose(proposal, self._deadline(timeout_s)))
-        return local_ops.vote_result(name, voted.decision, voted.is_new)
-
-    async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
-        """What the vote decided; None while nothing is."""
-        decided = await self._stepped(self._vote(name).decision(self._deadline(timeout_s)), is_read=True)
-        return None if decided is None else local_ops.vote_result(name, decided, False)
-
-    # ---------------------------------------------------------------------------------------------------------------
-
-    async def _read(self, work: Callable[[ReadTransaction], T], timeout_s: float | None) -> T:
-        try:
-            return await self._runner.read(work, self._deadline(timeout_s))
-        except StorageError as error:
-            raise storage_error(error, is_read=True) from error
-
-    async def _settled(self, work: Callable[[ReadTransaction], T], timeout_s: float | None) -> T:
-        """Reads; only where a value is over by now, which is to be deleted first, does that take a change."""
-        with suppress(NeedsWriteTransaction):
-            return await self._read(work, timeout_s)
-        return await self._write(work, timeout_s, is_read=True)
-
-    async def _write(
-        self, work: Callable[[WriteTransaction], T], timeout_s: float | None, *, is_read: bool = False
-    ) -> T:
-        """is_read: whether the caller has asked to read, and is told so if it fails."""
-        try:
-            return await self._runner.write(work, self._deadline(timeout_s))
-        except StorageError as error:
-            raise storage_error(error, is_read) from error
-
-    async def _stepped(self, step: Coroutine[Any, Any, T], *, is_read: bool = False) -> T:
-        try:
-            return await step
-        except RegisterError as error:
-            raise _register_error(error, is_read) from error
-
-    def _lock(self, name: str) -> tuple[RegisterLock, LockRegister]:
+    def _lock(self, name: str, contender: Contender | None = None) -> tuple[RegisterLock, LockRegister]:
         key = lock_key(validation.lock_name(name.encode()))
-        register = LockRegister(key, self._runner, self._clock, self._era, self._times)
-        return RegisterLock(key, register, self._times), register
+        register = LockRegister(key, self._runner, self._clock, self._clock_id, self._leases, contender)
+        return RegisterLock(key, register, self._leases), register
 
-    def _vote(self, name: str) -> Vote:
-        return Vote(FileRegister(vote_key(validation.lock_name(name.encode())), self._runner, self._clock))
-
-    def _shown(self, key: bytes, cell: RegisterRow) -> values.LockInfo | None:
-        """The lock that the cell holds, without grants that are over: whoever comes may take them."""
-        register = LockRegister(key, self._runner, self._clock, self._era, self._times)
+    def _describe_lock(self, key: bytes, cell: RegisterRow) -> values.LockInfo | None:
+        """Describe the lock in a register row. Expired grants are left out, because any caller may take them over."""
+        register = LockRegister(key, self._runner, self._clock, self._clock_id, self._leases)
         register.observe(cell)
         state: LockState = lock_state.decode(cell.value)
-        self._times.observe(key, state)
-        over = self._times.expired_grants(key)
+        self._leases.observe(key, state)
+        expired = self._leases.expired_grants(key)
         holders = tuple(
             values.Holder(
-                grant.owner, grant.fence, grant.ttl_ms / 1000, int(self._times.remaining_s(key, grant) * 10) / 10
+                grant.owner, grant.fence, grant.ttl_ms / 1000, int(self._leases.remaining_s(key, grant) * 10) / 10
             )
             for grant in state.grants
-            if grant.identity not in over
+            if grant.identity not in expired
         )
         if not holders:
             return None
@@ -382,25 +323,50 @@ class FileStore:
             lock_name_of(key), first.owner, state.fence, first.ttl, first.expires_in, waiters, state.permits, holders
         )
 
-    def _clean(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(_quietly(work))
-        self._cleaning.add(task)
-        task.add_done_callback(self._cleaning.discard)
+    # -- votes -----------------------------------------------------------------------------------------------------
 
-    def _deadline(self, timeout_s: float | None) -> float:
-        return self.timeout_s if timeout_s is None else timeout_s
+    async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
+        """Decide a vote for this candidate unless the vote is already decided, and return the decision."""
+        proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
+        voted = await _with_client_errors(self._vote(name).propose(proposal, self._timeout_or_default(timeout_s)))
+        return local_ops.vote_result(name, voted.decision, voted.is_new)
+
+    async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
+        """Return the decision of a vote, or None if the vote is undecided."""
+        vote = self._vote(name)
+        decided = await _with_client_errors(vote.decision(self._timeout_or_default(timeout_s)), is_read=True)
+        return None if decided is None else local_ops.vote_result(name, decided, False)
+
+    def _vote(self, name: str) -> Vote:
+        return Vote(FileRegister(vote_key(validation.lock_name(name.encode())), self._runner, self._clock))
+
+    # -- SQLite transactions ---------------------------------------------------------------------------------------
+
+    async def _read(self, work: Callable[[ReadTransaction], T], timeout_s: float | None) -> T:
+        try:
+            return await self._runner.read(work, self._timeout_or_default(timeout_s))
+        except StorageError as error:
+            raise to_client_error(error, is_read=True) from error
+
+    async def _read_or_write(self, work: Callable[[ReadTransaction], T], timeout_s: float | None) -> T:
+        """Run `work` in a read transaction, and again in a write transaction if it raises NeedsWriteTransaction."""
+        with suppress(NeedsWriteTransaction):
+            return await self._read(work, timeout_s)
+        return await self._write(work, timeout_s, is_read=True)
+
+    async def _write(
+        self, work: Callable[[WriteTransaction], T], timeout_s: float | None, *, is_read: bool = False
+    ) -> T:
+        """Run `work` in a write transaction. With `is_read`, a failure is reported as a failed read."""
+        try:
+            return await self._runner.write(work, self._timeout_or_default(timeout_s))
+        except StorageError as error:
+            raise to_client_error(error, is_read) from error
 
 
-def _register_error(error: RegisterError, is_read: bool) -> KvstoreError:
-    why = getattr(error, "reason", error)
-    if isinstance(error, MayBeChanged):
-        return OutcomeUnknown(f"{why}")
-    return storage_error(why if isinstance(why, StorageError) else StorageError(str(why)), is_read)
-
-
-async def _quietly(work: Coroutine[Any, Any, None]) -> None:
-    """What is left in the line is passed over soon, and a grant ends with its lease: nobody needs to hear of it."""
+async def _with_client_errors(operation: Coroutine[Any, Any, T], *, is_read: bool = False) -> T:
+    """Await a lock or vote operation, and convert a RegisterError to the matching client error."""
     try:
-        await work
-    except (RegisterError, StorageError):
-        return
+        return await operation
+    except RegisterError as error:
+        raise register_client_error(error, is_read) from error

@@ -21,10 +21,11 @@ from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransa
 T = TypeVar("T")
 
 LONGEST_PAUSE_S = 0.01
-"""Between the first tries: a few ordinary commits of others."""
+"""The longest pause between the first retries. It is enough for a few ordinary commits by other processes."""
 SHORTEST_PAUSE_S = 0.0005
+"""The longest pause between retries for a caller that has waited PAUSE_DECAY_S or more."""
 PAUSE_DECAY_S = 0.2
-"""How long somebody waits until pauses are at their shortest."""
+"""The waiting time over which the pauses between retries shrink from LONGEST_PAUSE_S to SHORTEST_PAUSE_S."""
 
 
 class _Worker:
@@ -37,7 +38,7 @@ class _Worker:
 
 
 class TransactionRunner:
-    """A file's transactions, carried out one after another by one thread."""
+    """Runs the transactions of one file on a single worker thread, so that they never block the event loop."""
 
     def __init__(self, file: SharedFile, randomness: random.Random | None = None) -> None:
         self._file = file
@@ -45,22 +46,22 @@ class TransactionRunner:
         self._worker: _Worker | None = None
 
     async def read(self, work: Callable[[ReadTransaction], T], timeout_s: float) -> T:
-        """See SharedFile.read. Raises FileBusy when the time is over."""
+        """Run `work` in a read transaction. Raise FileBusy if the file is still locked after `timeout_s` seconds."""
         return await self._run_with_retries(lambda worker: worker.thread.submit(self._file.read, work), timeout_s)
 
     async def write(self, work: Callable[[WriteTransaction], T], timeout_s: float) -> T:
-        """See SharedFile.write. Concurrent writes share a commit. Raises FileBusy when the time is over.
+        """Run `work` in a write transaction. Raise FileBusy if the file is still locked after `timeout_s` seconds.
 
-        Cancelling does not undo it: a transaction that is under way is finished.
+        Concurrent writes share one commit. Cancelling the call does not stop or undo a transaction that has started.
         """
         return await self._run_with_retries(lambda worker: worker.writes.submit(work), timeout_s)
 
     async def close(self) -> None:
-        """Closes the file, behind what is under way."""
+        """Close the file after the transactions that are running or queued have finished."""
         thread = self._worker.thread if self._worker is not None and self._worker.pid == os.getpid() else None
         try:
             closing = None if thread is None else asyncio.wrap_future(thread.submit(self._file.close))
-        except RuntimeError:  # the interpreter is about to end, and its threads have
+        except RuntimeError:  # The interpreter is shutting down, and its worker threads have already stopped.
             closing = None
         if thread is None or closing is None:
             self._file.close()
@@ -76,9 +77,7 @@ class TransactionRunner:
             try:
                 return await self._run_once(submit, started_s + timeout_s - now_s())
             except FileBusy as busy:
-                first_error = (
-                    first_error or busy
-                )  # of those in the end, the last may not have got as far as to the file
+                first_error = first_error or busy  # The last attempt may time out before it reaches the file.
                 remaining_s = started_s + timeout_s - now_s()
                 if remaining_s <= 0:
                     raise first_error from None
@@ -89,16 +88,16 @@ class TransactionRunner:
         return self._random.uniform(SHORTEST_PAUSE_S / 2, longest_s)
 
     async def _run_once(self, submit: Callable[[_Worker], Future[T]], timeout_s: float) -> T:
-        if self._worker is None or self._worker.pid != os.getpid():  # a child inherits the object, but not its thread
+        if self._worker is None or self._worker.pid != os.getpid():  # Threads do not survive a fork.
             self._worker = _Worker(self._file)
         future = submit(self._worker)
         finished = asyncio.wrap_future(future)
         try:
             await asyncio.wait([finished], timeout=max(timeout_s, 0))
         except asyncio.CancelledError:
-            future.cancel()  # does nothing to what has begun
-            finished.cancel()  # or asyncio logs the error that nobody waits for
+            future.cancel()  # This has no effect on a transaction that has started.
+            finished.cancel()  # Otherwise asyncio would log an exception that was never retrieved.
             raise
         if not finished.done() and future.cancel():
-            raise FileBusy("other calls of this process were not done with the file in time; nothing was begun")
-        return await finished  # it has begun, and does not last
+            raise FileBusy("timeout: other calls in this process kept the file busy. Nothing was read or written")
+        return await finished  # The transaction has started and will finish soon.

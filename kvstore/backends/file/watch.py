@@ -1,4 +1,4 @@
-"""The events of a file: its table of changes is looked at often, for other processes write there, too."""
+"""Watches a shared file by polling its change log, because a write by another process sends no notification."""
 
 from __future__ import annotations
 
@@ -19,18 +19,20 @@ from kvstore.storage.shared_file.errors import EntryCorrupt
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 
 POLL_S = 0.025
+"""The pause between polls while nothing changes, which is the delay that a watch adds to an event."""
 POLL_TIMEOUT_S = 2.0
 """A watch that can't read the file for this long reports an outage."""
 POLL_CHANGES_MAX = 100
+"""The most changes that one poll reads, and the most expired values that it deletes. This keeps transactions short."""
 _EVENT_ID = re.compile("([0-9a-f]{1,15})-([0-9a-f]{1,8})")
 RunRead = Callable[..., Awaitable[Any]]
-"""Runs work in a transaction within `timeout_s`. Work that raises Expired runs again in one that may write."""
+"""A function that runs work in a read transaction, and again in a write transaction after NeedsWriteTransaction."""
 
 
 async def changes(
     run_read: RunRead, clock: Clock, prefix: bytes, after: str | None, with_values: bool
 ) -> AsyncGenerator[EventBatch]:
-    """See Store.changes."""
+    """Stream the changes to the keys with a prefix, as Store.changes() specifies."""
     position = newest = await run_read(partial(_start_log, clock.wall_ms()))
     if after:
         parts = _EVENT_ID.fullmatch(after)
@@ -43,7 +45,7 @@ async def changes(
             position, batch = await run_read(
                 partial(_poll, prefix, with_values, position, clock.wall_ms()), timeout_s=POLL_TIMEOUT_S
             )
-        except ReadTimedOut as error:  # another process holds the file
+        except ReadTimedOut as error:  # Another process keeps the file locked.
             is_blocked = True
             yield EventBatch((), id=_event_id(position), error=error)
             continue
@@ -59,6 +61,7 @@ def _event_id(position: ChangeCursor) -> str:
 
 
 def _start_log(now_ms: int, file: ReadTransaction) -> ChangeCursor:
+    """Turn on the file's change log if this is its first watch, and return the position of the newest change."""
     _delete_expired(file, now_ms, CHANGES_KEPT)
     if not file.changes.is_enabled:
         if not isinstance(file, WriteTransaction):
@@ -72,14 +75,15 @@ def _delete_expired(file: ReadTransaction, now_ms: int, limit: int) -> None:
     for key in file.expired(now_ms, limit):
         if not isinstance(file, WriteTransaction):
             raise entries.NeedsWriteTransaction
-        with suppress(EntryCorrupt):  # whoever asks for it will be told
-            entries.delete_expired(file, [key], now_ms)
+        with suppress(EntryCorrupt):  # A corrupt row is reported to the caller that requests its key.
+            entries.delete_if_expired(file, key, now_ms)
 
 
 def _poll(
     prefix: bytes, with_values: bool, position: ChangeCursor, now_ms: int, file: ReadTransaction
 ) -> tuple[ChangeCursor, EventBatch]:
-    if not file.changes.is_enabled:  # the file was overwritten with a copy from before its first watch
+    """Read the changes after `position`, and return the new position with the events for the watched prefix."""
+    if not file.changes.is_enabled:  # The file was overwritten with a copy from before its first watch.
         return _start_log(now_ms, file), EventBatch((), is_reset=True)
     _delete_expired(file, now_ms, POLL_CHANGES_MAX)
     if (found := file.changes.read_after(position, POLL_CHANGES_MAX)) is None:
@@ -92,7 +96,7 @@ def _poll(
         if with_values and value is None and change.kind == "put":
             record = file.entry(change.key)
             if record is None or record.value is None or record.version != change.version:
-                continue  # a later change tells
+                continue  # The value has changed again, and a later event reports the key's current state.
             value = record.value
         events.append(
             Event(change.key.decode(), change.kind, version_text(change.version), value, _event_id(change_position))

@@ -321,7 +321,7 @@ def test_tls_and_users(tmp_path: Path, ports: PortBlock, monkeypatch: pytest.Mon
             with db.lock("l") as lock:
                 db.incr("app/n", fence=lock)
             assert take(watch)[0].text == "2"
-        with pytest.raises(kvstore.NotAllowed, match="rights"):
+        with pytest.raises(kvstore.NotAllowed, match="permission for the application"):
             db.put("other", "")
         with (
             kvstore.connect(f"etcds://{host}", timeout=3_600) as wary,

@@ -149,7 +149,7 @@ def test_a_strangers_file_is_refused_with_words(path: Path) -> None:
         db.get("a")
     assert refusal.value.code == "bad-file"
     assert path.read_text() == "dear friend"
-    with pytest.raises(ValueError, match="names no file"):
+    with pytest.raises(ValueError, match="needs the path of a file"):
         kvstore.open(":memory:")
 
 

@@ -9,8 +9,9 @@ import pytest
 
 import kvstore
 from kvstore import Fence
-from kvstore.backends.file import register
-from kvstore.backends.file.register import LockMetadata, monotonic_clock_id
+from kvstore.backends.file import lock_metadata
+from kvstore.backends.file.boot_id import monotonic_clock_id
+from kvstore.backends.file.lock_metadata import LockMetadata
 from kvstore.backends.file.store import FileStore
 from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.model.locks.state import LockGrant, LockState, token_digest
@@ -332,24 +333,28 @@ TOKENS = [token_digest(str(number)) for number in range(4)]
 def test_a_grant_stands_since_it_was_first_noted_and_a_renewal_begins_anew() -> None:
     grant = LockGrant("me", TOKENS[0], 5, 10_000)
     state = LockState(5, 1, (grant,))
-    first = register.decode_metadata(None, "era", 100).with_grants(state, 100)
+    first = lock_metadata.decode_metadata(None, "era", 100).with_grants(state, 100)
     assert first.with_grants(state, 900) == first
     renewed = LockState(5, 1, (LockGrant("me", TOKENS[0], 5, 10_000, 1),))
     assert first.with_grants(renewed, 900).lease_starts_ms() == {(5, 1): 900}
     assert first.with_grants(LockState(5), 900).lease_starts_ms() == {}
-    kept = register.decode_metadata(register.encode_metadata(first), "era", 2_000)
+    kept = lock_metadata.decode_metadata(lock_metadata.encode_metadata(first), "era", 2_000)
     assert kept.lease_starts_ms() == {(5, 0): 100}
-    assert register.decode_metadata(register.encode_metadata(first), "another", 2_000) == LockMetadata("another")
+    assert lock_metadata.decode_metadata(lock_metadata.encode_metadata(first), "another", 2_000) == LockMetadata(
+        "another"
+    )
 
 
 def test_the_line_keeps_its_order_and_forgets_the_silent() -> None:
-    line = register.decode_metadata(None, "era", 0)
+    line = lock_metadata.decode_metadata(None, "era", 0)
     for place, token in enumerate(TOKENS[:3]):
         line = line.with_heartbeat(token, "", place)
     assert [line.position(token) for token in TOKENS] == [0, 1, 2, 3]
-    assert line.with_heartbeat(TOKENS[0], "", register.HEARTBEAT_MS - 1) is line
-    later = line.with_heartbeat(TOKENS[1], "", register.WAITER_TIMEOUT_MS)
-    late = register.decode_metadata(register.encode_metadata(later), "era", register.WAITER_TIMEOUT_MS + 3)
+    assert line.with_heartbeat(TOKENS[0], "", lock_metadata.HEARTBEAT_MS - 1) is line
+    later = line.with_heartbeat(TOKENS[1], "", lock_metadata.WAITER_TIMEOUT_MS)
+    late = lock_metadata.decode_metadata(
+        lock_metadata.encode_metadata(later), "era", lock_metadata.WAITER_TIMEOUT_MS + 3
+    )
     assert [one.token for one in late.queue] == [TOKENS[1]]
     assert late.without(TOKENS[1]).queue == ()
 

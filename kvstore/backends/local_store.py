@@ -1,0 +1,136 @@
+"""The base class of the file and the engine backends, which evaluate operations in the client's own process."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from abc import ABC, abstractmethod
+from collections.abc import Coroutine, Sequence
+from typing import Any
+
+from kvstore import values
+from kvstore.api import validation
+from kvstore.backends import local_ops
+from kvstore.backends.local_ops import BatchItem, ValidatedOp
+from kvstore.backends.store import BatchResults, CallOptions
+from kvstore.backends.version_filter import record_in_session
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks.state import LockGrant, LockRequest, token_digest
+from kvstore.errors import KvstoreError
+
+TOKEN_BYTES = 24
+"""The number of random bytes in a lock token. 192 bits cannot be guessed."""
+
+
+class LocalStore(ABC):
+    """The part of the Store interface that is the same for a file and for an engine.
+
+    This class validates the arguments of writes, batches, transactions and lock requests. A subclass runs the validated
+    operations against its storage, and implements the remaining methods of Store.
+    """
+
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self._cleanup_tasks: set[asyncio.Task[None]] = set()
+
+    async def open(self) -> None:
+        """Forget the cleanup tasks of an earlier event loop, because the current loop cannot wait for them."""
+        self._cleanup_tasks = set()
+
+    async def close(self) -> None:
+        """Wait until the cleanup after failed or cancelled lock requests has finished."""
+        while self._cleanup_tasks:
+            await asyncio.wait(self._cleanup_tasks)
+
+    @abstractmethod
+    async def read(self, operation: values.Get, options: CallOptions) -> values.Value | None:
+        """Return the value of a key, or None if the key does not exist."""
+
+    async def exists(self, key: str, options: CallOptions) -> bool:
+        """Return True if the key has a value."""
+        return await self.read(values.Get(key), options) is not None
+
+    async def write(self, operation: values.Put | values.Delete, options: CallOptions) -> values.Written:
+        """Put or delete one key. A put with `keep_ttl` depends on the old value, so it runs as a transaction."""
+        written: values.Written
+        if isinstance(operation, values.Put) and operation.keep_ttl:
+            (written,) = await self.txn([], [operation], options)
+        else:
+            level = self._consistency_level(options)
+            results = await self._run_operation(local_ops.validate_operation(operation, level), level, options)
+            (written,) = self._finish(results, options)
+        return written
+
+    async def edit(self, operation: values.Edit, options: CallOptions) -> Any:
+        """Run an incr, append, touch or getset as a transaction of one operation, and return its result."""
+        return (await self.txn([], [operation], options))[0]
+
+    async def txn(
+        self, compare: Sequence[values.Compare], steps: Sequence[values.Step], options: CallOptions
+    ) -> list[Any]:
+        """Apply all operations of a transaction or none of them, and return one result per operation."""
+        validation.require_strong("change that depends on the value", self._consistency_level(options), "written")
+        results = await self._run_transaction(local_ops.validate_transaction(compare, steps), options)
+        return self._finish(results, options)
+
+    async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
+        """Run independent operations, and return the result or the error of each, in order."""
+        level = self._consistency_level(options)
+        return await self._run_batch(operations, local_ops.validate_batch(operations, level), level, options)
+
+    async def acquire(
+        self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
+    ) -> values.Lease:
+        """Acquire a lock under a new random token, and wait up to `wait_s` seconds if others hold the lock."""
+        token = secrets.token_hex(TOKEN_BYTES)
+        ttl_ms = validation.lease_ms(ttl_s * 1000)
+        request = LockRequest(
+            validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits)
+        )
+        name = validation.lock_name(name.encode())
+        grant = await self._acquire(name, request, validation.total_wait_s(wait_s), timeout_s)
+        return values.Lease(name, owner, token, grant.fence, ttl_s)
+
+    # -- implemented by each backend -------------------------------------------------------------------------------
+
+    @abstractmethod
+    def _consistency_level(self, options: CallOptions) -> Level:
+        """Return the consistency level of a call. Raise BadRequest if the backend cannot honour `r` or `w`."""
+
+    @abstractmethod
+    async def _run_operation(self, operation: ValidatedOp, level: Level, options: CallOptions) -> list[Any]:
+        """Run a single get, put or delete, and return a list that holds its result or its error."""
+
+    @abstractmethod
+    async def _run_transaction(self, operations: Sequence[ValidatedOp], options: CallOptions) -> list[Any]:
+        """Run a transaction atomically. Return one result per operation, or only the error that aborted it."""
+
+    @abstractmethod
+    async def _run_batch(
+        self, operations: Sequence[values.Operation], items: Sequence[BatchItem], level: Level, options: CallOptions
+    ) -> BatchResults:
+        """Run the validated `items` of a batch. The original `operations` are needed for its fingerprint."""
+
+    @abstractmethod
+    async def _acquire(self, name: str, request: LockRequest, wait_s: float, timeout_s: float | None) -> LockGrant:
+        """Wait for a lock. After a failure or a cancellation, release any grant with a task from _start_cleanup()."""
+
+    # -- helpers for the backends ----------------------------------------------------------------------------------
+
+    @staticmethod
+    def _finish(results: list[Any], options: CallOptions) -> list[Any]:
+        """Raise the error of a failed operation or transaction. Otherwise add the results to the call's session."""
+        if results and isinstance(results[0], KvstoreError):
+            raise results[0]
+        record_in_session(options, results)
+        return results
+
+    def _start_cleanup(self, cleanup: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run `cleanup` in a background task that close() waits for."""
+        task = asyncio.get_running_loop().create_task(cleanup)
+        self._cleanup_tasks.add(task)
+        task.add_done_callback(self._cleanup_tasks.discard)
+        return task
+
+    def _timeout_or_default(self, timeout_s: float | None) -> float:
+        return self.timeout_s if timeout_s is None else timeout_s
