@@ -87,7 +87,7 @@ async def test_a_snapshot_outlasts_changes_and_a_node_but_not_a_majority(tmp_pat
                 cluster.restart(first)
                 cluster.kill(second := cluster.others(first)[0])
                 cluster.restart(second)
-                with pytest.raises(kvstore.KvstoreError, match="Take a new one"):
+                with pytest.raises(kvstore.KvstoreError, match="Take a new snapshot"):
                     await values_of(reading)
 
 
@@ -166,7 +166,7 @@ async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahea
             await restore(nodes, [backup], break_off)
         assert cli("count").code == 5
         last = b'{"backup": "ahead", "is_last": true, "entries": [["aw=="]]}'
-        with pytest.raises(kvstore.BadRequest, match="last part has none"):
+        with pytest.raises(kvstore.BadRequest, match="last part of a restore must have no entries"):
             await nodes.ask(Request("POST", RESTORE, {}, JSON, last, is_timed=False), 30)
         half = cli("backup", str(tmp_path / "half"))
         assert "unfinished restore" in half.err

@@ -1,6 +1,7 @@
-"""Edits of one key: /v1/incr, /v1/append, /v1/touch and /v1/getset, and a PUT or DELETE that has to be one.
+"""Handles the atomic operations on one key: /v1/incr, /v1/append, /v1/touch and /v1/getset.
 
-All are strong, and end in `transact`, as transactions do (txn.py).
+A PUT or DELETE also runs here if it keeps the TTL or needs an idempotency record. All of these writes use the strong
+consistency level and go through transact(), which also runs transactions (txn.py).
 """
 
 from __future__ import annotations
@@ -76,43 +77,45 @@ from kvstore.storage.request_log import RequestId
 
 JsonObject = dict[str, Any]
 _OPERATION_NAMES = {SetAction: b"set", AddAction: b"add", AppendAction: b"append", TouchAction: b"touch"}
+"""The name of each operation in the checksum of a request id. Replicas store that checksum, so do not change these."""
 
 
 async def incr(context: RequestContext) -> Response:
-    """POST."""
+    """Handle POST /v1/incr/{key}, which adds to a counter."""
     if await context.read_body(context.service.value_bytes_max):
-        raise bad("body", "an increment has none; write how much to add as ?by=5")
+        raise bad("body", "an increment takes no request body; give the amount in the query, as in ?by=5")
     return await write(context, validation.addition(context.params.by, context.params.min, context.params.max))
 
 
 async def append(context: RequestContext) -> Response:
-    """POST."""
+    """Handle POST /v1/append/{key}, which appends the request body to a value."""
     return await write(context, AppendAction(*await _read_value(context), context.service.value_bytes_max))
 
 
 async def touch(context: RequestContext) -> Response:
-    """POST."""
+    """Handle POST /v1/touch/{key}, which sets a new TTL on a value."""
     await context.read_body(0)
     return await write(context, TouchAction())
 
 
 async def getset(context: RequestContext) -> Response:
-    """POST."""
+    """Handle POST /v1/getset/{key}, which writes a value and returns the previous one."""
     return await write(context, SetAction(*await _read_value(context), context.params.keep_ttl, returns_old=True))
 
 
 async def put(context: RequestContext) -> Response:
-    """Replay a PUT. kv.py serves its first run."""
+    """Replay the recorded response to a PUT. The first attempt of a PUT is handled in kv.py."""
     return await write(context, SetAction(*await _read_value(context), context.params.keep_ttl))
 
 
 async def delete(context: RequestContext) -> Response:
-    """Replay a DELETE. kv.py serves its first run."""
+    """Replay the recorded response to a DELETE. The first attempt of a DELETE is handled in kv.py."""
     await context.read_body(0)
     return await write(context, SetAction(None))
 
 
 async def _read_value(context: RequestContext) -> tuple[bytes, str]:
+    """Read the request body, and return it with the content type to store."""
     if context.is_replay_only:  # a body above the node's limit is read only if there is a record to compare it with
         await atomic_writes.read(context, context.name)
     reject_content_encoding(context.request.headers)
@@ -121,7 +124,7 @@ async def _read_value(context: RequestContext) -> tuple[bytes, str]:
 
 
 async def write(context: RequestContext, action: SetAction | AddAction | AppendAction | TouchAction) -> Response:
-    """Does that to the key in the path, on the conditions of the headers."""
+    """Apply an action to the key in the request's path, under the conditions given in the request's headers."""
     key = context.name
     headers = context.request.headers
     params = context.params
@@ -169,10 +172,10 @@ def _request_id_of(
 async def _getset_as_transaction(
     context: RequestContext, edit: AtomicOperation, request_id: RequestId
 ) -> tuple[list[OperationResult], Ended]:
-    """Run a getset that was refused because the previous value does not fit the key's request log.
+    """Run a getset that was rejected because the previous value does not fit into the key's request log.
 
-    That refusal is logged, so every attempt of the request ends up here. The transaction's idempotency record then
-    ensures that only one of them is applied, and stores the previous value outside the key's record.
+    The request log stores that rejection, so every attempt of the request ends up here. The transaction's idempotency
+    record then ensures that only one attempt is applied, and stores the previous value outside the key's record.
     """
     context.has_idempotency_record = False
     if context.service.wall_ms() - request_id.created_ms > RETENTION_MS:  # The log can outlive the idempotency record.
@@ -184,7 +187,10 @@ async def _getset_as_transaction(
 
 
 async def _resolve_preconditions(context: RequestContext, preconditions: Preconditions) -> Condition:
-    """The version that is there, if it is one of those asked for."""
+    """Read the key, and turn complex conditional headers into a condition on the key's current version.
+
+    If the current version does not satisfy the headers, return a condition that always fails.
+    """
     read = ReadRequest(context.name, Level.STRONG, context.service.view.topology.majority, context.params.timeout_s)
     found = await await_outcome(context.service.backend.begin_read, read)
     if not isinstance(found, ReadOk):
@@ -200,7 +206,12 @@ async def transact(
     locations: Sequence[JsonObject] = ({},),
     timeout_s: float = inf,
 ) -> tuple[list[OperationResult], Ended]:
-    """The result of each edit. places: what a refusal says of where each stands. Raises Problem."""
+    """Run operations as one transaction, or replay its recorded outcome. Raises Problem if it is not applied.
+
+    Return the result of each operation, and the outcome of the transaction. `fingerprints` is None if the request needs
+    no idempotency record. `locations` has, for each operation, the fields that identify that operation in an error
+    response.
+    """
     sessions.attach(context)
     is_optional = context.params.idempotency == "auto"
     keys.reject_weak_automatic_key(context)
@@ -221,18 +232,21 @@ async def transact(
         outcome = atomic_writes.replay(context, outcome, fingerprints, len(edits))
     match outcome:
         case Ended(answer, replicas, is_replay):
-            ended = Ended(answer, replicas[: params.writes_needed], is_replay)  # so that each answer to it is the same
+            ended = Ended(answer, replicas[: params.writes_needed], is_replay)  # every replay gets the same receipt
             context.has_idempotency_record = True
         case NotYetSupported(members):
-            reason = f"an older version runs on {', '.join(members)}"
-            detail = f"Nothing was done: {reason}. Upgrade all nodes first."
+            reason = f"an older release is running on {', '.join(members)}"
+            detail = f"Not supported yet: {reason}. Nothing was written. Upgrade all nodes first."
             raise (
-                bad("idempotency", f"{reason}; send it without")
+                bad("idempotency", f"{reason}; retry without an Idempotency-Key")
                 if is_optional
                 else Problem("not-yet-supported", detail)
             )
         case NoDiskSpace() if is_optional and request.only_deletes:
-            raise bad("idempotency", "there is no room to remember it, while a deletion needs none; send it without")
+            raise bad(
+                "idempotency",
+                "the disk is too full for an idempotency record; retry the delete without an Idempotency-Key",
+            )
         case failure:
             verb = verb_of(edit for _, edit in edits) if isinstance(failure, InvalidFence) else "written"
             problem = failure_problem(
@@ -253,6 +267,7 @@ async def transact(
 def _failure_of_operation(
     context: RequestContext, edits: atomic_writes.Edits, failed: OperationFailed, ended: Ended, location: JsonObject
 ) -> Problem:
+    """Build the error response for a transaction in which one comparison or operation failed."""
     reason = failed.reason
     problem = Problem.from_error(refusal_of_edit(edits[failed.index][1], reason, verb_of(edit for _, edit in edits)))
     problem.receipt = _receipt(context, ended.replicas)
@@ -265,7 +280,7 @@ def _failure_of_operation(
 
 
 def success_headers(context: RequestContext, ended: Ended) -> str:
-    """Of the answer to what was applied."""
+    """Return the header lines of the response to a transaction that was applied."""
     return f"KV-Receipt: {_receipt(context, ended.replicas)}\r\n{REPLAYED * ended.is_replay}"
 
 
@@ -274,7 +289,10 @@ def _receipt(context: RequestContext, replicas: Sequence[str]) -> str:
 
 
 def result_fields(key: bytes, edit: AtomicOperation, result: OperationResult) -> JsonObject:
-    """What is told of it. Expiry is a moment, so that the answer to a repetition is the first one, and still true."""
+    """Return the JSON fields that describe the result of one operation.
+
+    The expiry is an absolute time, so that a replayed response is identical to the first one and still correct.
+    """
     fields: JsonObject = {"key": key.decode(), "version": version_text(result.version)}
     found: JsonObject | None = None
     if (record := result.returned_value) is not None:

@@ -1,10 +1,7 @@
-"""POST /v1/batch: many operations in one request. Not atomic: each has its own result, in order.
+"""Handles POST /v1/batch, which runs many operations in one request.
 
-Operations on one key take effect in the order they stand in; different keys go side by side, a bounded number at a
-time. One operation that is refused leaves the others alone.
-
-They are begun as single requests are, by callback: a task and a future for each would cost more than the work itself.
-What begins in one turn of the loop leaves this node together (cluster/coordination/writing/rounds.py, digest_reads.py).
+A batch is not atomic. Each operation has its own result, and an operation that fails does not affect the others.
+batch_parsing.py parses the body, and batch_run.py runs the operations.
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ from kvstore.server.http.responses.response import (
 
 
 async def post_batch(context: RequestContext) -> Response:
-    """POST."""
+    """Run a batch, and respond with one result for each operation, in the order of the request."""
     sessions.reject(context)
     operations = parse_batch(await context.read_body(BATCH_BODY_BYTES_MAX))
     reparse_query(context)
@@ -40,5 +37,5 @@ async def post_batch(context: RequestContext) -> Response:
     results = await run.results(operations)
     receipt = batch_receipt(service.view, params.level)
     if any("hinted" in result for result in results):
-        receipt += HINTED  # which of them, their own results say
+        receipt += HINTED  # each result says whether its own write was hinted
     return json_response({"results": results}, headers=f"KV-Receipt: {receipt}\r\n")

@@ -1,4 +1,4 @@
-"""Module."""
+"""Parses the body of a batch request, and converts each operation to a read or write request."""
 
 from __future__ import annotations
 
@@ -24,31 +24,31 @@ from kvstore.server.http.responses.response import (
 )
 
 FAST_PARSE_BYTES_MAX = 1 << 20
-"""A larger body is not held three times for the sake of speed."""
+"""The largest body that takes the fast path. That path holds the body in memory three times."""
 
 
 class RawBatchBody(Struct, forbid_unknown_fields=True):
-    """The request's body. Operations are parsed one by one, so that a bad one leaves the others alone."""
+    """A batch whose operations are not parsed yet, so that an invalid operation does not fail the other ones."""
 
     operations: list[Raw]
 
 
 ReceivedOperation = BatchOperation | Raw
-"""An operation of a body: as it was read, or still to be."""
+"""An operation of a batch, either already decoded (on the fast path) or still raw JSON."""
 _decode_batch = msgspec.json.Decoder(BatchBody).decode
 _encode = msgspec.json.Encoder().encode
 _PUT_ONLY_FIELDS = ("value", "value_base64", "content_type", "ttl")
 
 
 class OperationSummary(Struct):
-    """What of an operation that can't be carried out is still told of it."""
+    """The `op` and `key` fields of an operation that may be invalid, for its error result and the audit log."""
 
     op: Any = None
     key: Any = None
 
 
 def parse_batch(body: bytes) -> Sequence[ReceivedOperation]:
-    """The operations of a batch, each still to be checked. Raises BadRequest bad-json or too-large."""
+    """Return the operations of a batch, which are not validated yet. Raises BadRequest (bad-json or too-large)."""
     decoded = _parse_fast(body) if len(body) <= FAST_PARSE_BYTES_MAX else None
     outline = outline_of(body)
     operations = decode_json(body, RawBatchBody).operations if decoded is None else decoded
@@ -59,10 +59,10 @@ def parse_batch(body: bytes) -> Sequence[ReceivedOperation]:
 
 
 def _parse_fast(body: bytes) -> Sequence[ReceivedOperation] | None:
-    """The operations, where all are well formed and no field stands twice; None where that is not certain.
+    """Decode a whole batch in one step. Return None if an operation is malformed or a field may occur twice.
 
-    Each text of a JSON has two quotes, and where nothing is escaped there are no others: a body of as many quotes as
-    what was read of it has no field that was read over.
+    Each JSON string has two quotes, and a body without escapes has no other quotes. So if the decoded batch encodes to
+    the same number of quotes as the body has, the decoder did not drop a duplicate field.
     """
     if b"\\" in body:
         return None
@@ -74,7 +74,7 @@ def _parse_fast(body: bytes) -> Sequence[ReceivedOperation] | None:
 
 
 def summarize(received: ReceivedOperation) -> OperationSummary:
-    """What the operation says that it is, whatever else is wrong with it."""
+    """Return the `op` and `key` fields of an operation, even if the rest of the operation is invalid."""
     if isinstance(received, BatchOperation):
         return OperationSummary(received.op, received.key)
     try:
@@ -86,7 +86,7 @@ def summarize(received: ReceivedOperation) -> OperationSummary:
 def parse_operation(
     received: ReceivedOperation, params: QueryParams, value_bytes_max: int
 ) -> ReadRequest | WriteRequest:
-    """The request that the operation stands for. Raises BadRequest."""
+    """Validate one operation of a batch, and return it as a read or write request. Raises BadRequest."""
     operation = received if isinstance(received, BatchOperation) else decode_json(received, BatchOperation)
     key = validation.key(operation.key.encode())
     if operation.op == "get":
@@ -104,7 +104,7 @@ def parse_operation(
     level = params.level
     needed = params.writes_needed
     timeout_s = params.timeout_s
-    if operation.if_match is operation.create is operation.ttl is operation.fence is UNSET:  # as nearly always
+    if operation.if_match is operation.create is operation.ttl is operation.fence is UNSET:  # the usual case
         return WriteRequest(key, value, content_type, level, needed, timeout_s)
     condition = validation.condition(parse_condition(operation), level)
     fence = parse_fence_field(operation, level)

@@ -1,4 +1,10 @@
-"""Module."""
+"""Runs the operations of a batch.
+
+Operations on the same key run in the order of the request. Operations on different keys run concurrently, up to a
+limit. They are started with callbacks, like single requests, because a task and a future for each operation would cost
+more than the operation itself. Operations that start in the same event loop iteration share their messages to the
+replicas (see cluster/coordination/).
+"""
 
 from __future__ import annotations
 
@@ -44,26 +50,31 @@ from kvstore.server.logs import escape_key
 from kvstore.storage.ballot import version_text
 
 RESPONSE_BYTES_MAX = BATCH_BYTES_MAX
-"""Values that one batch reads, together: a thousand values of 1 MiB would be a gigabyte of answer."""
+"""The total size of the values that one batch may return. A thousand values of 1 MiB would be a 1 GB response."""
 IN_FLIGHT_MAX = 128
-"""Operations of one batch under way at once, and begun in one turn of the loop: enough to fill the shared messages and
-commits, too few to starve other requests."""
+"""How many operations of one batch may be in flight, and how many may start in one event loop iteration.
+
+This is enough to fill the shared messages and commits, and too few to starve other requests.
+"""
 IN_FLIGHT_BYTES_MAX = BUDGET_BYTES // 2
-"""The bytes of stored and sent values of the operations under way. An operation with more runs alone."""
+"""The total size of the stored and sent values of the operations in flight. A larger operation runs alone."""
 REFILL_FRACTION = 0.5
-"""More are begun once no more than this share of those is under way. Were each to make room for the next as it ends,
-they would soon go out a few at a time, each few with messages and commits of their own."""
+"""More operations start once the number in flight has dropped to this fraction of IN_FLIGHT_MAX.
+
+If each finished operation started the next one, operations would soon go out in small groups, and each group would need
+its own messages and commits.
+"""
 
 Result = dict[str, ProblemField]
 KeyRequest = ReadRequest | WriteRequest
 IndexedRequest = tuple[int, KeyRequest]
-"""An operation: its place in the batch, and what it asks."""
+"""The position of an operation in its batch, and the read or write request for that operation."""
 
 log = structlog.get_logger()
 
 
 class BatchRun:
-    """The operations of one batch."""
+    """Schedules the operations of one batch and collects their results."""
 
     def __init__(
         self,
@@ -73,7 +84,11 @@ class BatchRun:
         caller: Caller,
         sizes: Mapping[bytes, int] | None = None,
     ) -> None:
-        """sizes: of the stored values. It is given where the operations need more memory than they may use at once."""
+        """Prepare to run a batch.
+
+        `sizes` maps each key to the size of its stored value. Pass it only if the values of all operations do not fit
+        into IN_FLIGHT_BYTES_MAX together.
+        """
         self._sizes = sizes
         self._bytes_in_flight = 0
         self._written_keys: set[bytes] = set()
@@ -89,21 +104,22 @@ class BatchRun:
         self._response_bytes_left = RESPONSE_BYTES_MAX
         self._results: list[Result] = []
         self._ready: deque[IndexedRequest] = deque()
-        """Those that may begin: nothing is under way at their keys."""
+        """Operations that can start, because no earlier operation on their key is unfinished."""
         self._queued_by_key: dict[bytes, deque[IndexedRequest]] = {}
-        """Of the keys that have more than one: those that wait for the one before them."""
+        """For each key, the operations that wait for an earlier operation on that key."""
         self._in_flight = 0
         self._unfinished = 0
-        """Operations without a result."""
+        """The number of operations that have no result yet."""
         self._is_starting = False
         self._finished: asyncio.Future[None] = loop.create_future()
-        """Done, too, once the one who waits for it is cancelled."""
+        """Completes when every operation has a result. It is cancelled if the task that awaits results() is cancelled.
+        """
 
     async def results(self, operations: Sequence[ReceivedOperation]) -> list[Result]:
-        """Carries all operations out; their results, in order.
+        """Run all operations, and return their results in the order of the request.
 
-        Cancelled, it begins no more of them; what was begun goes on, and nobody hears of its end. Raises TooLarge,
-        before any is begun, if their values have too many bytes together.
+        If this call is cancelled, no more operations start. Those in flight continue, and their results are dropped.
+        Raises TooLarge before any operation starts if the values to write are too large in total.
         """
         self._results = [{} for _ in operations]
         self._enqueue(operations)
@@ -113,7 +129,7 @@ class BatchRun:
         return self._results
 
     def audit_entries(self, operations: Sequence[ReceivedOperation]) -> Iterator[dict[str, object]]:
-        """For the audit log: the operations, and what is known of their ends by the time that this is read."""
+        """Yield an audit log entry for each operation, with its status if the operation has finished by then."""
         for summary, result in zip(map(summarize, operations), self._results, strict=False):
             if summary.op in ("get", "put", "delete") and isinstance(summary.key, str):
                 right = Right.READ if summary.op == "get" else Right.WRITE
@@ -121,7 +137,7 @@ class BatchRun:
                 yield {"method": summary.op.upper(), "right": right, "key": key, "status": result.get("status")}
 
     def _enqueue(self, operations: Sequence[ReceivedOperation]) -> None:
-        """Those that may begin at once, those that wait for others, and those that are refused."""
+        """Validate and authorise each operation, then queue it or store its error result. Raises TooLarge."""
         params = self._params
         value_bytes_max = self._service.value_bytes_max
         keys = set[bytes]()
@@ -139,7 +155,7 @@ class BatchRun:
             if type(request) is WriteRequest:
                 self._written_keys.add(request.key)
                 if (sent_bytes := sent_bytes + len(request.value or b"")) > BATCH_BYTES_MAX:
-                    continue  # only the total is still of interest
+                    continue  # the batch will be rejected, so only the total size matters
             if request.key in keys:
                 self._queued_by_key.setdefault(request.key, deque()).append((index, request))
             else:
@@ -148,20 +164,21 @@ class BatchRun:
         check_sent(sent_bytes)
 
     def _rejected_result(self, operation: ReceivedOperation, problem: Problem) -> Result:
-        """The result of an operation that means nothing. Its key is told where it has a text for one."""
+        """Build the error result of an invalid or forbidden operation. It includes the key if the key is a string."""
         summary = summarize(operation)
         key: Result = {"key": summary.key} if isinstance(summary.key, str) else {}
         return key | problem_document(problem, "none" if summary.op == "get" else "not-applied", self._request_id)
 
-    # -- one after another, and side by side -------------------------------------------------------------------------
+    # -- scheduling --------------------------------------------------------------------------------------------------
 
     def _start_ready(self) -> None:
-        """Begins as many as there is room for.
+        """Start as many ready operations as the limits allow.
 
-        What ends before it is begun to the end makes room at once: of those, too, no more than IN_FLIGHT_MAX a turn.
+        An operation that finishes synchronously frees its capacity at once. Even then, at most IN_FLIGHT_MAX operations
+        start in one event loop iteration.
         """
         if self._is_starting:
-            return  # it is the loop below that made room
+            return  # called from within the loop below, which will use the free capacity
         self._is_starting = True
         started = 0
         while self._ready and (capacity := IN_FLIGHT_MAX - self._in_flight) > 0 and not self._finished.done():
@@ -178,7 +195,7 @@ class BatchRun:
         self._is_starting = False
 
     def _take_fitting(self, count: int) -> list[IndexedRequest]:
-        """Take up to `count` ready operations, as long as the values under way fit into memory together."""
+        """Take up to `count` ready operations, as long as the values in flight stay within IN_FLIGHT_BYTES_MAX."""
         group: list[IndexedRequest] = []
         while len(group) < count:
             cost = self._cost(self._ready[0][1])
@@ -189,16 +206,17 @@ class BatchRun:
         return group
 
     def _cost(self, request: KeyRequest) -> int:
+        """Return the bytes of memory that an operation needs for the stored value and the new value."""
         stored = self._sizes.get(request.key, 0) if self._sizes else 0
         return stored + len(request.value or b"") if isinstance(request, WriteRequest) else stored
 
     def _cannot_be_returned(self, request: KeyRequest) -> bool:
-        """Whether this is a get of a large value after the response is full, so that reading it would be wasted."""
+        """Return True for a plain get of a large value, which is not worth reading once the response is full."""
         is_get = type(request) is ReadRequest and request.fence is None and request.key not in self._written_keys
         return is_get and self._cost(request) > SMALL_BYTES
 
     def _start(self, group: list[IndexedRequest]) -> None:
-        """Begins them: strong writes together, all else each by itself."""
+        """Start a group of operations: strong writes without a fencing token in one backend call, others one by one."""
         left_s = self._params.timeout_s - (self._clock() - self._started_s)
         strong_writes: list[IndexedRequest] = []
         for item in group:
@@ -206,7 +224,7 @@ class BatchRun:
             if self._response_bytes_left < 0 and self._cannot_be_returned(request):
                 self._on_outcome(item, _response_too_large())
             elif left_s <= 0:
-                expired = overloaded("The batch's time was up before this operation was begun; send it again.")
+                expired = overloaded("Timeout: the batch ran out of time before this operation started. Send it again.")
                 self._on_outcome(item, expired)
             elif type(request) is WriteRequest and request.level is Level.STRONG and request.fence is None:
                 strong_writes.append(item)
@@ -251,15 +269,16 @@ class BatchRun:
             on_outcome(error)
 
     def _on_outcome(self, item: IndexedRequest, outcome: Any) -> None:
-        """An operation is over. outcome: what the backend said, or the exception that came instead."""
+        """Handle the end of an operation. `outcome` is the backend's outcome, or the exception that was raised."""
         self._record_outcome(item, outcome)
         self._advance()
 
     def _record_outcome(self, item: IndexedRequest, outcome: Any) -> None:
+        """Store the result of an operation, and make the next operation on the same key ready."""
         index, request = item
         if self._results[index] or self._finished.done():
             if isinstance(outcome, Exception):
-                self._log_error(request, outcome)  # it comes behind the outcome, or nobody waits for one any more
+                self._log_error(request, outcome)  # there is a result already, or the batch was cancelled
             return
         self._results[index] = self._build_result(request, outcome)
         self._in_flight -= 1
@@ -270,7 +289,7 @@ class BatchRun:
             self._ready.appendleft(queued.popleft())
 
     def _advance(self) -> None:
-        """Some are over."""
+        """Finish the batch if every operation has a result. Otherwise start more operations if few are in flight."""
         if self._finished.done():
             return
         if not self._unfinished:
@@ -278,7 +297,7 @@ class BatchRun:
         elif self._ready and self._in_flight <= IN_FLIGHT_MAX * REFILL_FRACTION:
             self._start_ready()
 
-    # -- what became of one ------------------------------------------------------------------------------------------
+    # -- results -----------------------------------------------------------------------------------------------------
 
     def _build_result(self, request: KeyRequest, outcome: Any) -> Result:
         if type(outcome) is WriteOk:
@@ -292,13 +311,13 @@ class BatchRun:
             raise key_problem(self._service.view, request, outcome)
         except Exception as error:
             problem = error if isinstance(error, Problem) else self._internal_error(request, error, is_read)
-            error.__traceback__ = None  # else this frame, and with it all results, would be part of a cycle
+            error.__traceback__ = None  # avoids a reference cycle that would keep all results in memory
             default_outcome: Outcome = "none" if is_read else "not-applied"
             return {"key": request.key.decode(), **problem_document(problem, default_outcome, self._request_id)}
 
     def _internal_error(self, request: KeyRequest, error: Exception, is_read: bool) -> Problem:
         self._log_error(request, error)
-        detail = "This node failed; its log says why, under the request id."
+        detail = "Internal error. Search the log of this node for the request id to find the cause."
         return Problem("internal", detail, outcome="none" if is_read else "unknown")
 
     def _log_error(self, request: KeyRequest, error: Exception) -> None:
@@ -307,7 +326,7 @@ class BatchRun:
     def _read_result(self, request: ReadRequest, outcome: ReadOk) -> Result:
         record = outcome.record
         if record is None or record.value is None:
-            raise Problem("not-found", "The key has no value.", outcome="none")
+            raise Problem("not-found", "Not found: the key does not exist.", outcome="none")
         self._response_bytes_left -= len(record.value)
         if self._response_bytes_left < 0:
             raise _response_too_large()
@@ -317,12 +336,12 @@ class BatchRun:
 
 
 def _response_too_large() -> Problem:
-    detail = f"The batch's values are larger than {RESPONSE_BYTES_MAX:,} bytes together; get this one alone."
+    detail = f"Response too large: a batch returns at most {RESPONSE_BYTES_MAX:,} bytes of values. Get this key alone."
     return Problem("too-large", detail, outcome="none", limit=RESPONSE_BYTES_MAX)
 
 
 async def prepare_run(context: RequestContext, operations: Sequence[ReceivedOperation], sent_bytes: int) -> BatchRun:
-    """Wait until the value budget has room for the operations, which contain about `sent` bytes. Raises Problem."""
+    """Reserve memory for a batch whose body has about `sent_bytes` bytes, and return its BatchRun. Raises Problem."""
     names = (
         operation.key if type(operation) is BatchOperation else summarize(operation).key for operation in operations
     )

@@ -1,6 +1,7 @@
-"""POST /v1/calls: several requests in one. Each is dispatched, authorised, counted and audited as if it came alone.
+"""Handles POST /v1/calls, in which several independent requests ("calls") share one HTTP request.
 
-The responses are streamed as the calls end, so a slow key does not hold up the others.
+Each call is dispatched, authorised, counted and audited like a request of its own. The responses are streamed as the
+calls finish, so that a slow key does not delay the other calls.
 """
 
 from __future__ import annotations
@@ -21,8 +22,9 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.response import NOSNIFF, AnyRequest, FastRequest, Problem, Response
 
 BODY_BYTES_MAX = 4 << 20
+"""The size limit of a shared request. It fits the largest number of calls, each with the largest body in base64."""
 LINGER_S = 0.01
-"""How long finished calls wait for the others. Usually all end within it, and the response needs a single write."""
+"""How long a finished call waits for the other calls. Usually all finish in this time and need only one write."""
 _HEADERS = f"Content-Type: application/x-ndjson\r\n{NOSNIFF}Cache-Control: no-store\r\nX-Accel-Buffering: no\r\n"
 _STREAM_START = f"HTTP/1.1 200 OK\r\n{_HEADERS}Transfer-Encoding: chunked\r\n\r\n".encode()
 _INHERITED_HEADERS = (hdrs.HOST, hdrs.AUTHORIZATION)
@@ -44,24 +46,30 @@ def begin_calls(context: RequestContext, body: bytes) -> None:
 
 
 def _parse(body: bytes) -> list[Call]:
-    """Return the calls. Raises Problem, so that none of them runs if any is malformed."""
+    """Parse and validate all calls of a shared request. Raises Problem, so that no call runs if any is malformed."""
     try:
         calls = _decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Problem("bad-json", f"The body is not a list of calls: {str(error)!a:.200}. Nothing was done.") from None
+        raise Problem("bad-json", f"Invalid JSON list of calls: {str(error)!a:.200}. Nothing was done.") from None
     if not 0 < len(calls) <= shared_calls.CALLS_MAX:
-        raise Problem("bad-request", f"A request has 1 to {shared_calls.CALLS_MAX} calls. Nothing was done.")
+        raise Problem(
+            "bad-request",
+            f"Invalid number of calls: send 1 to {shared_calls.CALLS_MAX} in one request. Nothing was done.",
+        )
     for index, call in enumerate(calls):
         is_allowed = shared_calls.may_share(call.method, call.target) and call.headers.keys() <= shared_calls.HEADERS
         is_well_formed = _is_target(call.target) and all(map(_is_header_value, call.headers.values()))
         if not (is_allowed and is_well_formed and len(call.body) <= shared_calls.CALL_BODY_BYTES_MAX):
-            detail = f"Call {index} cannot share a request, because of its route, headers or size. Nothing was done."
+            detail = (
+                f"Invalid call at index {index}: its route, headers or size are not allowed in /v1/calls. "
+                "Nothing was done. Send that call as a separate request."
+            )
             raise Problem("bad-request", detail)
     return calls
 
 
 class _EndOfStream(Response):
-    """The last chunk of a response whose head was sent before."""
+    """The last chunk of a streamed response, whose status line and headers have already been sent."""
 
     __slots__ = ()
 
@@ -80,13 +88,13 @@ class _SharedRequest:
         self._is_streaming = False
 
     def start(self, body: bytes) -> None:
-        """Dispatch all calls. Raises Problem."""
+        """Parse the body of the shared request and dispatch all of its calls. Raises Problem."""
         context = self._context
         calls = _parse(body)
         outer = context.request.headers
         inherited = CIMultiDict([(name, outer[name]) for name in _INHERITED_HEADERS if name in outer])
         parse_caches: dict[tuple[str, str | None], dict[Any, Any]] = {}
-        # The calls have their own latencies.
+        # Admission control measures the latency of each call, so it must ignore the shared request.
         context.has_waited = True
         self._running = len(calls)
         for index, call in enumerate(calls):
@@ -111,7 +119,7 @@ class _SharedRequest:
             self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._flush)
 
     def _flush(self) -> None:
-        """Send the responses that are ready. HTTP/1.0 has no chunks, so there they wait for the last call."""
+        """Send the responses that are ready. HTTP/1.0 has no chunks, so its responses wait for the last call."""
         self._timer = None
         request = self._context.request
         transport = cast("asyncio.WriteTransport | None", self._context.client.transport)

@@ -1,4 +1,4 @@
-"""The console at /ui: the files of the folder ui/, as they are. They hold no data, so anybody may have them."""
+"""Serves the static files of the web console at /ui. They contain no data, so they need no token."""
 
 from __future__ import annotations
 
@@ -16,11 +16,14 @@ CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
-"""Nothing from elsewhere, nothing inline, and no string ever becomes markup."""
+"""Forbids resources from other origins, inline scripts and styles, and turning any string into markup."""
 
 
 def pages() -> dict[str, Callable[[RequestContext], Awaitable[Response]]]:
-    """What serves each of its paths. The files are read now, so that an upgrade on disk does not mix two versions."""
+    """Return a handler for each path of the web console.
+
+    All files are read at start-up, so that upgrading the package on disk cannot mix the files of two releases.
+    """
     files = {
         f"{CONSOLE}/{file.name}": partial(_serve, media_type, file.read_bytes())
         for file in resources.files(__package__).joinpath("ui").iterdir()

@@ -1,4 +1,7 @@
-"""Keys: /v1/kv/{key}, the hot path, in which each line is paid for by every request, and /v1/kv, the list of them."""
+"""Handles GET, HEAD, PUT and DELETE of /v1/kv/{key}.
+
+This is the hot path of the server. Every added call or allocation here slows down most requests.
+"""
 
 from __future__ import annotations
 
@@ -61,45 +64,49 @@ from kvstore.storage.ballot import unix_ms_of, version_text
 from kvstore.storage.record import Record
 
 _SANDBOX = "Content-Security-Policy: sandbox\r\n"
-"""A stored page must not run scripts as this origin, should somebody open it in a browser."""
+"""The header that stops a stored HTML page from running scripts in this node's origin when a browser opens it."""
 QUEUE_TICKETS_MAX = 16
-"""Keys at which one connection has a turn."""
+"""The number of keys for which one connection remembers a queue ticket (`KV-Turn`). This bounds its memory."""
 
 _encode = msgspec.json.Encoder().encode
 
 
 class WriteReceipt(msgspec.Struct, gc=False):
-    """The body of a successful write's answer."""
+    """The JSON body of the response to a successful write."""
 
     key: str
     version: str
     consistency: str
     acks: int
-    """Replicas that had it on disk when the answer was sent."""
+    """The number of replicas that had the write on disk when the response was sent."""
     replicas: int
 
 
 class _WriteHeaders(NamedTuple):
-    """What the headers of a write ask for."""
+    """The parsed headers of a PUT or DELETE request."""
 
     condition: Condition
     preconditions: Preconditions | None
-    """See write_condition()."""
+    """Conditional headers that are too complex for `condition`, such as several ETags. See write_condition()."""
     fence: FencingToken | None
     content_type: str
     queue_ticket: int | None
 
 
 def reparse_query(context: RequestContext) -> None:
-    """While a body was on its way N may have changed, and with it what a majority is. Raises BadRequest."""
+    """Parse the query again after the body has arrived. Raises BadRequest.
+
+    The number of replicas, and with it the size of a majority, may have changed while the body was being received.
+    """
     assert context.route is not None
     context.params = context.route.query_parser.parse(context.query, context.service.view.topology.n)
 
 
 class KeyHandlers:
-    """One key at a time. The answer is told to the context, maybe before a method returns.
+    """The handlers for reads and writes of a single key.
 
-    What is made of headers is kept with them (Visit.parsed), for they come again.
+    They send the response through the RequestContext, possibly before the handler returns. They store parsed headers in
+    RequestContext.parse_cache, because clients send the same headers again and again.
     """
 
     def __init__(self, service: HttpService) -> None:
@@ -110,12 +117,12 @@ class KeyHandlers:
         self._budget = service.budget
 
     async def get(self, context: RequestContext) -> None:
-        """GET and HEAD."""
+        """Handle GET and HEAD of a key."""
         sessions.attach(context, context.name)
         self.begin_get(context, b"")
 
     def begin_get(self, context: RequestContext, body: bytes) -> None:
-        """The same without a task."""
+        """Start a read of a key without creating a task. The fast path calls this method directly."""
         params = context.params
         cache_key = ("read", context.query)
         parsed = context.parse_cache.get(cache_key)
@@ -135,12 +142,13 @@ class KeyHandlers:
     async def _read_after_waiting(
         self, context: RequestContext, read: ReadRequest, condition: Preconditions | None
     ) -> None:
+        """Wait until the value budget has memory for the value, then start the read."""
         left_s = await self._budget.reserve_key(context, read.key)
         read = replace(read, timeout_s=left_s)
         self._backend.begin_read(read, partial(context.build_and_send, self._read_response, context, read, condition))
 
     async def put(self, context: RequestContext) -> None:
-        """PUT. What can be refused by its head is refused before its body is read."""
+        """Handle PUT of a key. A request with invalid headers is rejected before its body is read."""
         write_headers = self._cached_write_headers(context)
         self._reject_if_hot_key(context, write_headers)
         value = await context.read_body(self._value_bytes_max)
@@ -149,14 +157,14 @@ class KeyHandlers:
         self._write(context, write_headers, value)
 
     def begin_put(self, context: RequestContext, body: bytes) -> None:
-        """The same without a task, of a body that is here."""
+        """Handle PUT of a key on the fast path, where the whole body has arrived and no task is needed."""
         write_headers = self._cached_write_headers(context)
         self._reject_if_hot_key(context, write_headers)
         context.body_bytes = self._service.bodies.account_for(body, self._value_bytes_max)
         self._write(context, write_headers, body)
 
     async def delete(self, context: RequestContext) -> None:
-        """DELETE."""
+        """Handle DELETE of a key."""
         write_headers = _parse_write_headers(context.request.headers, context.params.level, has_value=False)
         self._reject_if_hot_key(context, write_headers)
         await context.read_body(0)
@@ -174,11 +182,15 @@ class KeyHandlers:
         return parsed
 
     def _reject_if_hot_key(self, context: RequestContext, write_headers: _WriteHeaders) -> None:
-        """Raises TooMuch for a plain strong write of a key at which too many wait."""
+        """Reject an unconditional strong write as overloaded if too many writes are already queued for its key."""
         if context.params.level is Level.STRONG and not write_headers.condition.kind:
             self._service.overload.check_hot_key(context.name, context.started_s)
 
     def _write(self, context: RequestContext, write_headers: _WriteHeaders, value: bytes | None) -> None:
+        """Start a put, or a delete if `value` is None.
+
+        A write that keeps the TTL, or that needs an idempotency record, runs as an atomic operation.
+        """
         params = context.params
         condition, preconditions, fence, content_type, queue_ticket = write_headers
         if params.at_least:
@@ -219,15 +231,21 @@ class KeyHandlers:
     async def _write_after_waiting(
         self, context: RequestContext, write: WriteRequest, preconditions: Preconditions | None
     ) -> None:
+        """Wait until the value budget has memory for the value, then start the write."""
         left_s = await self._budget.reserve_key(context, write.key, len(write.value or b""))
         self._begin_write(context, replace(write, timeout_s=left_s), preconditions)
 
     def _begin_write(self, context: RequestContext, write: WriteRequest, preconditions: Preconditions | None) -> None:
+        """Send a write to the backend.
+
+        With `preconditions`, the first attempt only finds out the current version. If that version satisfies the
+        preconditions, a second attempt writes on the condition that the key still has it.
+        """
         if preconditions is None:
             self._backend.begin_write(write, partial(context.build_and_send, self._write_response, context, write))
             return
 
-        def ended(outcome: WriteOutcome) -> None:  # a function that names itself would be garbage that only gc finds
+        def ended(outcome: WriteOutcome) -> None:  # not recursive, because that would be a reference cycle
             if (found := retry_condition(preconditions, outcome)) is None:
                 context.build_and_send(self._write_response, context, write, outcome)
             else:
@@ -239,6 +257,7 @@ class KeyHandlers:
         self._backend.begin_write(write, ended)
 
     def _write_response(self, context: RequestContext, write: WriteRequest, outcome: WriteOutcome) -> Response:
+        """Build the response to a write from its outcome. Raises Problem if the write failed."""
         level = write.level
         view = self._view
         if not isinstance(outcome, WriteOk):
@@ -266,6 +285,7 @@ class KeyHandlers:
     def _read_response(
         self, context: RequestContext, read: ReadRequest, condition: Preconditions | None, found: FencedReadOutcome
     ) -> Response:
+        """Build the response to a read from its outcome. Raises Problem if the read failed or found no value."""
         if not isinstance(found, ReadOk):
             if isinstance(found, VersionMissing):
                 raise version_lost_problem(self._view, read, found, has_session=context.session is not None)
@@ -280,13 +300,13 @@ class KeyHandlers:
             context.session.note(read.key, record.version)
         version = record.version if record is not None and record.value is not None else None
         try:
-            if record is not None and record.value is not None:  # a condition is for what would be answered without it
+            if record is not None and record.value is not None:  # 406 takes precedence over conditional headers
                 require_acceptable(context.request.headers, record.content_type)
             if condition is not None and not condition.is_met(version):
                 raise _precondition_failed(version)
             if record is None or record.value is None:
                 deleted_header = "" if record is None else f"KV-Deleted: {version_text(record.version)}\r\n"
-                raise Problem("not-found", "The key has no value.", outcome="none", headers=deleted_header)
+                raise Problem("not-found", "Not found: the key does not exist.", outcome="none", headers=deleted_header)
             if record.version <= context.params.newer_than or (
                 condition is not None and condition.client_has_version(version)
             ):
@@ -303,16 +323,15 @@ class KeyHandlers:
 
 
 def _version_headers(record: Record, now_ms: int) -> str:
-    """The header lines that name the version, and say how long it lasts. Caches ask each time whether it still is the
-    newest."""
-    written_s = min(modified_s(record.version), now_ms // 1000)  # the clock that wrote it may be ahead of ours
+    """Return the header lines that give a value's version and expiry, and tell caches to revalidate every time."""
+    written_s = min(modified_s(record.version), now_ms // 1000)  # the writer's clock may be ahead of this node's
     lines = f'ETag: "{record.version:016x}"\r\nLast-Modified: {http_date(written_s)}\r\nCache-Control: no-cache\r\n'
     left_s = expires_in_s(record, now_ms) if record.expires_at_ms else None
     return lines if left_s is None else f"{lines}KV-Expires-In: {left_s:.1f}\r\n"
 
 
 def _parse_write_headers(headers: Headers, level: Level, *, has_value: bool) -> _WriteHeaders:
-    """Raises Problem."""
+    """Parse and validate the headers of a PUT or DELETE request. Raises Problem."""
     require_acceptable(headers, "application/json")
     condition, preconditions = write_condition(headers, level)
     fence = fence_from_headers(headers, level, is_read=False)
@@ -326,6 +345,6 @@ def _parse_write_headers(headers: Headers, level: Level, *, has_value: bool) -> 
 
 def _precondition_failed(version: int | None) -> Problem:
     current = None if version is None else version_text(version)
-    state = "has no value" if current is None else f"has version {current} now"
-    detail = f"The key {state}, which the request's conditions leave out."
+    state = "does not exist" if current is None else f"has version {current}"
+    detail = f"Precondition failed: the key {state}, so the conditional headers of the request are not met."
     return Problem("version-mismatch", detail, outcome="none", version=current)

@@ -1,4 +1,4 @@
-"""Module."""
+"""Handles GET /v1/kv, which lists keys in byte order, one page at a time."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ListItem = dict[str, str | int | float]
 
 
 async def list_keys(context: RequestContext) -> Response:
-    """GET and HEAD."""
+    """Respond with one page of the keys that start with the requested prefix."""
     params = context.params
     (entries, next_after), receipt = await readable_page(context, params.after.encode(), params.limit)
     now_ms = context.service.wall_ms()
@@ -39,7 +39,10 @@ async def list_keys(context: RequestContext) -> Response:
 
 
 async def readable_page(context: RequestContext, after: bytes, limit: int) -> tuple[Page[ScanEntry], str]:
-    """Of the keys below the request's prefix that its caller may read; and the receipt. Raises Problem."""
+    """Return a page of the keys under the request's prefix that the caller may read, and the KV-Receipt text.
+
+    Raises Problem if the page cannot be read.
+    """
     sessions.reject(context)
     service = context.service
     params = context.params
@@ -65,7 +68,7 @@ async def readable_page(context: RequestContext, after: bytes, limit: int) -> tu
 
 
 def expires_in_field(record: Record, now_ms: int) -> dict[str, float]:
-    """`expires_in`, in seconds, where the value has a time to live."""
+    """Return the JSON field `expires_in` in seconds, or an empty dictionary if the value has no TTL."""
     left_s = expires_in_s(record, now_ms)
     return {} if left_s is None else {"expires_in": left_s}
 

@@ -1,7 +1,7 @@
-"""Locks, elections and votes: /v1/locks, /v1/elections and /v1/votes. What they promise, and what not: docs/locks.md.
+"""Handles locks, elections and votes: /v1/locks, /v1/elections and /v1/votes. See docs/locks.md for the guarantees.
 
-An election is the lock of the same name, seen as leadership: its term is the lock's fence. So `KV-Fence: NAME=TERM`
-guards what a leader writes, and a leader of an earlier term is refused by the store itself.
+An election is the lock of the same name, and its term is the lock's fencing token. So a leader can protect its writes
+with `KV-Fence: NAME=TERM`, and the store then rejects writes from the leader of an earlier term.
 """
 
 from __future__ import annotations
@@ -29,13 +29,16 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.response import Problem, Response, failure_problem, json_response
 from kvstore.server.metrics import Metrics
 
-RENEW_UNKNOWN = "The lease may have been renewed. Renewing again is safe; until that succeeds, count the old one."
+RENEW_UNKNOWN = (
+    "The lease may have been renewed. It is safe to renew again; until that succeeds, assume the old expiry time."
+)
 RELEASE_UNKNOWN = (
-    "It may have been released, now or later. Releasing again is safe: lock-lost then says that it is done."
+    "The lock may have been released, or may still be. It is safe to release it again; a lock-lost error then means "
+    "that it is already released."
 )
 PROPOSE_UNKNOWN = (
-    "The vote may have been decided by this proposal, now or later. Proposing again is safe, with this value or "
-    "another: the first that won stays, and the answer names it."
+    "This proposal may have won the vote, or may still win. It is safe to propose again, with any value: a decision "
+    "never changes, and the response names the winner."
 )
 
 JsonObject = dict[str, Any]
@@ -43,7 +46,7 @@ Handler = Callable[[RequestContext], Awaitable[Response]]
 
 
 def with_metrics(metrics: Metrics, operation: str, serve: Handler) -> Handler:
-    """The same, and counts how it ends."""
+    """Wrap a lock handler so that each request is counted by operation and outcome."""
 
     async def count(context: RequestContext) -> Response:
         outcome = "internal"
@@ -63,40 +66,45 @@ def with_metrics(metrics: Metrics, operation: str, serve: Handler) -> Handler:
     return count
 
 
-# -- leases: what locks and elections share ----------------------------------------------------------------------------
-# The token is told once, in the answer to who was granted the lease. The node behind gets its digest.
+# -- leases, which locks and elections share ---------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseHandlers:
-    """What can be done with a lease, in the words of locks or of elections."""
+    """The handlers that locks and elections share. The two differ only in their JSON.
+
+    The secret token of a lease is sent only once, in the response that grants the lease. The cluster stores only a
+    digest of that token.
+    """
 
     parse: Callable[[bytes], bodies.LeaseRequest]
-    """What somebody says who wants it."""
+    """Parses the body of a request to acquire the lease."""
     holder_field: str
+    """The JSON name of the holder: `owner` for a lock, `leader` for an election."""
     fence_field: str
-    """How its holder is called, and its fence."""
+    """The JSON name of the fencing token: `fence` for a lock, `term` for an election."""
     describe: Callable[[outcomes.LockStatus], JsonObject]
+    """Converts the status of a held lock to JSON."""
 
     async def acquire(self, context: RequestContext) -> Response:
-        """POST: takes the lease, if need be after waiting as long as its client chose."""
+        """Handle POST: acquire the lease, waiting for at most the time that the request gives in `wait`."""
         body = await context.read_json(bodies.LOCK_BODY_BYTES_MAX, self.parse)
         token = bodies.new_token(context.request.headers)
         lock_request = LockRequest(body.owner, token_digest(token), body.ttl_ms, body.permits)
         context.has_waited = body.wait_s > 0
         if context.has_waited and context.is_call:
-            raise bad("wait", "a call of a shared request cannot wait; send it as a request of its own")
+            raise bad("wait", "a call in /v1/calls cannot wait for a lock; send it as a separate request")
         with track_client(cast(ServerConnection, context.client.connection), context.has_waited) as client:
             outcome = await self._acquire_and_measure(context, lock_request, body.wait_s, client)
             try:
                 if not client.is_connected:
-                    raise ConnectionResetError("the client has gone")
+                    raise ConnectionResetError("the client disconnected")
                 context.reauthenticate()
-            except (ConnectionResetError, Problem):  # nobody will hear of this grant, so it is not left to run out
+            except (ConnectionResetError, Problem):  # the client will never get the token, so release the lock now
                 if isinstance(outcome, outcomes.LockGranted):
                     await context.service.locks.release(context.name, lock_request.token, context.params.timeout_s)
                 raise
-        # From here to the socket nothing else is awaited.
+        # Nothing is awaited between the connection check above and sending the response.
         if isinstance(outcome, outcomes.LockBusy):
             raise _lock_held_problem(outcome, lock_request.permits)
         if not isinstance(outcome, outcomes.LockGranted):
@@ -104,7 +112,7 @@ class LeaseHandlers:
         return json_response(self._grant_fields(context.name, outcome, token=token), 201)
 
     async def renew(self, context: RequestContext) -> Response:
-        """PUT: begins the lease of the token in the body anew."""
+        """Handle PUT: renew the lease that belongs to the token in the request body."""
         token = await context.read_json(bodies.LOCK_BODY_BYTES_MAX, bodies.parse_token)
         outcome = await context.service.locks.renew(context.name, token_digest(token), context.params.timeout_s)
         if isinstance(outcome, outcomes.LockNotHeld):
@@ -114,7 +122,7 @@ class LeaseHandlers:
         return json_response(self._grant_fields(context.name, outcome))
 
     async def release(self, context: RequestContext) -> Response:
-        """DELETE: gives back what the token in the header holds."""
+        """Handle DELETE: release the lease that belongs to the token in the KV-Lock-Token header."""
         token = bodies.token_from_header(context.request.headers)
         await context.read_body(0)
         outcome = await context.service.locks.release(context.name, token_digest(token), context.params.timeout_s)
@@ -125,16 +133,18 @@ class LeaseHandlers:
         return json_response({"name": context.name, self.fence_field: outcome.fence})
 
     async def show(self, context: RequestContext) -> Response:
-        """GET and HEAD: the lease as it stands."""
+        """Handle GET and HEAD: respond with the current holders of the lease, or with 404 if there are none."""
         outcome = await context.service.locks.show(context.name, context.params.timeout_s)
         if not isinstance(outcome, outcomes.LockStatus):
             raise failure_problem(outcome, "read")
         if not outcome.holders:
-            raise Problem("not-held", "Nobody holds it now.", outcome="none", fence=outcome.fence)
+            raise Problem(
+                "not-held", "Not held: the lock or election has no holder.", outcome="none", fence=outcome.fence
+            )
         return json_response(self.describe(outcome))
 
     async def list_held(self, context: RequestContext) -> Response:
-        """GET and HEAD of all."""
+        """Handle GET /v1/locks: respond with one page of the held locks that the caller may see."""
         params = context.params
 
         async def fetch(prefix: bytes, limit: int) -> Page[outcomes.LockStatus]:
@@ -157,6 +167,7 @@ class LeaseHandlers:
     async def _acquire_and_measure(
         self, context: RequestContext, lock_request: LockRequest, wait_s: float, client: WaitingClient
     ) -> outcomes.AcquireOutcome:
+        """Try to acquire a lock. If the request may wait, count it as a waiter and record how long it waited."""
         timeout_s = context.params.timeout_s
         now_s = asyncio.get_running_loop().time
         if not wait_s:
@@ -173,13 +184,13 @@ class LeaseHandlers:
 
 
 def _lock_held_problem(outcome: outcomes.LockBusy, permits: int) -> Problem:
-    """Others hold what was asked for."""
+    """Build the 409 response for a lock that another client holds."""
     held = lock_held(outcome.owner, outcome.permits, permits, outcome.retry_after_s)
     retry_after_s = held.fields["retry_after"]
     return Problem(
         "lock-held",
-        f"{held.detail} Retry-After says when the first lease may be over if nobody renews it. Ask again, or with a "
-        "`wait` to be given it in your turn.",
+        f"{held.detail} Retry-After gives the seconds until the first lease expires unless it is renewed. Retry then, "
+        "or set `wait` to queue for the lock.",
         headers=f"Retry-After: {retry_after_s}\r\n",
         holder=outcome.owner,
         permits=outcome.permits,
@@ -188,15 +199,18 @@ def _lock_held_problem(outcome: outcomes.LockBusy, permits: int) -> Problem:
 
 
 def _unknown_grant_advice(ttl_ms: int) -> str:
-    """For whoever may or may not have been granted a lock."""
+    """Return the advice for a client whose request to acquire a lock has an unknown outcome."""
     return (
-        "The lock may have been granted, now or later. Nobody was told the token, so a grant that was made frees "
-        f"itself once its lease of {duration_text(ttl_ms / 1000)} has been watched to its end. Asking again is safe."
+        "The lock may have been granted, or may still be. No client received the token, so such a grant is released "
+        f"when its lease of {duration_text(ttl_ms / 1000)} expires. It is safe to retry."
     )
 
 
 def _lease_fields(holder: outcomes.HolderStatus) -> JsonObject:
-    """How long it lasts; `expires_in` in whole tenths, rounded down, null where the node that watches was not heard."""
+    """Return the JSON fields `lease` and `expires_in` for one holder of a lock.
+
+    `expires_in` is rounded down to tenths of a second. It is null if the lock manager did not reply.
+    """
     left_s = None if holder.left_s is None else int(holder.left_s * 10) / 10
     return {"lease": duration_text(holder.ttl_ms / 1000), "expires_in": left_s}
 
@@ -212,7 +226,10 @@ def _describe_lock(lock: outcomes.LockStatus) -> JsonObject:
 
 
 def _describe_lock_in_detail(now_ms: int, lock: outcomes.LockStatus) -> JsonObject:
-    """With who waits, and for how long all that has lasted: a fence is the time of its grant, or later."""
+    """Describe a lock together with its waiters, and say how long each client has held it or waited.
+
+    `held_for` is computed from the fencing token, which is the Unix time of the grant in milliseconds, or higher.
+    """
 
     def seconds_since(then_ms: int) -> float:
         return round(max(0, now_ms - then_ms) / 1000, 1)
@@ -229,12 +246,12 @@ def _describe_lock_in_detail(now_ms: int, lock: outcomes.LockStatus) -> JsonObje
 LOCKS = LeaseHandlers(bodies.parse_acquire, "owner", "fence", _describe_lock)
 
 
-# -- elections of one leader at a time ---------------------------------------------------------------------------------
+# -- leader elections --------------------------------------------------------------------------------------------------
 
 
 def _describe_leader(lock: outcomes.LockStatus) -> JsonObject:
     if lock.permits > 1:
-        detail = f"The lock of this name is held with {lock.permits} permits, so nobody leads by it."
+        detail = f"No leader: this name is in use as a semaphore with {lock.permits} permits, not as an election."
         raise Problem("not-held", detail, outcome="none", permits=lock.permits)
     leader = lock.holders[0]
     fields = {**_lease_fields(leader), "candidates": lock.waiters}
@@ -244,11 +261,11 @@ def _describe_leader(lock: outcomes.LockStatus) -> JsonObject:
 ELECTIONS = LeaseHandlers(bodies.parse_campaign, "leader", "term", _describe_leader)
 
 
-# -- votes: of several proposals one wins, once and for ever, and everyone is told the same ----------------------------
+# -- votes, in which exactly one proposal wins permanently -------------------------------------------------------------
 
 
 async def propose_in_vote(context: RequestContext) -> Response:
-    """POST: 201 where this proposal decided the vote, 200 where it was decided before."""
+    """Handle POST of a vote: respond with 201 if this proposal won, and with 200 if the vote was already decided."""
     proposal = await context.read_json(bodies.VOTE_BODY_BYTES_MAX, bodies.parse_proposal)
     outcome = await context.service.locks.propose(context.name, proposal, context.params.timeout_s)
     if not isinstance(outcome, VoteOutcome):
@@ -257,10 +274,12 @@ async def propose_in_vote(context: RequestContext) -> Response:
 
 
 async def show_vote(context: RequestContext) -> Response:
-    """GET and HEAD."""
+    """Handle GET and HEAD of a vote: respond with the decision, or with 404 if there is none yet."""
     outcome = await context.service.locks.decision(context.name, context.params.timeout_s)
     if outcome is None:
-        raise Problem("not-found", "The vote is not decided yet: nobody has proposed anything.", outcome="none")
+        raise Problem(
+            "not-found", "Not found: the vote is not decided yet, because it has no proposal.", outcome="none"
+        )
     if not isinstance(outcome, VoteDecision):
         raise failure_problem(outcome, "read")
     return json_response(_describe_decision(context.name, outcome))

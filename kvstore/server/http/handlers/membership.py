@@ -1,6 +1,7 @@
-"""Changes of the members, below /v1/cluster: staged, looked at, committed, turned back. See docs/change-a-cluster.md.
+"""Handles membership changes under /v1/cluster: stage, plan, commit, abort and recover.
 
-Only the form of what is asked is judged here; whether it makes sense for the cluster is cluster/rebalancing/'s to say.
+This module validates only the form of a request. cluster/rebalancing/ decides whether the change is possible. See
+docs/change-a-cluster.md.
 """
 
 from __future__ import annotations
@@ -20,78 +21,105 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.response import Problem, Response, json_response
 
 BODY_BYTES_MAX = 4_096
-"""A name and an address fit, however they are escaped."""
+"""The size limit of a request body. A node name and an address fit, even if every character is escaped."""
 
 T = TypeVar("T")
 
 
 class EmptyBody(Struct, forbid_unknown_fields=True):
-    """One that says nothing may be left out."""
+    """A JSON body without fields, and the base class of the other bodies. An absent body is treated as `{}`."""
 
 
 class JoinBody(EmptyBody):
+    """The body of POST /v1/cluster/join."""
+
     name: str
 
     def step(self) -> steps.MembershipStep:
+        """Return the step that adds the node. Raises BadRequest."""
         return steps.Join(_parse_field("name", self.name, parse_name))
 
 
 class LeaveBody(EmptyBody):
+    """The body of POST /v1/cluster/leave."""
+
     name: str
 
     def step(self) -> steps.MembershipStep:
+        """Return the step that removes the member. Raises BadRequest."""
         return steps.Leave(_parse_field("name", self.name, parse_name))
 
 
 class ReplaceBody(EmptyBody):
+    """The body of POST /v1/cluster/replace."""
+
     old: str
     new: str
 
     def step(self) -> steps.MembershipStep:
+        """Return the step that replaces the old member with the new node. Raises BadRequest."""
         return steps.Replace(_parse_field("old", self.old, parse_name), _parse_field("new", self.new, parse_name))
 
 
 class AddressBody(EmptyBody):
+    """The body of POST /v1/cluster/address."""
+
     name: str
     address: str
 
     def step(self) -> steps.MembershipStep:
+        """Return the step that changes the member's peer address. Raises BadRequest."""
         name = _parse_field("name", self.name, parse_name)
         address = _parse_field("address", self.address, parse_address)
         if address.is_wildcard:
-            raise bad("address", f"{address} is one to listen on; write where the other members reach {name}")
+            raise bad(
+                "address", f"{address} is a wildcard address; give the address at which other members reach {name}"
+            )
         return steps.SetAddress(name, address.host, address.port)
 
 
 class ZoneBody(EmptyBody):
+    """The body of POST /v1/cluster/zone."""
+
     name: str
     zone: str
 
     def step(self) -> steps.MembershipStep:
+        """Return the step that changes the member's zone. Raises BadRequest."""
         return steps.SetZone(
             _parse_field("name", self.name, parse_name), self.zone and _parse_field("zone", self.zone, parse_name)
         )
 
 
 class ReplicasBody(EmptyBody):
+    """The body of POST /v1/cluster/replicas."""
+
     replicas: int
 
     def step(self) -> steps.MembershipStep:
+        """Return the step that changes the number of replicas. Raises BadRequest."""
         if not 1 <= self.replicas <= REPLICAS_MAX:
-            raise bad("replicas", f"it must be a whole number from 1 to {REPLICAS_MAX}")
+            raise bad("replicas", f"the number of replicas must be from 1 to {REPLICAS_MAX}")
         return steps.SetReplicas(self.replicas)
 
 
 class BalanceBody(EmptyBody):
+    """The body of POST /v1/cluster/balance, which has no fields."""
+
     def step(self) -> steps.MembershipStep:
+        """Return the step that spreads the partitions evenly over the members."""
         return steps.Balance()
 
 
 class CommitBody(EmptyBody):
+    """The body of POST /v1/cluster/commit."""
+
     plan_id: str | UnsetType = UNSET
 
 
 class RecoverBody(EmptyBody):
+    """The body of POST /v1/cluster/recover."""
+
     accept_data_loss: bool = False
     loss_id: str | UnsetType = UNSET
 
@@ -106,11 +134,11 @@ STEPS: Mapping[str, type[_StepBody]] = {
     "replicas": ReplicasBody,
     "balance": BalanceBody,
 }
-"""By the last part of their paths."""
+"""The body type of each route that stages a step, by the last segment of the route's path."""
 
 
 async def stage(body_type: type[_StepBody], context: RequestContext) -> Response:
-    """POST of one of the STEPS."""
+    """Stage one step of a membership change, and respond with the plan for all staged steps."""
     body = await _read_body(context, body_type)
     step = body.step()
     context.audit_entries = [{"step": str(step)}]
@@ -118,29 +146,29 @@ async def stage(body_type: type[_StepBody], context: RequestContext) -> Response
 
 
 async def plan(context: RequestContext) -> Response:
-    """GET /v1/cluster/plan."""
+    """Handle GET /v1/cluster/plan: respond with what the staged steps would do."""
     return await _respond(context.service.backend.admin.plan(), is_read=True)
 
 
 async def commit(context: RequestContext) -> Response:
-    """POST /v1/cluster/commit: answered once the change has begun."""
+    """Handle POST /v1/cluster/commit: start the staged change, and respond as soon as it has started."""
     body = await _read_body(context, CommitBody)
     return await _respond(context.service.backend.admin.commit(_optional_id("plan_id", body.plan_id)))
 
 
 async def progress(context: RequestContext) -> Response:
-    """GET /v1/cluster/progress."""
+    """Handle GET /v1/cluster/progress: respond with the state of the current or the last membership change."""
     return await _respond(context.service.backend.admin.progress(), is_read=True)
 
 
 async def abort(context: RequestContext) -> Response:
-    """POST /v1/cluster/abort."""
+    """Handle POST /v1/cluster/abort: discard the staged steps, or roll back the running change."""
     await _read_body(context, EmptyBody)
     return await _respond(context.service.backend.admin.abort())
 
 
 async def recover(context: RequestContext) -> Response:
-    """POST /v1/cluster/recover: only looks, unless the loss is accepted."""
+    """Handle POST /v1/cluster/recover. Without `accept_data_loss`, only report which data would be lost."""
     body = await _read_body(context, RecoverBody)
     work = context.service.backend.admin.recover(body.accept_data_loss, _optional_id("loss_id", body.loss_id))
     return await _respond(work, is_read=not body.accept_data_loss)
@@ -152,7 +180,7 @@ async def _read_body(context: RequestContext, body_type: type[T]) -> T:
             require_json(context.request.headers)
         return decode_strictly(body or b"{}", body_type)
 
-    context.has_waited = True  # for other members, or for a node to call
+    context.has_waited = True  # it waits for other nodes, so its latency says nothing about this node's load
     return await context.read_json(BODY_BYTES_MAX, parse)
 
 
@@ -160,17 +188,21 @@ def _parse_field(field: str, text: str, parse: Callable[[str], T]) -> T:
     try:
         return parse(text)
     except ValueError as error:
-        raise bad(field, f"{text!a:.80} can't be used; it must be {error}") from None
+        raise bad(field, f"{text!a:.80} is not valid; it must be {error}") from None
 
 
 def _optional_id(field: str, value: str | UnsetType) -> str | None:
-    """An empty one is a script's variable that was never set, and must not pass for "whichever"."""
+    """Return the `plan_id` or `loss_id` of a request, or None if the field is absent.
+
+    An empty id is rejected. It usually comes from an unset variable in a script, and must not mean "any plan".
+    """
     if value == "":
-        raise bad(field, "it is empty; write the `id` that was shown, or leave it out")
+        raise bad(field, "the field is empty; give the `id` from the earlier response, or omit the field")
     return None if value is UNSET else value
 
 
 async def _respond(work: Awaitable[Struct], *, is_read: bool = False) -> Response:
+    """Await a membership operation, and return its result as JSON. Raises Problem if the operation fails."""
     try:
         return json_response(await work)
     except ChangeRefused as error:
@@ -179,5 +211,5 @@ async def _respond(work: Awaitable[Struct], *, is_read: bool = False) -> Respons
         raise Problem("quorum-unavailable", str(error)) from None
     except ChangeUnknown as error:
         if is_read:
-            raise Problem("timeout", "Too few members answered in time. Asking again is safe.") from None
+            raise Problem("timeout", "Timeout: too few members replied in time. It is safe to retry.") from None
         raise Problem("outcome-unknown", str(error), outcome="unknown") from None

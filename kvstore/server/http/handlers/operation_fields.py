@@ -1,4 +1,4 @@
-"""Module."""
+"""Parses the JSON fields that operations in batches and in transactions have in common."""
 
 from __future__ import annotations
 
@@ -19,40 +19,40 @@ from kvstore.server.http.parsing.conditions import IF_ABSENT, parse_fence, parse
 
 
 def parse_value(text: str | UnsetType, encoded: str | UnsetType, value_bytes_max: int) -> bytes:
-    """The value that one of the two fields has. This and the next three raise BadRequest."""
+    """Return the bytes given in the field `value` or `value_base64`. Raises BadRequest unless exactly one is set."""
     if (text is UNSET) == (encoded is UNSET):
-        raise bad("value", "a put has either value, a text, or value_base64")
+        raise bad("value", "give exactly one of the fields value (for text) and value_base64 (for binary data)")
     try:
         value = (
             b64decode(encoded, validate=True) if encoded is not UNSET else text.encode() if text is not UNSET else b""
         )
     except ValueError:
-        raise bad("value_base64", "it is no base64 (RFC 4648, with padding)") from None
+        raise bad("value_base64", "the field must contain base64 (RFC 4648, with padding)") from None
     validation.value_size(len(value), value_bytes_max)
     return value
 
 
 def parse_condition(operation: BatchOperation) -> Condition:
-    """What its `if_match` or `create` asks."""
+    """Return the write condition given by the field `if_match` or `create` of an operation. Raises BadRequest."""
     if operation.if_match is UNSET:
         return IF_ABSENT if operation.create is True else ALWAYS
     if operation.create is True:
-        raise bad("create", "not together with if_match: a write has one condition")
+        raise bad("create", "a write can have only one condition, so create cannot be combined with if_match")
     try:
         return parse_if_match(operation.if_match)
     except ValueError as error:
-        raise bad("if_match", f"{error}; send the one that was read, or *") from None
+        raise bad("if_match", f"{error}; send the version that a read returned, or * for any version") from None
 
 
 def parse_fence_field(operation: BatchOperation, level: Level) -> FencingToken | None:
-    """Its fence, if it has one."""
+    """Return the fencing token of an operation, or None if the operation has none. Raises BadRequest."""
     if operation.fence is UNSET:
         return None
     return parse_fence(operation.fence, level, is_read=operation.op == "get")
 
 
 def reject_fields(operation: BatchOperation, names: tuple[str, ...]) -> None:
-    """Those that mean nothing for it."""
+    """Raise BadRequest if the operation sets one of the named fields, which do not apply to its type."""
     for name in names:
         if getattr(operation, name) is not UNSET:
-            raise bad(name, f"a {operation.op} does not take it")
+            raise bad(name, f"this field is not allowed in a {operation.op} operation")

@@ -1,7 +1,8 @@
-"""All keys below a prefix: GET /v1/count and DELETE /v1/kv. Neither happens at one moment.
+"""Handles GET /v1/count and DELETE /v1/kv, which count or delete all keys that start with a prefix.
 
-Each goes page by page until it is through, has come to its `limit`, or has used half of its time. Then `next` says
-where to go on: so no request runs long, and a client can show how far it is.
+Neither request is atomic. Each one goes through the keys page by page until it reaches the end, reaches its `limit`, or
+has used half of its timeout. The field `next` in the response then says where to continue. So no request runs for long,
+and a client can show its progress.
 """
 
 from __future__ import annotations
@@ -21,20 +22,21 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.response import Problem, Response, batch_receipt, json_response
 
 TIMEOUT_FRACTION = 0.5
+"""No further page is started after this fraction of the timeout, so that the last page can finish in time."""
 DELETED_BYTES_MAX = 64 << 20
-"""The bytes of values that a delete takes from one page. Replicas load each of them, which takes time."""
+"""The total size of the values that a prefix delete removes per page. Replicas load each value, which takes time."""
 
 
 async def count(context: RequestContext) -> Response:
-    """GET and HEAD."""
+    """Count the keys that start with the requested prefix."""
     scan = _PrefixScan(context)
     return scan.response(count=sum([len(keys) async for keys in scan.pages()]))
 
 
 async def delete(context: RequestContext) -> Response:
-    """DELETE."""
+    """Delete the keys that start with the requested prefix."""
     if not context.params.prefix and not context.params.all:
-        raise bad("prefix", "it is empty, and nothing was deleted; add all=true if every key is meant")
+        raise bad("prefix", "the prefix is empty, so nothing was deleted; to delete every key, add all=true")
     reject_conditions(context.request.headers)
     await context.read_body(0)
     scan = _PrefixScan(context)
@@ -53,17 +55,23 @@ async def delete(context: RequestContext) -> Response:
     except Problem as problem:
         if not deleted:
             raise
-        detail = f"{deleted:,} keys are deleted, and others may be left ({problem.code}). Send the same again."
+        detail = (
+            f"Prefix delete interrupted ({problem.code}): {deleted:,} keys were deleted, and others may remain. "
+            "Send the same request again."
+        )
         raise Problem("outcome-unknown", detail, outcome="unknown", deleted=deleted) from None
     return scan.response(deleted=deleted)
 
 
 class _PrefixScan:
+    """Goes through the keys under a request's prefix, and remembers where the next request must continue."""
+
     def __init__(self, context: RequestContext) -> None:
         self._context = context
         self._after: bytes | None = context.params.after.encode()
 
     async def pages(self, bytes_max: int | None = None) -> AsyncIterator[list[str]]:
+        """Yield the keys page by page. `bytes_max` limits the total size of the values in one page."""
         context = self._context
         params = self._context.params
         now_s = asyncio.get_running_loop().time
@@ -77,7 +85,7 @@ class _PrefixScan:
             yield [key.decode() for key in keys]
             if params.limit or now_s() > context.started_s + TIMEOUT_FRACTION * params.timeout_s:
                 break
-            context.has_waited = True  # what it takes is no sign of overload
+            context.has_waited = True  # a scan of several pages is slow without the node being overloaded
 
     def response(self, **counts: int) -> Response:
         continuation = {} if self._after is None else {"next": self._after.decode()}

@@ -1,4 +1,4 @@
-"""Each replica's own answer, side by side: /v1/replicas. Looking repairs nothing."""
+"""Handles /v1/replicas, which shows what each replica stores for a key. These requests never repair a replica."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from kvstore.storage.ballot import version_text
 from kvstore.storage.record import is_intent
 
 SHOWN_BYTES_MAX = 64 * 1024
-"""Of each replica's value: more than people read. Its digest is of all of it."""
+"""How much of each replica's value is returned: more than a person reads. The SHA-256 covers the whole value."""
 
 
 async def list_compared(context: RequestContext) -> Response:
-    """GET /v1/replicas."""
+    """Handle GET /v1/replicas: compare the replicas of one page of keys."""
     copies = _inspector(context)
     params = context.params
     after = context.params.after.encode()
@@ -41,7 +41,10 @@ async def list_compared(context: RequestContext) -> Response:
 
 
 async def show_values(context: RequestContext) -> Response:
-    """GET /v1/replicas/values. The key is a parameter, for browsers can't send `..` in a path."""
+    """Handle GET /v1/replicas/values: respond with each replica's value for one key.
+
+    The key is a query parameter, because browsers cannot send `..` in a path.
+    """
     copies = _inspector(context)
     left_s = await context.service.budget.reserve_key(context, context.params.key)
     return json_response(_describe_key(await copies.inspect_key(context.params.key, left_s)))
@@ -49,8 +52,8 @@ async def show_values(context: RequestContext) -> Response:
 
 def _inspector(context: RequestContext) -> ReplicaInspector:
     if not context.service.view.topology.epoch:
-        raise Problem("quorum-unavailable", "This node is no member of a cluster, and knows no replicas. Ask a member.")
-    context.has_waited = True  # for the slowest replica, which says nothing of this node's load
+        raise Problem("quorum-unavailable", "Not a cluster member: this node has no replicas to show. Use a member.")
+    context.has_waited = True  # it waits for the slowest replica, which says nothing about this node's load
     return context.service.backend.copies
 
 
@@ -80,7 +83,7 @@ def _describe_replica(copy: ReplicaCopy) -> dict[str, Any]:
 
 
 def _value_preview(value: bytes) -> dict[str, str]:
-    """Text stays text where the cut falls into a character."""
+    """Return the start of a value as JSON fields. Text is returned as text even if the limit splits a character."""
     shown = value[:SHOWN_BYTES_MAX]
     try:
         return {"value": getincrementaldecoder("utf-8")().decode(shown, final=len(shown) == len(value))}

@@ -1,4 +1,4 @@
-"""/v1/snapshots and /v1/restore: what `kvstore backup` and `kvstore restore` ask."""
+"""Handles /v1/snapshots and /v1/restore, the routes that `kvstore backup` and `kvstore restore` use."""
 
 from __future__ import annotations
 
@@ -26,31 +26,34 @@ from kvstore.server.http.responses.response import Problem, Response, json_respo
 from kvstore.storage.record import Record
 
 SMALL_BODY_BYTES_MAX = 4 * KEY_BYTES_MAX
+"""The size limit of a request body that contains at most one key in base64."""
 BACKED_UP_REGISTERS = (
     (Right.LOCK, "locks and votes", (LOCKS, VOTES, RESTORE_KEY)),
     (Right.ADMIN, "tokens", (TOKENS_KEY,)),
 )
-"""Those that are worth keeping, and who may see them."""
+"""The internal keys that a backup includes, as (required permission, description, key prefixes)."""
 
 
 class SnapshotPageBody(Struct, forbid_unknown_fields=True):
+    """The body of POST /v1/snapshots/{name}."""
+
     after: Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)] = b""
 
 
 async def take(context: RequestContext) -> Response:
-    """POST /v1/snapshots."""
+    """Handle POST /v1/snapshots: take a snapshot of the whole cluster."""
     await context.read_body(SMALL_BODY_BYTES_MAX)
     with _snapshot_errors():
         return json_response(await context.service.backend.snapshots.take(), 201)
 
 
 async def read(context: RequestContext) -> Response:
-    """POST of one: its next page."""
+    """Handle POST /v1/snapshots/{name}: respond with the next page of the snapshot, and say what the page omits."""
     cursor = await context.read_json(SMALL_BODY_BYTES_MAX, lambda body: decode_strictly(body, SnapshotPageBody))
     context.has_waited = True
     with _snapshot_errors():
         page, absent = await context.service.backend.snapshots.page(context.name, cursor.after)
-    omitted = [f"weak writes that only {name} had, which did not take part" for name in absent]
+    omitted = [f"weak writes stored only on {name}, which did not take part in the snapshot" for name in absent]
     if (mark := page.records.get(RESTORE_KEY)) and not RestoreMarker.decode(mark.value).is_done:
         omitted.append("the keys that an unfinished restore had not written yet")
     permitted: tuple[bytes, ...] = ()
@@ -58,7 +61,7 @@ async def read(context: RequestContext) -> Response:
         if context.caller.rights.allow(right, b""):
             permitted += prefixes
         elif any(key.startswith(prefixes) for key in page.records):
-            omitted.append(f"{description}, for which its token needs `--allow {right}`")
+            omitted.append(f"{description}, for which the access token needs `--allow {right}`")
     entries = [
         SnapshotEntry.from_record(key, record)
         for key, record in page.records.items()
@@ -70,13 +73,14 @@ async def read(context: RequestContext) -> Response:
 
 
 def _is_included(key: bytes, record: Record, registers: tuple[bytes, ...]) -> bool:
+    """Return True if a record belongs in a backup. `registers` has the internal key prefixes the caller may read."""
     if not key.startswith(REGISTER_PREFIX):
         return record.value is not None or record.fences is not None
     return txn_record_of(record).has_open_intents if key.startswith(TXN_RECORD_PREFIX) else key.startswith(registers)
 
 
 async def drop(context: RequestContext) -> Response:
-    """DELETE."""
+    """Handle DELETE /v1/snapshots/{name}: discard the snapshot."""
     await context.read_body(0)
     with _snapshot_errors():
         context.service.backend.snapshots.drop(context.name, is_saved=context.params.saved)
@@ -85,17 +89,22 @@ async def drop(context: RequestContext) -> Response:
 
 @contextmanager
 def _snapshot_errors() -> Iterator[None]:
+    """Convert the exceptions of the snapshot service to error responses."""
     try:
         yield
     except Gone as error:
-        raise Problem("snapshot-gone", f"Too few members have that snapshot ({error}). Take a new one.") from None
+        detail = f"Snapshot gone: too few members still have it ({error}). Take a new snapshot."
+        raise Problem("snapshot-gone", detail) from None
     except TooFew as error:
-        detail = f"A snapshot needs a majority of every key's replicas ({error}). Try again when they are back."
+        detail = (
+            f"Quorum unavailable: a snapshot needs a majority of every key's replicas ({error}). "
+            "Retry when those nodes are back."
+        )
         raise Problem("quorum-unavailable", detail) from None
 
 
 async def restore(context: RequestContext) -> Response:
-    """POST /v1/restore."""
+    """Handle POST /v1/restore: write one part of a backup."""
     backend = context.service.backend
     limit = context.service.value_bytes_max
     part = await context.read_json(BATCH_BYTES_MAX + limit, lambda body: decode_json(body, Part))
@@ -107,9 +116,9 @@ async def restore(context: RequestContext) -> Response:
         if rows:
             await tokens.add_missing(backend.register(TOKENS_KEY), rows, STEP_S)
     except (TooFew, RegisterError) as error:
-        detail = f"The restore can't go on: {error if isinstance(error, TooFew) else 'too few members answer'}."
+        detail = f"Restore interrupted: {error if isinstance(error, TooFew) else 'too few members replied'}."
         if part.entries or part.is_last:
-            raise Problem("outcome-unknown", f"{detail} To repeat it is safe.", outcome="unknown") from None
+            raise Problem("outcome-unknown", f"{detail} It is safe to run it again.", outcome="unknown") from None
         raise Problem("quorum-unavailable", f"{detail} No key was written.") from None
     except Refusal as error:
         raise Problem("restore-refused", f"{error}. {_effect_of_rejection(part)}.") from None
@@ -117,33 +126,42 @@ async def restore(context: RequestContext) -> Response:
 
 
 async def accept_partial(context: RequestContext) -> Response:
-    """POST /v1/restore/accept-partial: end an unfinished restore, and serve what it has written."""
+    """Handle POST /v1/restore/accept-partial: end an unfinished restore, and serve the data restored so far."""
     await context.read_body(SMALL_BODY_BYTES_MAX)
     context.has_waited = True
     try:
         return json_response({"accepted": await context.service.backend.restoring.accept_partial()})
     except (TooFew, NotChanged):
-        raise Problem("quorum-unavailable", "Too few members are reachable, and nothing was changed.") from None
+        raise Problem(
+            "quorum-unavailable", "Quorum unavailable: too few members are up. Nothing was changed."
+        ) from None
     except RegisterError:
-        detail = "Too few members responded in time. It is safe to repeat the request."
+        detail = "Timeout: too few members replied in time. The restore may have been ended. It is safe to retry."
         raise Problem("outcome-unknown", detail, outcome="unknown") from None
     except Refusal as error:
         raise Problem("restore-refused", f"{error}. Nothing was changed.") from None
 
 
 def _effect_of_rejection(part: Part) -> str:
+    """Return the sentence that tells the client what a rejected part of a restore means for the data."""
     if part.entries or part.is_last:
-        return "Nothing was written this time; what was sent before may be, this part too"
+        return "This request wrote nothing, but earlier requests may have written data, including this part"
     return "Nothing was changed"
 
 
 def _validate_part(part: Part, value_bytes_max: int) -> list[tokens.Token]:
-    """Raises KvstoreError for what no application could have written here; the tokens in it."""
-    if part.is_last and part.entries:  # it may be refused at its very end, which must mean that nothing was written
-        raise validation.bad("entries", "the last part has none; send them in one before it")
+    """Validate one part of a restore, and return the access tokens in it.
+
+    Raises KvstoreError if the part contains anything that an application could not have written to this cluster.
+    """
+    if part.is_last and part.entries:  # the last part can be rejected late, and then must have written nothing
+        raise validation.bad("entries", "the last part of a restore must have no entries; send them in an earlier part")
     largest = max([part.value_bytes, *(len(item.value or b"") for item in part.entries if item.is_user_value)])
     if largest > value_bytes_max:
-        detail = f"The backup has a value of {largest:,} bytes: raise --value-bytes-max. {_effect_of_rejection(part)}."
+        detail = (
+            f"Value too large: the backup has a value of {largest:,} bytes. {_effect_of_rejection(part)}. "
+            "Start the nodes with a higher --value-bytes-max."
+        )
         raise Problem("too-large", detail, limit=value_bytes_max)
     for entry in part.entries:
         validation.key(entry.key.removeprefix(REGISTER_PREFIX))
@@ -154,4 +172,4 @@ def _validate_part(part: Part, value_bytes_max: int) -> list[tokens.Token]:
     try:
         return tokens.decode(next((item.value for item in part.entries if item.key == TOKENS_KEY), None))
     except MsgspecError as error:
-        raise validation.bad("entries", f"the table of tokens is none: {error}") from None
+        raise validation.bad("entries", f"the token table in the backup is corrupt: {error}") from None

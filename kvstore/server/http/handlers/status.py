@@ -1,4 +1,7 @@
-"""Pages about the node and its cluster: /livez, /readyz and /metrics for what runs it, /v1/cluster, and /v1/repair."""
+"""Handles the routes that report on a node and its cluster, and the route for a manual repair.
+
+These are /livez, /readyz, /metrics, /v1/stats, /v1/repair, and the read-only routes about placement under /v1/cluster.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,12 @@ from kvstore.storage.keyspace import partition_of
 
 
 async def live(context: RequestContext) -> Response:
-    """GET /livez: it answers, so it lives."""
+    """Handle GET /livez, which always succeeds: a node that can respond is alive."""
     return _health_response("live", ())
 
 
 async def ready(context: RequestContext) -> Response:
-    """GET /readyz: 503 with reasons while requests had better go elsewhere."""
+    """Handle GET /readyz: respond with 503 and the reasons if clients should use another node."""
     service = context.service
     access = context.service.access
     draining = ("the node is stopping",) if service.overload.waiters.is_stopping else ()
@@ -31,13 +34,13 @@ async def ready(context: RequestContext) -> Response:
 
 
 async def metrics(context: RequestContext) -> Response:
-    """GET /metrics."""
+    """Handle GET /metrics: respond with the node's metrics in the Prometheus text format."""
     headers = f"Content-Type: {CONTENT_TYPE}\r\nCache-Control: no-store\r\n"
     return Response(200, headers, context.service.metrics.exposition())
 
 
 async def overview(context: RequestContext) -> Response:
-    """GET /v1/cluster."""
+    """Handle GET /v1/cluster: respond with the members and the partition placement as this node knows them."""
     view = context.service.view
     return json_response(
         {
@@ -62,12 +65,12 @@ async def overview(context: RequestContext) -> Response:
 
 
 async def stats(context: RequestContext) -> Response:
-    """GET /v1/stats."""
+    """Handle GET /v1/stats: respond with the recent request rates and latencies of every member."""
     return json_response(asdict(await context.service.backend.stats()))
 
 
 async def preference_lists(context: RequestContext) -> Response:
-    """GET /v1/cluster/homes: who holds each partition, and to whom it is on its way."""
+    """Handle GET /v1/cluster/homes: list the replicas of each partition, and the nodes that it is moving to."""
     topology = context.service.view.topology
     partitions = [
         {"replicas": [*map(topology.name_of, holding)], "arriving": topology.names(set(all_replicas) - set(holding))}
@@ -77,13 +80,13 @@ async def preference_lists(context: RequestContext) -> Response:
 
 
 async def placement(context: RequestContext) -> Response:
-    """GET /v1/cluster/partitions: the replica set of a key, and with versions=true what each replica holds."""
+    """Handle GET /v1/cluster/partitions: list a key's replicas, and with versions=true the version on each one."""
     view = context.service.view
     params = context.params
     if not view.topology.epoch:
-        raise Problem("quorum-unavailable", "This node is no member of a cluster, and knows no replicas. Ask a member.")
+        raise Problem("quorum-unavailable", "Not a cluster member: this node has no replicas to show. Use a member.")
     versions = await context.service.backend.versions(params.key, params.timeout_s) if params.versions else None
-    topology = view.topology  # as it is after the wait, like the members
+    topology = view.topology  # read after the await, so that it matches view.members
     partition = partition_of(params.key, topology.partitions)
     return json_response(
         {
@@ -109,17 +112,17 @@ def _describe_replica(
 
 
 async def repair(context: RequestContext) -> Response:
-    """POST /v1/repair: what nodes do by themselves, done by hand."""
+    """Handle POST /v1/repair: run anti-entropy for one partition now, instead of waiting for the background run."""
     params = context.params
     topology = context.service.view.topology
     if params.partition > (last := topology.partitions - 1):
-        detail = f"Parameter 'partition': there is none of that number; they go from 0 to {last}."
+        detail = f"Invalid parameter 'partition': partitions are numbered from 0 to {last}."
         raise Problem("bad-parameter", detail, parameter="partition", limit=last)
     report = await context.service.backend.repair(params.partition, params.timeout_s)
     if isinstance(report, str):
-        detail = f"The partition's replicas were not compared: {report}. Nothing is lost by that; try again later."
+        detail = f"Repair failed: the replicas were not compared ({report}). No data was lost. Try again later."
         raise Problem("quorum-unavailable", detail, outcome="none")
-    members = (*topology.members, *context.service.view.topology.members)  # they may have changed meanwhile
+    members = (*topology.members, *context.service.view.topology.members)  # the members before and after
     names = {member.node_id: member.name for member in members}
     fields = {"partition": params.partition, "node": names[report.node_id]} | asdict(report)
     del fields["node_id"]

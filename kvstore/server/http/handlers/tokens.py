@@ -1,4 +1,7 @@
-"""/v1/tokens and /v1/whoami. They work at an open node, too: tokens are handed out before it closes."""
+"""Handles /v1/tokens and /v1/whoami, which manage access tokens.
+
+These routes also work while authentication is off, so that tokens can be handed out before it is turned on.
+"""
 
 from __future__ import annotations
 
@@ -25,20 +28,22 @@ from kvstore.server.http.responses.response import Failure, Problem, Response, f
 
 BODY_BYTES_MAX = 16_384
 GRANTS_MAX = 32
-"""A listing asks for each prefix by itself."""
-CREATE_UNKNOWN = "The token may have been made, but nobody was told it: revoke its name, and make it anew."
-REVOKE_UNKNOWN = "It may still be valid: revoke it again, until that succeeds or there is none."
+"""The number of permissions that one token may have. A listing sends a separate request for each permitted prefix."""
+CREATE_UNKNOWN = "The token may have been created, but its secret was not returned. Revoke it and create it again."
+REVOKE_UNKNOWN = "The token may still be valid. Revoke it again until that succeeds or the token is not found."
 _NAME = re.compile("[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 
 
 class NewTokenBody(Struct, forbid_unknown_fields=True):
+    """The body of POST /v1/tokens."""
+
     name: str
     allow: Annotated[tuple[str, ...], Meta(max_length=GRANTS_MAX)] = ()
     expires: str | None = None
 
 
 async def create(context: RequestContext) -> Response:
-    """POST: the only answer that has the token itself."""
+    """Handle POST /v1/tokens: create a token. This is the only response that ever contains the token's secret."""
     new = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, NewTokenBody))
     name = _validate_name(new.name)
     caller = context.caller
@@ -62,7 +67,7 @@ async def create(context: RequestContext) -> Response:
 
 
 async def list_all(context: RequestContext) -> Response:
-    """GET and HEAD: those that who asks could have made."""
+    """Handle GET /v1/tokens: list the tokens that the caller has permission to create."""
     with _token_table(context, "read") as register:
         rows = sorted(tokens.decode(await register.read(context.params.timeout_s)), key=lambda row: row.name)
     now_ms = context.service.wall_ms()
@@ -76,7 +81,7 @@ async def list_all(context: RequestContext) -> Response:
 
 
 async def revoke(context: RequestContext) -> Response:
-    """DELETE. The node that answers refuses the token from then on."""
+    """Handle DELETE /v1/tokens/{name}: revoke a token. This node rejects the token as soon as it has responded."""
     name = _validate_name(context.name)
     service = context.service
     await context.read_body(0)
@@ -87,14 +92,14 @@ async def revoke(context: RequestContext) -> Response:
             context.params.timeout_s,
         )
     if revoked is None:
-        raise Problem("not-found", "No token has that name, among those that `kvstore token list` shows you.")
+        raise Problem("not-found", "Token not found. Run `kvstore token list` to see the tokens you can manage.")
     if service.access is not None:
         await service.access.keyring.next_reading()
     return json_response(_describe_token(revoked, service.wall_ms()))
 
 
 async def whoami(context: RequestContext) -> Response:
-    """GET and HEAD."""
+    """Handle GET /v1/whoami: respond with the name, permissions and expiry of the caller's token."""
     name, rights, expires_ms = context.caller
     return json_response(
         {"name": name, "allow": [*map(str, rights.grants)], "expires_at": expires_ms and rfc3339(expires_ms)}
@@ -102,28 +107,39 @@ async def whoami(context: RequestContext) -> Response:
 
 
 def _first_unmanaged_grant(caller: Caller, grants: tuple[Grant, ...]) -> Grant | None:
-    """The first that is not his to give or take. A token without any, such as a monitor's, is the whole cluster's."""
+    """Return the first permission that the caller may not grant or revoke, or None if there is no such permission.
+
+    Managing a token without permissions, such as one for monitoring, requires `admin` for all keys.
+    """
     return next((grant for grant in grants or (Grant(Right.ADMIN, ""),) if not caller.rights.administer(grant)), None)
 
 
 def _validate_name(name: str) -> str:
-    """A wrong one is not repeated: it may be the token itself."""
+    """Return the name of a token if it is valid. The error omits the name, which could be a secret sent by mistake."""
     if name == tokens.ROOT:
-        raise bad("name", "root is the token of --root-token-file; to change it, replace that file on every node")
+        raise bad(
+            "name", "root is reserved for the token in --root-token-file; to change it, replace that file on every node"
+        )
     if not _NAME.fullmatch(name):
-        raise bad("name", "a token's name is 1 to 63 of letters, digits and . _ @ -, beginning with a letter or digit")
+        raise bad("name", "a token name has 1 to 63 letters, digits or . _ @ -, and starts with a letter or digit")
     return name
 
 
 def _lifetime_ms(text: str) -> int:
     lifetime_ms = duration_ms("expires", text)
     if not 0 < lifetime_ms <= TTL_S_MAX * 1000:
-        raise bad("expires", "it must be above 0 and ten years at most; leave it out for a token that never expires")
+        raise bad(
+            "expires", "the lifetime must be above 0 and at most ten years; omit it for a token that never expires"
+        )
     return lifetime_ms
 
 
 @contextmanager
 def _token_table(context: RequestContext, verb: str, advice: str = "") -> Iterator[Register]:
+    """Yield the register that stores the tokens, and convert its errors to error responses.
+
+    `verb` is "read" or "changed". `advice` tells the client what to do after an unknown outcome.
+    """
     try:
         yield context.service.backend.register(TOKENS_KEY)
     except RegisterError as error:

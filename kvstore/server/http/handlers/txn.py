@@ -1,4 +1,7 @@
-"""POST /v1/txn: compare some keys, then read and change some, all or nothing. How: cluster/transactions/."""
+"""Handles POST /v1/txn, which compares, reads and changes several keys atomically.
+
+This module parses and authorises the request. The transaction protocol is in cluster/transactions/.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ _ALLOWED_FIELDS = {
     "touch": ("ttl",),
     "incr": ("by", "min", "max", "ttl"),
 }
-"""Of each operation, beside its conditions."""
+"""The optional JSON fields of each type of operation, besides `if_match`, `create` and `fence`."""
 _FORBIDDEN_FIELDS = {
     op: tuple(sorted(set().union(*_ALLOWED_FIELDS.values()) - set(own))) for op, own in _ALLOWED_FIELDS.items()
 }
@@ -41,7 +44,7 @@ _FORBIDDEN_FIELDS = {
 
 def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> AtomicOperation:
     if [comparison.version, comparison.exists, comparison.value, comparison.value_base64].count(UNSET) != 3:
-        raise bad("compare", "each has one of version, exists, value and value_base64")
+        raise bad("compare", "a comparison must have exactly one of version, exists, value and value_base64")
     if comparison.exists is not UNSET or comparison.version is None:
         return AtomicOperation(None, IF_EXISTS if comparison.exists is True else IF_ABSENT)
     if comparison.version is UNSET:
@@ -49,7 +52,7 @@ def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> Atomic
     try:
         return AtomicOperation(None, parse_if_match(comparison.version))
     except ValueError as error:
-        raise bad("version", f"{error}; send the one that was read") from None
+        raise bad("version", f"{error}; send the version that a read returned") from None
 
 
 def _parse_operation(operation: TxnOperation, value_bytes_max: int) -> AtomicOperation:
@@ -68,7 +71,7 @@ def _parse_action(
         case "delete":
             return SetAction(None)
         case "touch" if operation.ttl is UNSET:
-            raise bad("ttl", "a touch needs it: a time, or never")
+            raise bad("ttl", "a touch operation requires a ttl, either a duration such as 30s or the word never")
         case "touch":
             return TouchAction()
         case "incr":
@@ -82,7 +85,7 @@ def _parse_action(
 
 
 async def post_txn(context: RequestContext) -> Response:
-    """POST."""
+    """Run a transaction, and respond with one result for each operation. Comparisons have no result."""
     validation.require_strong("transaction", context.params.level, "written")
     reject_conditions(context.request.headers)
     edits, locations = _parse_body(context, await context.read_body(BATCH_BODY_BYTES_MAX))
@@ -98,7 +101,10 @@ async def post_txn(context: RequestContext) -> Response:
 
 
 def _parse_body(context: RequestContext, body: bytes) -> tuple[list[tuple[bytes, AtomicOperation]], list[JsonObject]]:
-    """Return the checked edits and the position of each. Nothing keeps the parsed body, which has the values again."""
+    """Validate and authorise a transaction. Return its elements, and the location of each one for error responses.
+
+    The decoded JSON is not kept after this function returns, because it holds a second copy of all values.
+    """
     txn = decode_strictly(body, TxnBody)
     elements: list[TxnComparison | TxnOperation] = [*txn.compare, *txn.operations]
     validation.operations(len(elements))
@@ -124,6 +130,7 @@ def _parse_body(context: RequestContext, body: bytes) -> tuple[list[tuple[bytes,
 def _parse_element(
     context: RequestContext, element: TxnComparison | TxnOperation, location: JsonObject
 ) -> tuple[bytes, AtomicOperation]:
+    """Convert a comparison or an operation to its key and its internal form. Raises Problem with `location` added."""
     try:
         key = validation.key(element.key.encode())
         if isinstance(element, TxnComparison):

@@ -1,7 +1,8 @@
-"""GET /v1/watch: server-sent events (WHATWG HTML, section 9.2).
+"""Handles GET /v1/watch, which streams changes of keys as server-sent events (WHATWG HTML, section 9.2).
 
-The request is over with the head of its answer. What follows counts neither among the requests under way nor among the
-connections. An event is encoded once for all, and streams are written to in turns, between which others are served.
+For admission control, a watch request ends when its response headers are ready. The stream then counts neither as a
+request in flight nor as a connection. Each event is encoded once for all streams. Streams are flushed in small groups,
+so that other requests are served in between.
 """
 
 from __future__ import annotations
@@ -25,53 +26,59 @@ from kvstore.server.http.responses.response import Problem, Response, overloaded
 from kvstore.storage.ballot import version_text
 
 WATCHERS_MAX = 20_000
+"""The upper limit for the number of open watch streams on one node."""
 CHECK_INTERVAL_S = 0.5
-"""So often each stream's token and reader are looked at."""
+"""How often each stream is checked for a revoked token, a slow client and a due heartbeat."""
 HEARTBEAT_AFTER_CHECKS = 4
-"""After so many without an event it is sent a sign of life."""
+"""A stream gets a heartbeat after this many checks during which nothing was sent."""
 BACKLOG_BYTES_MAX = 1024 * 1024
+"""A stream is reset if its unsent events exceed this size for more than SLOW_CHECKS_MAX checks in a row."""
 BURST_BYTES_MAX = 32 * 1024 * 1024
-"""What may wait for a reader: at more than SLOW_CHECKS_MAX looks in a row, and for a moment."""
+"""A stream is reset at once if its unsent events exceed this size."""
 SLOW_CHECKS_MAX = 2
+"""For how many checks in a row a stream may exceed BACKLOG_BYTES_MAX, so that a short burst does not reset it."""
 CHUNK_BYTES = 64 * 1024
+"""One flush of a stream stops adding events once it has this many bytes."""
 FLUSHES_PER_TICK = 100
+"""How many streams are flushed in one event loop iteration, so that other requests are not starved."""
 CATCH_UP_POLL_S = 0.02
-"""So often it is seen whether who catches up has read."""
+"""How often a stream that is catching up checks whether its client has read the events sent so far."""
 STOPPING = "this node is stopping"
-TOO_SLOW = "events came faster than they were read, and were dropped"
+TOO_SLOW = "events were dropped because the client read them too slowly"
 
 
 class WatchStreams:
-    """All of one node."""
+    """Keeps track of the open watch streams of one node, and schedules their flushes and periodic checks."""
 
     def __init__(self, count_max: int) -> None:
         self._count_max = min(count_max, WATCHERS_MAX)
         self.open: dict[WatchStream, None] = {}
-        self.events = self.resets = 0
+        self.events = 0
+        self.resets = 0
         self._is_stopping = False
         self._checker: asyncio.Task[None] | None = None
         self._due: deque[WatchStream] = deque()
         self._event: Event | None = None
         self._encoded: dict[bool, bytes] = {}
-        """The last event, with its value and without."""
+        """The encodings of the most recent event: with its value (True) and without its value (False)."""
 
     async def serve(self, context: RequestContext) -> Response:
-        """GET and HEAD."""
+        """Handle GET and HEAD of /v1/watch. For GET, open a stream and return it as the response."""
         if context.request.method == "HEAD":
             return Response(200, STREAM_HEADERS, b"")
         if len(self.open) >= self._count_max:
-            raise overloaded(f"{self._count_max:,} watch at this node already, which is all it can take. Ask another.")
+            raise overloaded(f"Too many watches: this node is at its limit of {self._count_max:,}. Use another node.")
         stream = WatchStream(self, context)
         service = context.service
         self.open[stream] = None
-        self._checker = service.tasks.keep_running(self._checker, self._check_streams, "look after watchers")
+        self._checker = service.tasks.keep_running(self._checker, self._check_streams, "check watch streams")
         service.overload.starting_watches += 1
         try:
             if self._is_stopping:
                 raise Blind(STOPPING)
             await stream.begin()
         except Blind as error:
-            detail = f"Nothing can be watched here now: {error}. Ask another node."
+            detail = f"Watch unavailable on this node: {error}. Use another node."
             raise Problem("quorum-unavailable", detail, close=True) from None
         finally:
             service.overload.starting_watches -= 1
@@ -80,13 +87,13 @@ class WatchStreams:
         return stream
 
     def stop(self) -> None:
-        """Sends all watchers elsewhere."""
+        """End all streams and reject new ones, so that the clients reconnect to other nodes."""
         self._is_stopping = True
         for stream in self.open:
             stream.end(STOPPING)
 
     def encode(self, event: Event, values: bool) -> bytes:
-        """As it stands in a stream."""
+        """Return a change as a server-sent event, including the new value if `values` is true."""
         if event is not self._event:
             self._event = event
             self._encoded = {}
@@ -99,7 +106,7 @@ class WatchStreams:
         return self._encoded[values]
 
     def flush_soon(self, stream: WatchStream) -> None:
-        """When it is its turn."""
+        """Queue a stream to be flushed in a later event loop iteration."""
         if not stream.is_due:
             if not self._due:
                 asyncio.get_running_loop().call_soon(self._flush_some)
@@ -122,7 +129,7 @@ class WatchStreams:
 
 
 class WatchStream(Response):
-    """An answer without an end, and the Watcher whose events it bears."""
+    """The endless HTTP response to one watch request. It receives events through the Watcher protocol."""
 
     def __init__(self, streams: WatchStreams, context: RequestContext) -> None:
         super().__init__(200, STREAM_HEADERS + cors_headers(context.request), b"")
@@ -134,16 +141,22 @@ class WatchStream(Response):
         self._is_chunked = context.request.version == HttpVersion11
         self._sees_all = context.caller.name is None
         self.watch: Watch | None = None
-        self.is_due = self._has_sent_headers = self._was_reset = self._resumes = False
+        self.is_due = False
+        self._has_sent_headers = False
+        self._was_reset = False
+        self._resumes = False
         self._backlog: deque[bytes] = deque()
-        self._backlog_bytes = self._idle_checks = self._slow_checks = 0
+        self._backlog_bytes = 0
+        self._idle_checks = 0
+        self._slow_checks = 0
         self._reset_reason: str | None = None
-        """Until he is told of it, events are dropped: he will read anew."""
+        """Set while a reset event is waiting to be sent. Events are dropped meanwhile, as the client must list again.
+        """
         self._end_reason: str | None = None
         self._ended = asyncio.Event()
 
     async def begin(self) -> None:
-        """From now on events are kept for it. Raises Blind."""
+        """Subscribe to the requested prefix and start to queue events. Raises Blind if this node cannot watch."""
         context = self._context
         params = self._context.params
         self._connection.start_stream(lambda: self._streams.flush_soon(self))
@@ -153,11 +166,11 @@ class WatchStream(Response):
         self._enqueue(f"retry: 500\nid: {self.watch.id()}\n\n".encode())
 
     async def write_eof(self) -> None:
-        """See Answer."""
+        """Send the response headers, then stream events until the watch ends. aiohttp calls this method."""
         assert self.watch is not None
         try:
             with track_client(self._connection, waits=True) as client:
-                client.on_disconnect(lambda: self.end("its client has gone"))
+                client.on_disconnect(lambda: self.end("the client disconnected"))
                 framing = "Transfer-Encoding: chunked\r\n" if self._is_chunked else ""
                 self._write(
                     f"HTTP/1.1 200 OK\r\n{self.headers}{framing}Connection: close\r\n{self.common_headers}\r\n".encode()
@@ -176,13 +189,14 @@ class WatchStream(Response):
     async def _until_ended(self, watch: Watch) -> None:
         try:
             await watch.catch_up(self._wait_for_capacity)
-            if self._resumes:  # its next id tells the reader that it has caught up: at the next look
+            if self._resumes:  # send a heartbeat at the next check; its id tells the client that it has caught up
                 self._idle_checks = HEARTBEAT_AFTER_CHECKS - 1
         except Blind as error:
             self.end(str(error))
         await self._ended.wait()
 
     async def _wait_for_capacity(self) -> bool:
+        """Wait until the backlog is small. Return False if the stream has ended or was reset."""
         while self._end_reason is None and not self._was_reset:
             if self._backlog_bytes < CHUNK_BYTES:
                 return True
@@ -192,7 +206,7 @@ class WatchStream(Response):
     # -- Watcher -----------------------------------------------------------------------------------------------------
 
     def tell(self, event: Event) -> None:
-        """See Watcher."""
+        """Queue an event for the client if the client may read the event's key."""
         if self._reset_reason is None and (self._sees_all or self._context.caller.rights.allow(Right.READ, event.key)):
             if self._backlog_bytes > BURST_BYTES_MAX:
                 self.reset(TOO_SLOW)
@@ -201,7 +215,7 @@ class WatchStream(Response):
                 self._enqueue(self._streams.encode(event, self.wants_values))
 
     def reset(self, reason: str) -> None:
-        """See Watcher."""
+        """Drop the queued events, and tell the client that it may have missed events."""
         self._streams.resets += 1
         self._backlog.clear()
         self._backlog_bytes = 0
@@ -210,18 +224,18 @@ class WatchStream(Response):
         self._streams.flush_soon(self)
 
     def end(self, reason: str) -> None:
-        """See Watcher."""
+        """End the stream. The client can resume at another node from its last event id."""
         self._end_reason = self._end_reason or reason
         self._ended.set()
 
-    # -- the wire ----------------------------------------------------------------------------------------------------
+    # -- sending -----------------------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """At its token, at how its reader keeps up, and at how long it has been quiet."""
+        """End the stream if its token is invalid, reset it if its client is too slow, or schedule a heartbeat."""
         try:
             self._context.reauthenticate()
         except Problem:
-            self.end("the token is not valid any more, or this node can't confirm that it is")
+            self.end("the access token is no longer valid, or this node cannot verify it")
         self._slow_checks = self._slow_checks + 1 if self._backlog_bytes > BACKLOG_BYTES_MAX else 0
         self._idle_checks += 1
         if self._slow_checks > SLOW_CHECKS_MAX:
@@ -230,11 +244,11 @@ class WatchStream(Response):
             self._streams.flush_soon(self)
 
     def flush(self) -> None:
-        """Sends some of what waits, if its reader has room."""
+        """Send a pending reset, the next chunk of events, or a heartbeat, unless the socket's send buffer is full."""
         if self.watch is None or not self._has_sent_headers or self._end_reason or self._connection.writing_paused:
             return
         if self._reset_reason is not None:
-            data = msgspec.json.encode({"kind": "reset", "detail": f"Read the prefix anew: {self._reset_reason}."})
+            data = msgspec.json.encode({"kind": "reset", "detail": f"List the prefix again: {self._reset_reason}."})
             self._reset_reason = None
             self._send(b"event: reset\nid: %b\ndata: %b\n\n" % (self.watch.id().encode(), data))
         elif self._backlog:
@@ -248,7 +262,7 @@ class WatchStream(Response):
             if self._backlog:
                 self._streams.flush_soon(self)
         elif self._idle_checks >= HEARTBEAT_AFTER_CHECKS:
-            # A browser hides comments from its page, so a page has to ask for an event.
+            # A browser's EventSource hides comments, so a web page must request heartbeats as events.
             alive = 'event: alive\ndata: {"kind":"alive"}' if self._context.params.heartbeat else ": alive"
             self._send(f"{alive}\nid: {self.watch.id()}\n\n".encode())
 

@@ -1,4 +1,8 @@
-"""Compares an atomic write with its idempotency record, which is the verdict of the transaction that ran it."""
+"""Provides idempotency for single-key writes and transactions.
+
+Their idempotency record is the stored outcome of the transaction. It is committed together with the write, so a retry
+can always learn whether the write was applied.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,10 @@ def _fingerprints(
 
 
 async def read(context: RequestContext, first_key: bytes) -> NameReused:
-    """Read the verdict without locking any key. Raises NoRecord or Unreadable."""
+    """Read the stored outcome for a request's idempotency key, without locking any key.
+
+    Raises NoRecord or RecordUnreadable.
+    """
     found = await read_record(
         context,
         keys.idempotency_key_of(context).register(first_key, context.service.view.topology.partitions),
@@ -65,10 +72,11 @@ async def read(context: RequestContext, first_key: bytes) -> NameReused:
 
 
 def replay(context: RequestContext, found: NameReused, fingerprints: Fingerprints, edit_count: int) -> Ended:
-    """Return the recorded outcome if the verdict belongs to this request. Raises Problem otherwise."""
+    """Return the stored outcome if it belongs to this request. Raises Problem if the idempotency key was reused."""
     verdict = found.verdict
     answer = found.verdict.result
-    context.has_idempotency_record = context.is_fingerprint_compared = True
+    context.has_idempotency_record = True
+    context.is_fingerprint_compared = True
     match = fingerprints.match(verdict.versioned_fingerprint, verdict.fingerprint)
     if match is FingerprintMatch.SAME:
         return Ended(answer, found.replicas, is_replay=True)

@@ -1,4 +1,4 @@
-"""Module."""
+"""Parses and validates the Idempotency-Key header of a request."""
 
 from __future__ import annotations
 
@@ -19,24 +19,25 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.storage.request_log import RequestId
 
 RETRY_WITH_SAME_KEY = (
-    "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
+    "The write may have been applied, or may still be. To find out, retry with the same Idempotency-Key."
 )
+"""The advice in the error response to a write that has an idempotency key and an unknown outcome."""
 _KEY = re.compile("[ -~]{1,255}")
 _NO_FINGERPRINTS = Fingerprints(b"", b"")
 
 
 def has_key(context: RequestContext) -> bool:
-    """Return whether the request has an idempotency key, or says that it has one."""
+    """Return True if the request has an Idempotency-Key header or the query parameter `idempotency`."""
     return IDEMPOTENCY_KEY in context.request.headers or bool(context.params.idempotency)
 
 
 def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO_FINGERPRINTS) -> Once:
-    """Identify a request that has an idempotency key. Each token has its own keys. Raises BadRequest."""
+    """Return the idempotency key of a request, scoped to the caller's access token. Raises BadRequest."""
     keys = context.request.headers.getall(IDEMPOTENCY_KEY, ())
     if len(keys) != 1 or not _KEY.fullmatch(key := keys[0].strip('"')):
-        raise bad(IDEMPOTENCY_KEY, "give one, of 1 to 255 ASCII characters, such as a UUID")
+        raise bad(IDEMPOTENCY_KEY, "send this header once, with 1 to 255 ASCII characters, such as a UUID")
     is_unique = context.params.idempotency == "auto" or key.startswith(RANDOM_KEY)
-    # By the token as it is sent, not by its name: nodes that don't ask for tokens yet must come to the same.
+    # Use the token's secret, not its name, so that a node with authentication still off computes the same key.
     secret = secret_from_authorization(context.request.headers.get("Authorization", ""))
     if context.request.raw_path.startswith(GETSET) and request_ids.parse(key, 0) is not None:
         secret = ""  # A request id does not depend on the token, so its retry may come with a renewed one.
@@ -45,9 +46,10 @@ def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO
 
 
 def request_id_of(context: RequestContext, operation: bytes, value: bytes | None = None) -> RequestId | None:
-    """Return the request id of a single-key write whose Idempotency-Key is one. Raises BadRequest.
+    """Return the request id of a single-key write, or None if its Idempotency-Key is not a request id.
 
-    Such a write is strong, and its result is kept in the key's own request log instead of an idempotency record.
+    A write with a request id is raised to the strong level. Its result is stored in the request log of the written key,
+    not in an idempotency record. Raises BadRequest if the request or the cluster cannot use request ids.
     """
     key = context.request.headers.get(IDEMPOTENCY_KEY, "").strip('"')
     if (request_id := request_ids.parse(key, zlib.crc32(value or b"", zlib.crc32(operation)))) is None:
@@ -57,11 +59,17 @@ def request_id_of(context: RequestContext, operation: bytes, value: bytes | None
         reject_weak_automatic_key(context)
         context.params = context.params.at_strong_level(view.topology.majority)
     if not view.supports_request_ids():
-        raise bad("idempotency", "a member runs an older release, which has no request logs; use another key")
+        raise bad(
+            "idempotency",
+            "a member runs an older release that does not support request ids; use another Idempotency-Key",
+        )
     return request_id
 
 
 def reject_weak_automatic_key(context: RequestContext) -> None:
-    """To be remembered takes a majority, which nobody has asked for there. Raises BadRequest."""
+    """Raise BadRequest if a client library added an idempotency key to a weak or eventual write.
+
+    Storing an idempotency record takes a majority, which the application did not ask for.
+    """
     if context.params.idempotency in ("auto", request_ids.LOGGED) and context.params.level is not Level.STRONG:
-        raise bad("idempotency", "only strong writes are remembered; send it without")
+        raise bad("idempotency", "automatic idempotency keys require a strong write; retry without an Idempotency-Key")

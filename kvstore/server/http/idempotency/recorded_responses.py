@@ -1,8 +1,8 @@
-"""Idempotency-Key: the same request again gets the first answer, and changes nothing more.
+"""Provides idempotency for requests that are not atomic: batches, prefix deletes, locks, elections and votes.
 
-For writes of one key and for transactions the answer is committed with the write (edits.py), so a repetition always
-learns what became of it. All else is `remembered`: a note is made before it runs, and its answer is put there after. If
-its node dies in between it is not run again either, and stays unknown.
+The node writes an idempotency record before it runs such a request, and adds the response to the record afterwards. A
+retry gets the recorded response. If the node crashes in between, a retry does not run the request again, and the
+outcome stays unknown.
 """
 
 from __future__ import annotations
@@ -33,33 +33,39 @@ from kvstore.server.http.parsing.conditions import IF_ABSENT
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.response import REPLAYED, Problem, Response, failure_problem, idempotency_key_reused
 
-RESPONSE_IS_RECORDED = " This answer is kept for its idempotency key: to have the request run again, give it another."
+RESPONSE_IS_RECORDED = " This response is stored for its Idempotency-Key. To run the request again, use a new key."
+"""Appended to an outcome-unknown error that is stored as the response for an idempotency key."""
 POLL_INTERVAL_S = 0.05
+"""How often a retry reads the idempotency record while the first attempt is still running."""
 FINISH_RETRY_S = 0.25
-"""Between two looks at a note, and between two tries to end one."""
+"""The pause between two attempts to store the response in the idempotency record."""
 _RETRYABLE_STATUSES = (401, 503, 507)
+"""A response with one of these statuses is not recorded, so that a retry runs the request again."""
 
 
 def _still_running() -> Problem:
-    detail = "The first request with this Idempotency-Key still runs, or its node has died. It may be applied."
+    detail = (
+        "Outcome unknown: the first request with this Idempotency-Key is still running, or its node has crashed. "
+        "That request may have been applied."
+    )
     return Problem("outcome-unknown", detail, outcome="unknown")
 
 
 class _ResponseRecord(Struct, array_like=True):
-    """What is kept of a request; without a status while it runs."""
+    """The stored idempotency record of one request. `status` is 0 while the request is still running."""
 
     fingerprint: bytes
     run_id: bytes
-    """Eight bytes that who runs it has drawn by chance, and then his slot in two, unless he is of an older version."""
+    """Eight random bytes, followed by the two-byte id of the node that runs the request. Older releases omit the id."""
     status: int = 0
     headers: str = ""
     compressed_body: bytes = b""
     versioned_fingerprint: bytes = b""
-    """Empty in a note of an older release, which compares only `fingerprint` and ignores this field."""
+    """Empty in a record from an older release, which compares only `fingerprint` and ignores this field."""
 
 
 def idempotent(serve: Handler, body_bytes_max: int) -> Handler:
-    """The same, at most once for each Idempotency-Key."""
+    """Wrap a handler so that it runs at most once for each Idempotency-Key, and retries get the first response."""
 
     async def serve_once(context: RequestContext) -> Response:
         if not has_key(context) or context.request.method in ("GET", "HEAD"):
@@ -89,7 +95,7 @@ def _fingerprints_of(context: RequestContext, body: bytes) -> Fingerprints:
 
 
 class _IdempotentRun:
-    """The note of one request."""
+    """Manages the idempotency record of one request: claims the key, runs the request, and stores the response."""
 
     def __init__(self, context: RequestContext, fingerprints: Fingerprints) -> None:
         self._context = context
@@ -106,16 +112,20 @@ class _IdempotentRun:
         self._quorum_options = Level.STRONG, context.service.view.topology.majority, context.params.timeout_s
 
     async def replay(self) -> Response:
-        """Return the first response without claiming the key. Raises Problem, NoRecord or Unreadable."""
+        """Return the recorded response without claiming the key. Raises Problem, NoRecord or RecordUnreadable."""
         record = (await read_record(self._context, self.key)).record
         assert record is not None
-        self._context.has_idempotency_record = self._context.is_fingerprint_compared = True
+        self._context.has_idempotency_record = True
+        self._context.is_fingerprint_compared = True
         if (response := self._response_in(msgpack.decode(record.value or b"", type=_ResponseRecord))) is None:
             raise _still_running()
         return response
 
     def _response_in(self, entry: _ResponseRecord) -> Response | None:
-        """Return the recorded response, or None while the first request runs. Raises Problem for another request."""
+        """Return the recorded response, or None while the first attempt is running.
+
+        Raises Problem if the record belongs to a different request with the same idempotency key.
+        """
         if self._fingerprints.match(entry.versioned_fingerprint, entry.fingerprint) is not FingerprintMatch.SAME:
             raise idempotency_key_reused()
         return (
@@ -125,7 +135,10 @@ class _IdempotentRun:
         )
 
     async def claim(self) -> Response | None:
-        """The first answer; None where this request is the first. Raises Problem."""
+        """Create the idempotency record and return None, or return the response of an earlier attempt.
+
+        If an earlier attempt is still running, wait for it until the request's timeout. Raises Problem.
+        """
         context = self._context
         running = self._running
         while isinstance(claimed := await self._write(running, IF_ABSENT), requests.Conflict):
@@ -136,34 +149,35 @@ class _IdempotentRun:
             context.has_waited = True
             if entry.run_id[8:] in down_nodes:
                 detail = (
-                    "The node that ran the first request with this Idempotency-Key is out of reach. It may be applied, "
-                    "in part or whole: read before you repeat it under another key."
+                    "Outcome unknown: the node that ran the first request with this Idempotency-Key is unreachable. "
+                    "That request may have been applied in part or in full. Read the data before you retry with a "
+                    "new key."
                 )
                 raise Problem("outcome-unknown", detail, outcome="unknown", interrupted=True)
             if asyncio.get_running_loop().time() > context.started_s + context.params.timeout_s:
                 raise _still_running()
             await asyncio.sleep(POLL_INTERVAL_S)
-        if isinstance(claimed, requests.Unknown):  # of the note: the request itself was not begun
+        if isinstance(claimed, requests.Unknown):  # only the record is in doubt; the request has not started
             self._finish(None, None)
             claimed = requests.ReplicasUnavailable(claimed.needed, claimed.got, claimed.replicas)
         if not isinstance(claimed, requests.WriteOk):
             if context.params.idempotency == "auto" and not isinstance(claimed, requests.NodeOverloaded):
-                raise bad("idempotency", "it can't be remembered now, while its keys may be in reach; send it without")
+                raise bad("idempotency", "the idempotency record could not be stored; retry without an Idempotency-Key")
             raise failure_problem(claimed, "changed")
         self._claimed = requests.Condition(requests.ConditionKind.IF_VERSION, claimed.version)
         return None
 
     async def run_and_record(self, serve: Handler) -> Response:
-        """Runs it."""
+        """Run the handler and record its response. If a retry may succeed, delete the idempotency record instead."""
         has_timed_out = False
         try:
             response = await serve(self._context)
         except KvstoreError as error:
-            has_timed_out = error.code == "timeout"  # of a read, before anything was changed
+            has_timed_out = error.code == "timeout"  # only a read times out, so nothing was changed
             if error.code == "outcome-unknown":
                 error.detail += RESPONSE_IS_RECORDED
             response = self._context.error_response(error)
-        except ConnectionError:  # its client has gone, and what was granted is given back
+        except ConnectionError:  # the client disconnected, and the handler has released any lock it acquired
             self._finish(None, self._claimed)
             raise
         entry = replace(
@@ -179,9 +193,13 @@ class _IdempotentRun:
         return response
 
     def _finish(self, entry: _ResponseRecord | None, condition: requests.Condition | None) -> asyncio.Task[None]:
-        """Puts that in the place of our running note, however long it takes: until then repetitions learn nothing."""
+        """Start a task that replaces this request's running record with `entry`, or deletes it if `entry` is None.
 
-        async def insist(condition: requests.Condition | None) -> None:
+        The task retries until the record would have expired, because until it succeeds a retry of the request cannot
+        learn the outcome.
+        """
+
+        async def write_until_done(condition: requests.Condition | None) -> None:
             now_s = asyncio.get_running_loop().time
             until_s = now_s() + OUTCOME_RETENTION_MS / 1000
             while condition is None or not isinstance(await self._write(entry, condition), requests.WriteOk):
@@ -190,13 +208,16 @@ class _IdempotentRun:
                 if found not in (None, self._running) or now_s() > until_s:
                     return
 
-        return self._context.service.tasks.spawn(insist(condition), "note an answer")
+        return self._context.service.tasks.spawn(write_until_done(condition), "record a response")
 
     def _node_ids(self, state: MemberState) -> list[bytes]:
         return [member.node_id.to_bytes(2) for member in self._context.service.view.members if member.state == state]
 
     async def _read(self) -> tuple[_ResponseRecord | None, requests.Condition | None]:
-        """The note, and the condition that it is still so; no condition where it can't be read."""
+        """Read the idempotency record, and return it with the write condition that it is unchanged.
+
+        The record is None if it does not exist. Both are None if the read fails.
+        """
         found = await await_outcome(self._backend.begin_read, requests.ReadRequest(self.key, *self._quorum_options))
         if not isinstance(found, requests.ReadOk):
             return None, None
@@ -206,7 +227,9 @@ class _IdempotentRun:
         return msgpack.decode(found.record.value, type=_ResponseRecord), unchanged
 
     async def _write(self, entry: _ResponseRecord | None, condition: requests.Condition) -> Any:
-        value, content_type = (None, "") if entry is None else (msgpack.encode(entry), TXN_RECORD_TYPE)
+        """Write the idempotency record, or delete it if `entry` is None. Return the outcome of that write."""
+        value = None if entry is None else msgpack.encode(entry)
+        content_type = "" if entry is None else TXN_RECORD_TYPE
         write = requests.WriteRequest(
             self.key, value, content_type, *self._quorum_options, condition, OUTCOME_RETENTION_MS
         )

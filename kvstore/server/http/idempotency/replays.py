@@ -1,9 +1,9 @@
-"""Looks for the idempotency record of a request before the node refuses that request.
+"""Looks for the idempotency record of a request before the node rejects that request.
 
-Some refusals depend on the node's settings or state: the value limit, the default consistency level, the number of
+Some rejections depend on the node's settings or state: the value limit, the default consistency level, the number of
 replicas, a full disk. The first attempt may have been applied at another node, or before a restart. So when a request
-with an Idempotency-Key meets such a refusal, it runs a second time without those checks. That run writes nothing: it
-only reads the record and returns the first response. If there is no record, the refusal stands.
+with an Idempotency-Key meets such a rejection, it runs a second time without those checks. That run writes nothing: it
+only reads the record and returns the first response. If there is no record, the client gets the rejection.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.response import Response, warn_of_earlier_attempt
 
 LOOKUP_TIMEOUT_FRACTION = 0.25
-"""The share of the request's timeout that one read of the record may take, so that a refusal still comes in time."""
+"""The fraction of the timeout that one read of the idempotency record may take, so that a rejection is not late."""
 
 _DELIVERY_OPTIONS = ("consistency", "r", "w")
 _BUSY = frozenset({"quorum-unavailable", "overloaded"})
@@ -37,7 +37,10 @@ class RecordUnreadable(Exception):
 
 
 def replaying(serve: Handler) -> Callable[[RequestContext, KvstoreError], Awaitable[Response]]:
-    """Make a Route.replay. `serve` must call read_record() and write nothing while context.is_replay_only is set."""
+    """Build the `replay` function of a route, which returns the recorded response or raises the original rejection.
+
+    While `context.is_replay_only` is set, the handler `serve` must call read_record() and must write nothing.
+    """
 
     async def replay(context: RequestContext, rejection: KvstoreError) -> Response:
         if context.has_idempotency_record or not (
@@ -56,7 +59,7 @@ def replaying(serve: Handler) -> Callable[[RequestContext, KvstoreError], Awaita
             )
         except KvstoreError:
             raise rejection from None
-        # A client library that made the key up knows whether it is retrying, and wants to try another node at once.
+        # A client library that generated the key knows whether it is retrying, and wants to try another node at once.
         is_automatic = context.params.idempotency == "auto"
         if is_automatic and rejection.code in _BUSY:
             raise rejection
@@ -83,7 +86,7 @@ def replaying(serve: Handler) -> Callable[[RequestContext, KvstoreError], Awaita
 
 
 async def read_record(context: RequestContext, register: bytes) -> ReadOk:
-    """Read an idempotency record from a quorum. Raises NoRecord or Unreadable."""
+    """Read an idempotency record from a quorum. Raises NoRecord or RecordUnreadable."""
     if not context.service.budget.try_reserve(context, register):
         raise RecordUnreadable
     majority = context.service.view.topology.majority

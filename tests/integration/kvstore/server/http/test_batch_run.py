@@ -142,7 +142,7 @@ async def test_what_has_found_no_room_by_the_deadline_is_not_begun(node: Node, m
     go_on(node)
     results = await running
     assert codes(results) == [200, 200] + ["overloaded"] * 12
-    assert all("time was up before this operation was begun" in result["detail"] for result in results[2:])
+    assert all("ran out of time before this operation started" in result["detail"] for result in results[2:])
     assert [result["outcome"] for result in results[2:]] == ["not-applied", *["none"] * 10, "not-applied"]
     assert len(node.backend.seen) == 2
 

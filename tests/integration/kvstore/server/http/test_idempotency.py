@@ -39,4 +39,4 @@ async def test_a_deletion_that_got_part_of_the_way_says_that_the_rest_needs_anot
         first = await node.ask("DELETE", "/v1/kv?prefix=p/", headers={"Idempotency-Key": "once"})
     again = await node.ask("DELETE", "/v1/kv?prefix=p/", headers={"Idempotency-Key": "once"})
     assert (again.json, first.json["deleted"]) == (first.json, 1)
-    assert first.json["detail"].endswith("give it another.")
+    assert first.json["detail"].endswith("use a new key.")

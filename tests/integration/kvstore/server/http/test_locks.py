@@ -351,7 +351,7 @@ FAILURES = [
 
 @pytest.mark.parametrize(("outcome", "status", "code", "conclusion", "words"), [
     *FAILURES,
-    (Unknown(2, 1, ("n1",), 7), 504, "outcome-unknown", "unknown", "frees itself once its lease of 10s"),
+    (Unknown(2, 1, ("n1",), 7), 504, "outcome-unknown", "unknown", "released when its lease of 10s"),
 ])  # fmt: skip
 async def test_an_acquisition_that_fails(
     node: Node, outcome: Any, status: int, code: str, conclusion: str, words: str

@@ -88,7 +88,7 @@ async def test_an_unknown_proposal_may_be_repeated(node: Node) -> None:
     node.locks.next_outcome = Unknown(2, 1, ("n1",), None)
     answer = await propose(node, "a")
     assert (answer.status, answer.json["code"], answer.json["outcome"]) == (504, "outcome-unknown", "unknown")
-    assert "Proposing again is safe" in answer.json["detail"]
+    assert "It is safe to propose again" in answer.json["detail"]
     assert (await propose(node, "a")).status == 201
 
 
