@@ -10,10 +10,10 @@ from typing import Protocol
 import structlog
 from msgspec import Raw
 
-from kvstore.cluster.link.connections import NOT_SENT, OnDecision, OnReply, PeerDialler, PeerListener
 from kvstore.cluster.link.discovery import fetch_topology
 from kvstore.cluster.link.frames import LocalNode, encode
 from kvstore.cluster.link.handshake import NodeIdentity, Proof, check_caller_identity
+from kvstore.cluster.link.outgoing import NOT_SENT, OnDecision, OnReply, PeerDialler, PeerListener
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import AcceptMany, NoReply, PeerRequest, PeerResult

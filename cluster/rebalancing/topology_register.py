@@ -17,7 +17,7 @@ import msgspec
 
 from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.connections import NOT_SENT, OnReply
+from kvstore.cluster.link.outgoing import NOT_SENT, OnReply
 from kvstore.cluster.membership.steps import MembershipStep
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import READ_BACK, Compute, ReadBack

@@ -24,10 +24,10 @@ from random import Random
 from typing import Any, Protocol
 
 from kvstore.cluster.link import handshake
-from kvstore.cluster.link.connections import NOT_SENT, REPLY_LOST, RETRY_S_MAX, RETRY_S_MIN, SILENCE_S_MAX, OnReply
 from kvstore.cluster.link.discovery import DISCOVERY_TIMEOUT_S
 from kvstore.cluster.link.frames import LocalNode, ReplyFrame, RequestFrame, decode_replies, decode_requests, encode
 from kvstore.cluster.link.handshake import NodeIdentity
+from kvstore.cluster.link.outgoing import NOT_SENT, REPLY_LOST, RETRY_S_MAX, RETRY_S_MIN, SILENCE_S_MAX, OnReply
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.node import ClusterNode
@@ -314,7 +314,7 @@ class Connection:
         self._target.home.dispatch(requests, source.identity.name, self._age_ms(requests.sent_ms), self._respond)
 
     def _age_ms(self, sent_ms: int) -> int:
-        """How much longer this frame took than the fastest one, as cluster/link/connections.py has it."""
+        """How much longer this frame took than the fastest one, as cluster/link/outgoing.py has it."""
         difference = int(self._target.clock.monotonic_s() * 1000) - sent_ms
         if self._fastest_ms is None or difference < self._fastest_ms:
             self._fastest_ms = difference

@@ -19,7 +19,7 @@ from types import MappingProxyType
 from typing import TypeVar
 
 from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
-from kvstore.cluster.link.connections import OnReply
+from kvstore.cluster.link.outgoing import OnReply
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology, initial_topology
 from kvstore.cluster.model.consistency import Level, majority

@@ -22,8 +22,8 @@ import structlog
 from kvstore.api.stats_report import Report
 from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
-from kvstore.cluster.link.connections import FOUNDER_RETRY_S_MAX
 from kvstore.cluster.link.frames import LocalNode
+from kvstore.cluster.link.outgoing import FOUNDER_RETRY_S_MAX
 from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.topology import Member, Topology

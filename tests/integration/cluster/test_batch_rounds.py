@@ -10,7 +10,7 @@ import pytest
 from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.rounds import ROUND_BYTES_MAX
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
-from kvstore.cluster.link.connections import OnReply
+from kvstore.cluster.link.outgoing import OnReply
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (

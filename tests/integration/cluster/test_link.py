@@ -14,8 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cluster.link import connections, frames
-from kvstore.cluster.link.connections import PeerDialler, PeerListener
+from kvstore.cluster.link import frames, outgoing
 from kvstore.cluster.link.frames import (
     FRAME_BYTES_MAX,
     FRAME_BYTES_SOFT,
@@ -30,6 +29,7 @@ from kvstore.cluster.link.frames import (
     encode,
 )
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeReady, NodeIdentity, encode_handshake
+from kvstore.cluster.link.outgoing import PeerDialler, PeerListener
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
@@ -235,7 +235,7 @@ async def test_large_replies_of_one_turn_are_cut_into_frames_a_peer_accepts(repl
 
 async def test_silent_strangers_keep_no_peer_out(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
     """A limit on all connections let as many sockets that said nothing shut the real peers out."""
-    monkeypatch.setattr(connections, "UNAUTHENTICATED_MAX", 8)
+    monkeypatch.setattr(outgoing, "UNAUTHENTICATED_MAX", 8)
     port = await ends.listen()
     is_over = asyncio.Event()
 
@@ -258,7 +258,7 @@ async def test_silent_strangers_keep_no_peer_out(ends: Ends, monkeypatch: pytest
 
 async def test_the_stranger_that_was_here_longest_makes_room(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
     """A peer is the newest when it calls, and done within milliseconds."""
-    monkeypatch.setattr(connections, "UNAUTHENTICATED_MAX", 2)
+    monkeypatch.setattr(outgoing, "UNAUTHENTICATED_MAX", 2)
     port = await ends.listen()
     oldest, *others = [await asyncio.open_connection(HOST, port) for _ in range(3)]
     async with asyncio.timeout(PATIENCE_S):
@@ -387,7 +387,7 @@ async def test_a_peer_that_does_not_answer_the_handshake_is_dialled_again(
     ends: Ends, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The connection that had timed out was left open: one more socket for each attempt, until there were none."""
-    monkeypatch.setattr(connections, "HANDSHAKE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(outgoing, "HANDSHAKE_TIMEOUT_S", 0.05)
     calls = hang_ups = 0
 
     async def say_nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
