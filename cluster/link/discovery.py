@@ -1,28 +1,18 @@
-"""Knocking: how a node learns a cluster's topology without being let in, and says that it would like to be.
+"""Fetches a cluster's topology from a member's peer port, for a node that is not a member or is behind.
 
-It is the handshake with nobody's name as the one that is dialled; its last word, Rejected, brings the topology.
+Discovery is the ordinary handshake, with ANY_NODE as the name that is dialled. The listener always ends it with
+HandshakeRejected, which carries the topology if the caller has proved the cluster secret. A caller that includes its
+own peer address also asks to be admitted to the cluster.
 """
 
 from __future__ import annotations
 
 import asyncio
 import secrets
+from dataclasses import dataclass
 
-from kvstore.cluster.link.frames import FRAME_BYTES_MAX, FramedConnection, PeerProtocolError
-from kvstore.cluster.link.handshake import (
-    ANY_NODE,
-    NONCE_BYTES,
-    WRONG_SECRET,
-    HandshakeRejected,
-    Hello,
-    NodeIdentity,
-    Proof,
-    Welcome,
-    compute_proof,
-    decode_handshake,
-    encode_handshake,
-    is_valid_proof,
-)
+from kvstore.cluster.link.dialler_handshake import DiallingConnection
+from kvstore.cluster.link.handshake import ANY_NODE, NONCE_BYTES, HandshakeRejected, Hello, NodeIdentity, Welcome
 from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.tls import TlsConnectionError, TlsProvider, connect
 from kvstore.cluster.link.tls_failures import HTTP_PORT
@@ -30,6 +20,19 @@ from kvstore.cluster.membership.topology import Topology, decode_topology
 from kvstore.cluster.runtime.tasks import set_result_once
 
 DISCOVERY_TIMEOUT_S = 1.5
+"""The time allowed to connect and fetch a topology. It is short because a joining node keeps retrying."""
+
+
+@dataclass(frozen=True)
+class DiscoveryFailure:
+    """Describes why a cluster's topology could not be fetched from a peer address."""
+
+    message: str
+    is_other_cluster: bool = False
+    """True if the node at that address knows the cluster secret, but is a member of a different cluster."""
+
+    def __str__(self) -> str:
+        return self.message
 
 
 async def fetch_topology(
@@ -39,85 +42,80 @@ async def fetch_topology(
     secret: bytes,
     join_address: tuple[str, int] | None = None,
     tls: TlsProvider | None = None,
-) -> Topology | str:
-    """The topology of the member at that peer address, or why it can't be had.
+) -> Topology | DiscoveryFailure:
+    """Return the topology of the member at this peer address, or the reason why it could not be fetched.
 
-    waits_at: this node's own peer address, if it asks to be admitted.
+    Pass this node's own peer address as `join_address` to ask to be admitted to the cluster.
     """
-    connection = _Knock(Hello(identity, ANY_NODE, secrets.token_bytes(NONCE_BYTES)), secret, join_address)
-    return await _told(connection, host, port, tls)
+    return await _discover(_DiscoveryConnection(identity, secret, join_address), host, port, tls)
 
 
 async def fetch_identity(host: str, port: int, identity: NodeIdentity) -> NodeIdentity | None:
-    """Who the node at that peer address says it is, to one without secret or certificate: nothing proves it."""
-    connection = _Knock(Hello(identity, ANY_NODE, secrets.token_bytes(NONCE_BYTES)), b"", None)
-    await _told(connection, host, port, None)
-    return connection.listener
+    """Return the identity that the node at this peer address claims, or None if it sends none.
+
+    The caller needs neither the cluster secret nor a certificate, so the identity is not verified.
+    """
+    connection = _DiscoveryConnection(identity, b"", None)
+    await _discover(connection, host, port, None)
+    return connection.claimed_identity
 
 
-async def _told(connection: _Knock, host: str, port: int, tls: TlsProvider | None) -> Topology | str:
+async def _discover(
+    connection: _DiscoveryConnection, host: str, port: int, tls: TlsProvider | None
+) -> Topology | DiscoveryFailure:
     try:
         addresses = await resolve(host)  # A slow lookup must not use up the timeout.
         async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
             await connect(connection, addresses, port, tls)
-            return await connection.told
+            return await connection.result
     except TimeoutError:
-        return "it does not answer in time"
-    except (OSError, ValueError) as error:  # ValueError: a host name that can't be one
-        return getattr(error, "strerror", None) or str(error)
+        return DiscoveryFailure("Timeout: the peer did not answer in time")
+    except (OSError, ValueError) as error:  # An invalid host name raises ValueError.
+        return DiscoveryFailure(getattr(error, "strerror", None) or str(error))
     finally:
-        connection.fail("this was all to be known")
+        connection.fail("Discovery has finished")
 
 
-class _Knock(FramedConnection):
-    def __init__(self, hello: Hello, secret: bytes, join_address: tuple[str, int] | None) -> None:
-        super().__init__()
-        self._hello = hello
-        self._secret = secret
-        self._waits_at = join_address
-        self._is_proved = False
-        self.listener: NodeIdentity | None = None
-        self.told: asyncio.Future[Topology | str] = asyncio.get_running_loop().create_future()
+class _DiscoveryConnection(DiallingConnection):
+    """A connection that runs the handshake only to fetch the listener's topology."""
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        self.send_frame(encode_handshake(self._hello))
+    def __init__(self, own_identity: NodeIdentity, secret: bytes, join_address: tuple[str, int] | None) -> None:
+        super().__init__(secret)
+        self._own_identity = own_identity
+        self._join_address = join_address
+        self.result: asyncio.Future[Topology | DiscoveryFailure] = asyncio.get_running_loop().create_future()
+
+    def make_hello(self) -> Hello:
+        return Hello(self._own_identity, ANY_NODE, secrets.token_bytes(NONCE_BYTES))
 
     def data_received(self, data: bytes) -> None:
-        if not self._is_proved and data.startswith(b"HTTP/"):
+        if self.identity is None and data.startswith(b"HTTP/"):
             self.fail(HTTP_PORT.message)
         else:
             super().data_received(data)
 
     def frame_received(self, frame: bytes | bytearray) -> None:
-        match decode_handshake(frame):
-            case Welcome(identity, nonce, proof):
-                self.listener = identity
-                self.check_certificate(identity.name)
-                said = (self._hello, identity, nonce)
-                if not is_valid_proof(proof, self._secret, "listener", *said):
-                    raise PeerProtocolError(WRONG_SECRET)
-                self._is_proved = True
-                self.frame_bytes_max = FRAME_BYTES_MAX
-                self.send_frame(
-                    encode_handshake(Proof(compute_proof(self._secret, "dialler", *said), peer=self._waits_at))
-                )
-            case HandshakeRejected(reason) if not self._is_proved and reason.startswith(
-                "it belongs to another cluster"
-            ):
-                # Later versions ask of who knocks only for the secret at this point.
-                self.fail("it runs a version whose members are fixed; upgrade all nodes first")
-            case HandshakeRejected(reason, topology):
-                set_result_once(
-                    self.told, decode_topology(topology) if topology and self._is_proved else f"it refused: {reason}"
-                )
-            case _:
-                raise PeerProtocolError("it broke the order of the handshake")
+        self.handle_handshake(frame)
+
+    def on_authenticated(self, welcome: Welcome) -> None:
+        self.send_proof(welcome, 0, self._join_address)
+
+    def on_rejected(self, rejection: HandshakeRejected) -> None:
+        is_authenticated = self.identity is not None
+        if is_authenticated and rejection.topology:
+            set_result_once(self.result, decode_topology(rejection.topology))
+        elif not is_authenticated and rejection.is_other_cluster:
+            # Only a release without discovery compares cluster ids before the secret has been proved.
+            self.fail("Version too old: the peer does not support membership changes. Upgrade all nodes first")
+        else:
+            failure = DiscoveryFailure(f"Rejected by the peer: {rejection.reason}", rejection.is_other_cluster)
+            set_result_once(self.result, failure)
 
     def fail(self, reason: str) -> None:
-        set_result_once(self.told, reason)
+        set_result_once(self.result, DiscoveryFailure(reason))
         if self.transport is not None:
             self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        set_result_once(self.told, str(exc) if isinstance(exc, TlsConnectionError) else "it closed the connection")
+        reason = str(exc) if isinstance(exc, TlsConnectionError) else "Connection closed by the peer"
+        set_result_once(self.result, DiscoveryFailure(reason))

@@ -1,28 +1,26 @@
-"""Frames: what travels between two nodes. A length of four bytes, big-endian, then msgpack.
+"""The wire format between two nodes. A frame is a four-byte big-endian length followed by a msgpack payload.
 
-Everything that is queued in one turn of the event loop leaves as one frame: one encode, one write. The frame says
-the epoch its messages were sent under, and when it was sent by the sender's own monotonic clock, so that the other
-side can tell how long it lay in a socket buffer (a paused process wakes up to a queue of old requests).
+All messages that are queued in one event loop iteration are sent as one frame, with one encode and one write. A request
+frame carries the epoch under which it was sent, and the send time on the sender's monotonic clock. From the send time
+the receiver works out how long the frame waited in a socket buffer: a process that was paused wakes up to a queue of
+old requests.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from random import Random
 from struct import Struct
 from typing import Any, Generic, TypeVar, cast
 
 import msgspec
 
-from kvstore.cluster.link.handshake import HandshakeRejected, NodeIdentity, encode_handshake
-from kvstore.cluster.link.span_recorder import WaitRecorder
-from kvstore.cluster.link.tls import TlsLayer, TlsProvider
-from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
+from kvstore.cluster.link.handshake import HandshakeRejected, encode_handshake
+from kvstore.cluster.link.tls import TlsLayer
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.intents import CommitOrAbort, WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
+from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.protocol.messages import (
     Accept,
     DigestRead,
@@ -35,63 +33,65 @@ from kvstore.cluster.protocol.messages import (
     Promised,
     ReadBackResult,
     RecordReply,
-    Respond,
     ScanReply,
     UnderEpoch,
-    Unhealthy,
     WrongEpoch,
-    allows_previous_epoch,
-    is_safe_with_bad_clock,
 )
 from kvstore.cluster.protocol.rebalancing_messages import FetchStatesReply
 from kvstore.cluster.protocol.snapshot_messages import ReadSnapshotReply
-from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
-from kvstore.cluster.runtime.clock import Clock
-from kvstore.cluster.runtime.tasks import call_safely
 
 FRAME_BYTES_MAX = 64 * 1024 * 1024
-"""A longer frame ends the connection. Frames are cut at FRAME_BYTES_SOFT, so only a message of its own is long:
-a value of 16 MiB at most, or a page of a scan."""
+"""The largest frame that a node accepts. A larger one closes the connection.
+
+Frames are split at FRAME_BYTES_SOFT, so only a single message can make a frame much larger: a value of at most 16 MiB,
+or a page of a scan.
+"""
 FRAME_BYTES_SOFT = 4 * 1024 * 1024
-"""About where a batch is cut in two."""
+"""Queued messages are sent as a frame as soon as their estimated size exceeds this many bytes."""
 HANDSHAKE_FRAME_BYTES_MAX = 4096
-"""Before the handshake is over nobody may send more: noise and strangers cost nothing."""
+"""The largest frame accepted during the handshake. It is small so that unauthenticated connections use little memory.
+"""
 _LENGTH = Struct(">L")
 LENGTH_BYTES = _LENGTH.size
 MESSAGE_OVERHEAD_BYTES = 100
-"""About what is around keys and values."""
+"""The estimated size of an encoded message without its keys and values."""
 UNSENT_BYTES_MAX = 64 * 1024 * 1024
-"""What may wait for the socket. A peer that has more to read counts as one that can't be reached; at the usual limit of
-64 KiB every large value made it one for a moment, and its write went to a second proposer."""
+"""The most unsent bytes that a peer connection may buffer before the peer is treated as unreachable.
+
+With asyncio's default of 64 KiB, every large value would make the peer unreachable for a moment, and writes would go to
+a second proposer.
+"""
 
 Message = TypeVar("Message")
-OnRequest = Callable[[PeerRequest, int, Respond, int], None]
-"""(request, its age in ms since it was sent, respond, token for respond)"""
 
 
 class RequestFrame(msgspec.Struct, frozen=True, array_like=True):
-    """Numbered requests, from the side that dialled."""
+    """A batch of numbered requests, sent by the node that opened the connection."""
 
     epoch: int
     fingerprint: int
-    """Of the topology: two of one epoch that differ must not vote together."""
+    """A checksum of the sender's topology. Nodes with different topologies for one epoch must not vote together."""
     sent_ms: int
     items: list[tuple[int, PeerRequest]]
     topology: bytes = b""
-    """In a connection's first frame of each epoch after the first: so nobody is asked under one unknown to him."""
+    """The sender's encoded topology, so that the receiver never gets a request under an epoch that it does not know.
+
+    It is set in a connection's first frame of each epoch, except for the cluster's first epoch.
+    """
 
 
 class ReplyFrame(msgspec.Struct, frozen=True, array_like=True):
-    """Replies by the numbers of their requests, from the side that listened."""
+    """A batch of replies, each with the number of its request, sent by the node that accepted the connection."""
 
     epoch: int
     items: list[tuple[int, PeerReply]]
     boot: int = 0
-    """The run of the sender's process (membership/peer_memory.py)."""
+    """The boot id, which identifies the current run of the sender's process (see membership/peer_history.py)."""
     commit_sequence: int = 0
-    """How far the sender had committed when it sent this: what its replies acknowledge is covered."""
+    """The sender's commit sequence number when it sent the frame. It covers every write that the replies acknowledge.
+    """
     sent_s: float = 0.0
-    """By the sender's monotonic clock: to ask it later what took so long (cluster/tracing)."""
+    """The send time on the sender's monotonic clock. The tracer uses it to ask the sender why a reply was slow."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -101,7 +101,7 @@ decode_replies = msgspec.msgpack.Decoder(ReplyFrame).decode
 
 
 def estimate_size(message: PeerRequest | PeerReply) -> int:
-    """About how many bytes the message takes."""
+    """Return the approximate size of the encoded message in bytes."""
     extra = _EXTRA_BYTES.get(type(message))
     return MESSAGE_OVERHEAD_BYTES if extra is None else MESSAGE_OVERHEAD_BYTES + extra(message)
 
@@ -136,87 +136,38 @@ _EXTRA_BYTES: dict[type, Callable[[Any], int]] = {
     UnderEpoch: lambda wrapper: estimate_size(wrapper.request),
     FetchStatesReply: lambda fetched: len(fetched.states),
 }
-"""What a message takes beyond the usual, by its type."""
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class LocalNode:
-    """The node at this end of all connections: who it is, what it knows, and what it is asked and told."""
-
-    identity: Callable[[], NodeIdentity]
-    secret: bytes
-    tls: TlsProvider | None = None
-    http_scheme: str = "http"
-    clock: Clock
-    random: Random
-    topology: Callable[[], Topology]
-    check_peer: Callable[[str, str], str | None]
-    """(name, zone) of a peer that proved the secret; gives the reason to refuse it, or None."""
-    on_request: OnRequest
-    """Handles what comes from peers, and what this node sends to itself."""
-    rejection_reason: Callable[[str], str | None]
-    """(name) of a peer; gives the reason to answer it Unfit for all that is not harmless, or None."""
-    commit_position: Callable[[], tuple[int, int]]
-    """This node's boot and commit sequence, which its replies bear."""
-    on_replies: Callable[[int, int, int], None]
-    """(slot, boot, commit sequence) of a peer, before the replies of its frame are handed on."""
-    on_topology: Callable[[Topology], None] = lambda topology: None
-    """Is told of a peer's topology, which may be newer."""
-    on_discovery: Callable[[str, Member | None], str | None] = lambda cluster, candidate: "nobody is admitted here"
-    """(id or name of the cluster that it looks for, who it is if it wants to be admitted) of a node that knocks and
-    has proved the secret; gives the reason not to tell it the topology, or None."""
-    recorder: WaitRecorder = field(default_factory=WaitRecorder)
-
-    def receive_topology(self, topology: bytes) -> None:
-        """What a peer has sent of its topology; mostly nothing."""
-        if topology:
-            call_safely(self.on_topology, decode_topology(topology))
-
-    def dispatch(self, requests: RequestFrame, peer: str, age_ms: int, respond: Respond) -> None:
-        """Has the requests of a frame handled; who is too far behind is refused, and given the newer topology."""
-        self.receive_topology(requests.topology)
-        reason = self.rejection_reason(peer)
-        has_sent_topology = False
-        for number, request in requests.items:
-            topology = self.topology()
-            if requests.epoch == topology.epoch:
-                is_served = requests.fingerprint == topology.fingerprint
-            else:
-                is_served = topology.serves(requests.epoch) and allows_previous_epoch(request)
-            if not is_served:
-                respond(number, WrongEpoch(topology.epoch, b"" if has_sent_topology else encode_topology(topology)))
-                has_sent_topology = True
-            elif reason is not None and not is_safe_with_bad_clock(request):
-                respond(number, Unhealthy(reason))
-            else:
-                call_safely(self.on_request, request, age_ms, respond, number)
+"""For each message type that can be large, a function that estimates its size beyond MESSAGE_OVERHEAD_BYTES."""
 
 
 class FramedConnection(asyncio.Protocol):
-    """Cuts the stream into frames. Subclasses say what to do with each; whatever they raise ends the connection."""
+    """Base class for peer connections, which splits the incoming byte stream into frames.
+
+    Subclasses implement frame_received() and fail(). A protocol error or a decoding error in frame_received() closes
+    the connection.
+    """
 
     def __init__(self) -> None:
         self._buffer = bytearray()
         self.transport: asyncio.Transport | None = None
         self.frame_bytes_max = HANDSHAKE_FRAME_BYTES_MAX
         self.is_writable = True
-        """False while the other side does not keep up."""
+        """False while the send buffer is full because the peer reads too slowly."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The socket is open; nobody is known yet."""
+        """Store the transport of the new connection and raise its send buffer limit."""
         self.transport = cast(asyncio.Transport, transport)
         self.transport.set_write_buffer_limits(UNSENT_BYTES_MAX)
 
     def pause_writing(self) -> None:
-        """The socket's buffer is full."""
+        """Record that the socket's send buffer is full."""
         self.is_writable = False
 
     def resume_writing(self) -> None:
-        """There is room again."""
+        """Record that the socket's send buffer has drained."""
         self.is_writable = True
 
     def data_received(self, data: bytes) -> None:
-        """Hands over each frame that is complete; mostly that is all there is, and nothing has to be kept."""
+        """Pass each complete frame to frame_received(), and buffer an incomplete frame at the end, if there is one."""
         try:
             if self._buffer:
                 self._buffer += data
@@ -227,13 +178,13 @@ class FramedConnection(asyncio.Protocol):
             self.fail(str(error))
 
     def _consume_frames(self, data: bytes | bytearray) -> int:
-        """How many of the bytes are done with."""
+        """Process the complete frames at the start of `data`, and return the number of bytes consumed."""
         position = 0
         while len(data) - position >= LENGTH_BYTES:
             (length,) = _LENGTH.unpack_from(data, position)
             if length > self.frame_bytes_max:
                 raise PeerProtocolError(
-                    f"a frame of {length} bytes was announced; {self.frame_bytes_max} is the limit here"
+                    f"Frame too large: a frame of {length} bytes was announced, and the limit is {self.frame_bytes_max}"
                 )
             start = position + LENGTH_BYTES
             if len(data) < start + length:
@@ -245,15 +196,15 @@ class FramedConnection(asyncio.Protocol):
         return position
 
     def frame_received(self, frame: bytes | bytearray) -> None:
-        """One whole frame, in order."""
+        """Handle the payload of one complete frame. Frames arrive in the order in which they were sent."""
         raise NotImplementedError
 
     def fail(self, reason: str) -> None:
-        """Ends the connection for this reason."""
+        """Close the connection and report the reason."""
         raise NotImplementedError
 
     def send_frame(self, payload: bytes) -> None:
-        """Sends one frame, if the connection is still open."""
+        """Send one frame, unless the connection is closed or closing."""
         if self.transport is not None and not self.transport.is_closing():
             self.transport.write(add_length_prefix(payload))
 
@@ -269,16 +220,16 @@ class FramedConnection(asyncio.Protocol):
 
 
 def add_length_prefix(payload: bytes) -> bytes:
-    """As it travels."""
+    """Return the payload as a frame, with its four-byte length in front."""
     return _LENGTH.pack(len(payload)) + payload
 
 
 class PeerProtocolError(Exception):
-    """The other side broke the rules of the link."""
+    """The other end of a peer connection violated the protocol or failed the handshake."""
 
 
 class Outbox(Generic[Message]):
-    """Numbered messages queued in this turn of the loop; they leave together at its end."""
+    """Collects the numbered messages of one event loop iteration, so that they can be sent as one frame."""
 
     def __init__(self, send: Callable[[list[tuple[int, Message]]], None]) -> None:
         self._send = send
@@ -286,7 +237,7 @@ class Outbox(Generic[Message]):
         self._bytes = 0
 
     def put(self, number: int, message: Message, size: int) -> None:
-        """Queues a message of about that many bytes."""
+        """Queue a message for the next frame. `size` is the estimated size of the message in bytes."""
         if not self._items:
             asyncio.get_running_loop().call_soon(self.flush)
         self._items.append((number, message))
@@ -295,7 +246,7 @@ class Outbox(Generic[Message]):
             self.flush()
 
     def flush(self) -> None:
-        """Sends what is queued."""
+        """Send all queued messages now."""
         if self._items:
             items = self._items
             self._items = []

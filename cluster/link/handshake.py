@@ -1,16 +1,17 @@
-"""The handshake: who are you, and do you know the secret?
+"""The messages and checks of the peer handshake, in which two nodes identify and authenticate each other.
 
-    dialler  -> Hello       who I am, whom I dialled, a nonce
-    listener -> Welcome     who I am, a nonce, proof that I know the secret; or Rejected, and why
-    dialler  -> Proof       proof that I know it too
-    listener -> Ready       or Rejected
+    dialler  -> Hello            its identity, the name of the node that it dialled, and a nonce
+    listener -> Welcome          its identity, a nonce, and proof of the cluster secret; or HandshakeRejected
+    dialler  -> Proof            proof of the cluster secret
+    listener -> HandshakeReady   or HandshakeRejected
 
-Both prove the shared secret by an HMAC over both nonces and both identities, in two directions that can't be
-exchanged, so neither a recorded handshake nor one reflected to its sender opens anything. What follows is
-encrypted and signed only where all of it runs in TLS (tls.py); there each side's certificate must name it.
+Each proof is an HMAC over both nonces, both identities and the sender's role, so a handshake can be neither replayed
+nor reflected back to its sender. Later traffic is encrypted and signed only if the connection uses TLS (tls.py). With
+TLS, each node's certificate must also contain its node name.
 
-A copy of a node's folder has its name, its cluster and its secret. So before Ready the listener looks who answers at
-the address at which the members know the dialler: a member is who answers there, and nobody else (why_turned_away).
+A copy of a node's data directory has the same node name, cluster id and secret as the original. Before the listener
+sends HandshakeReady, it therefore checks which process answers at the dialler's address in the topology. Only that
+process counts as the member (see check_caller_identity).
 """
 
 from __future__ import annotations
@@ -25,55 +26,67 @@ import msgspec
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL, STATIC_MEMBERSHIP_PROTOCOL
 
 PROTOCOL_VERSION = STATIC_MEMBERSHIP_PROTOCOL
-"""What a node says of itself until members have changed; then REBALANCING_PROTOCOL, which older nodes refuse."""
+"""The protocol version that a node announces in the handshake until the cluster's first membership change.
+
+After that change the node announces REBALANCING_PROTOCOL, which older releases reject.
+"""
 ANY_NODE = ""
-"""Is dialled by who only knocks: see knocking.py."""
-WRONG_SECRET = "it does not know the cluster secret; give all nodes the same --cluster-secret-file"
-TLS_ONLY = "it speaks only TLS with its peers; give this node a certificate and --peer-tls-ca"
-TLS_UNEXPECTED = "it speaks TLS, and this node has none for its peers; see --peer-tls-ca"
+"""The node name that a caller dials when it only wants to fetch the topology (see discovery.py)."""
+DIALLER_ROLE = "dialler"
+"""The role name in the dialling node's proof. It is part of the HMAC input, so it must never change."""
+LISTENER_ROLE = "listener"
+"""The role name in the listening node's proof. It is part of the HMAC input, so it must never change."""
+WRONG_SECRET = "Authentication failed: wrong cluster secret. Give all nodes the same --cluster-secret-file"
+OUT_OF_ORDER = "Protocol error: a handshake message arrived out of order"
+HANDSHAKE_TIMED_OUT = "Timeout: the peer handshake did not finish in time"
+TLS_ONLY = "TLS required: the peer accepts only TLS connections. Give this node a certificate and --peer-tls-ca"
+TLS_UNEXPECTED = "TLS mismatch: the caller uses TLS, but this node's peer port does not. See --peer-tls-ca"
 NONCE_BYTES = 16
 HANDSHAKE_TIMEOUT_S = 5.0
-"""A connection that has not finished by then is closed."""
+"""A peer connection is closed if its handshake has not finished within this time."""
 HTTP_METHODS = (b"GET ", b"HEAD ", b"PUT ", b"POST ", b"DELETE ", b"PATCH ", b"OPTIONS ")
-"""As the length of a frame each of them is far beyond what a stranger may send."""
+"""The prefixes that reveal an HTTP request on the peer port. As a frame length, each is far above the limit."""
 _BOM_ENCODINGS = ("utf-8-sig", "utf-16", "utf-32")
-"""Encodings that a byte order mark shows; without one, random bytes may look like UTF-16."""
+"""The text encodings that are recognized by a byte order mark. Without one, random bytes may look like UTF-16."""
 
 
 class NodeIdentity(msgspec.Struct, frozen=True, array_like=True):
-    """How a node introduces itself."""
+    """Identifies a node, and the process that runs it, in the peer handshake."""
 
     protocol: int
     cluster_id: str
-    """Of a node that has never belonged to any, the name of the cluster that it looks for."""
+    """The cluster id. A node that has never been a member sends the name of the cluster that it wants to join."""
     name: str
     incarnation: str
-    """Of its folder and, behind a dot, of this run of its process: in one field, for older nodes have no other."""
+    """The random id of the node's data directory, a dot, and the random id of this run of the process.
+
+    Both ids share one field because older releases have no second field. Those releases send only the first id.
+    """
     zone: str
     http: str
-    """host:port where applications reach it."""
+    """The HOST:PORT of the node's HTTP API."""
 
     def is_same_process(self, other: NodeIdentity | str | None) -> bool:
-        """Whether that is the same process: protocol and zone change while it runs."""
+        """Return True if `other` identifies the same process. Protocol and zone may change, and are ignored."""
         return isinstance(other, NodeIdentity) and (other.name, other.incarnation) == (self.name, self.incarnation)
 
     @property
     def data_dir_incarnation(self) -> str:
-        """The incarnation of its folder."""
+        """Return the random id of the node's data directory."""
         return self.incarnation.partition(".")[0]
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The dialler's first word."""
+    """The first handshake message, in which the dialling node identifies itself."""
 
     identity: NodeIdentity
     dialled: str
-    """The name of the node it believes it called."""
+    """The name of the node that the dialler expects at this address, or ANY_NODE."""
     nonce: bytes
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The listener's answer."""
+    """The listening node's reply to Hello, in which it identifies itself and proves the cluster secret."""
 
     identity: NodeIdentity
     nonce: bytes
@@ -81,24 +94,48 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The dialler's second word."""
+    """The dialling node's second handshake message, in which it proves that it knows the cluster secret."""
 
     proof: bytes
     epoch: int = 0
     peer: tuple[str, int] | None = None
-    """Where it is reached: a listener that is behind, and does not know it yet, can ask there for that epoch."""
+    """The dialler's own peer address. A listener with an older epoch can fetch the newer topology from there."""
 
 
 class HandshakeReady(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Requests may come."""
+    """The last message of a successful handshake. The dialling node may send requests after receiving it."""
+
+
+OTHER_CLUSTER_CODE = "other-cluster"
+"""The code of a HandshakeRejected whose sender is not a member of the cluster that the caller is looking for."""
+_OTHER_CLUSTER_LEGACY_TEXT = "it belongs to another cluster"
+"""The words that stand for OTHER_CLUSTER_CODE in older releases, which neither send nor read a code.
+
+Older nodes start their rejection with these words and search for them in ours, so the words must stay byte for byte.
+Only HandshakeRejected may use this constant.
+"""
 
 
 class HandshakeRejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """No, and why."""
+    """Ends a handshake without accepting the other node."""
 
     reason: str
+    """An explanation for people. Programs use `code`."""
     topology: bytes = b""
-    """For one that has proved the secret."""
+    """The sender's encoded topology. It is sent only to a node that has proved the cluster secret."""
+    code: str = ""
+    """OTHER_CLUSTER_CODE, or empty. Older releases ignore this field."""
+
+    @classmethod
+    def other_cluster(cls, cluster_name: str) -> HandshakeRejected:
+        """Return the rejection that a member of `cluster_name` sends to a node that looks for a different cluster."""
+        reason = f"{_OTHER_CLUSTER_LEGACY_TEXT}, called {cluster_name}. Check --cluster-name"
+        return cls(reason, code=OTHER_CLUSTER_CODE)
+
+    @property
+    def is_other_cluster(self) -> bool:
+        """Return True if the sender, of any release, rejected the caller because their clusters differ."""
+        return self.code == OTHER_CLUSTER_CODE if self.code else self.reason.startswith(_OTHER_CLUSTER_LEGACY_TEXT)
 
 
 HandshakeMessage = Hello | Welcome | Proof | HandshakeReady | HandshakeRejected
@@ -107,21 +144,23 @@ decode_handshake = msgspec.msgpack.Decoder(Hello | Welcome | Proof | HandshakeRe
 
 
 def compute_proof(secret: bytes, role: str, hello: Hello, listener: NodeIdentity, listener_nonce: bytes) -> bytes:
-    """The proof of the secret in one role ("dialler" or "listener"), over all that was said."""
+    """Return the HMAC over the handshake with which a node in DIALLER_ROLE or LISTENER_ROLE proves the secret."""
     transcript = msgspec.msgpack.encode([role, hello, listener, listener_nonce])
     is_older_release = "." not in hello.identity.incarnation or "." not in listener.incarnation
     return hmac.new(secret if is_older_release else _normalize_secret(secret), transcript, sha256).digest()
 
 
 def _normalize_secret(secret: bytes) -> bytes:
-    """The same for each way to save one text: as UTF-8, with a byte order mark, as UTF-16. Other bytes as they are.
+    """Convert a text secret to plain UTF-8, so that the encoding of the secret file does not matter.
 
-    Older nodes take every file's bytes as they are, and must be met while a cluster is upgraded.
+    The file may be UTF-8 with or without a byte order mark, UTF-16 or UTF-32. A secret that is not text is returned
+    unchanged. Older releases use the file's raw bytes, so compute_proof() skips this step when one of the two nodes is
+    older.
     """
     encoding = json.detect_encoding(secret)
     if encoding == "utf-8":
         return secret
-    try:  # white space was taken from its end, and that may have left half a character
+    try:  # Trailing white space was stripped from the bytes, which may have left half a character.
         text = codecs.getincrementaldecoder(encoding)().decode(secret)
     except UnicodeDecodeError:
         return secret
@@ -131,47 +170,56 @@ def _normalize_secret(secret: bytes) -> bytes:
 def is_valid_proof(
     proof: bytes, secret: bytes, role: str, hello: Hello, listener: NodeIdentity, listener_nonce: bytes
 ) -> bool:
-    """Whether this is that proof, in constant time."""
+    """Check a peer's proof of the cluster secret, in constant time."""
     return hmac.compare_digest(proof, compute_proof(secret, role, hello, listener, listener_nonce))
 
 
 def check_caller_identity(name: str, address: str, caller: NodeIdentity, found: NodeIdentity | str) -> str | None:
-    """Why the caller, who has proved the secret, is not the member of that name; None when he is.
+    """Return None if an authenticated caller is really the member `name`, and otherwise the reason to reject it.
 
-    found: who answers at the address at which the members know that one, or why nobody does.
+    Args:
+        name: The name of the member that the caller claims to be.
+        address: That member's peer address in the topology.
+        caller: The identity that the caller sent.
+        found: The identity of the process that answers at `address`, or the error from connecting to it.
     """
     if caller.is_same_process(found):
         return None
-    finding = f"nobody answers there ({found})" if isinstance(found, str) else "another process answers there"
+    finding = f"nothing answers there ({found})" if isinstance(found, str) else "another process answers there"
     return (
-        f"{name} is the node at {address}, and {finding}: this one works on a copy of its folder, or has moved. "
-        "It takes part in nothing here. To make a cluster of its own of copies, start each of them with "
-        "--new-cluster; for a node that has moved there is `kvstore cluster address`"
+        f"Identity check failed: {name} is the node at {address}, and {finding}. "
+        "The caller runs on a copy of that node's data directory or has moved, so it cannot take part in this cluster. "
+        "To form a separate cluster from copies, start each copy with --new-cluster. "
+        "If the node has moved, use `kvstore cluster address`"
     )
 
 
 def check_compatible(own: NodeIdentity, other: NodeIdentity) -> str | None:
-    """Why two nodes can't talk, in words for a log; None when they can."""
+    """Return the reason why two nodes must not talk to each other, or None if they may."""
     if other.protocol not in (STATIC_MEMBERSHIP_PROTOCOL, REBALANCING_PROTOCOL):
-        return f"it speaks protocol {other.protocol}, this node {own.protocol}; run the same version on both"
+        return (
+            f"Protocol version mismatch: {other.name} speaks protocol {other.protocol} and {own.name} speaks "
+            f"protocol {own.protocol}. Run the same release on both nodes"
+        )
     if other.cluster_id != own.cluster_id:
         return (
-            "it belongs to another cluster; compare --cluster-name, --members, --replicas, --partitions and "
-            "--new-cluster of both, or the data folder is from another cluster; a node that comes later needs --join"
+            f"Cluster id mismatch: {other.name} belongs to another cluster than {own.name}. Compare --cluster-name, "
+            "--members, --replicas, --partitions and --new-cluster on both nodes, and check that neither data "
+            "directory comes from a different cluster. A node that is added to an existing cluster needs --join"
         )
     if other.name == own.name:
-        return f"it has this node's own name {own.name!r}; two processes run as one member"
+        return f"Duplicate node name: two processes run as the member {own.name!r}"
     return None
 
 
 def peer_port_response(node: NodeIdentity, scheme: str) -> bytes:
-    """What an application is told that takes this port for the one of HTTP."""
-    detail = f"This port of {node.name} is for its peers, the other nodes; applications ask {scheme}://{node.http}."
-    return misdirected_response("A port for peers", detail)
+    """Return the HTTP error response for a client that sent an HTTP request to the peer port."""
+    detail = f"Wrong port: this is the peer port of {node.name}. Send HTTP requests to {scheme}://{node.http}."
+    return misdirected_response("Wrong port", detail)
 
 
 def misdirected_response(title: str, detail: str) -> bytes:
-    """A whole answer of HTTP to a request that nobody has read: 421 (RFC 9110, 15.5.20)."""
+    """Return a complete HTTP response with status 421 (RFC 9110, 15.5.20), for a request that was not read."""
     fields = {
         "type": "urn:kvstore:misdirected",
         "title": title,

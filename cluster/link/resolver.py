@@ -27,7 +27,7 @@ Addresses = tuple[str, ...]
 
 
 class _HostResolver:
-    """The last result for one host name, and its most recent lookup."""
+    """Resolves one host name, and keeps the last result and the most recent lookup."""
 
     def __init__(self, host: str) -> None:
         self._host = host
@@ -40,7 +40,8 @@ class _HostResolver:
             lookup: Future[Addresses | Exception] = Future()
             lookup.set_running_or_notify_cancel()  # A caller that is cancelled must not cancel it for the others.
             threading.Thread(target=self._look_up, args=(lookup,), name=f"resolve {self._host}", daemon=True).start()
-            self._lookup, self._started_s = lookup, time.monotonic()
+            self._lookup = lookup
+            self._started_s = time.monotonic()
         last = self._last
         left_s = self._started_s + FRESH_RESULT_WAIT_S - time.monotonic()
         if last and left_s <= 0:
@@ -67,7 +68,7 @@ class _HostResolver:
 
 
 _resolvers: dict[str, _HostResolver] = {}
-"""Names come only from the settings, the topology and peers that proved the cluster secret, so there are few."""
+"""The resolver of each host name. Names come only from settings, topology and authenticated peers, so there are few."""
 
 
 async def resolve(host: str) -> Addresses:

@@ -1,6 +1,8 @@
-"""The recorder: what this node has waited for lately, by its monotonic clock. It keeps keys, and never a value.
+"""Records what a node has recently waited for, so that slow requests can be traced afterwards.
 
-It knows nothing of requests. There is a note for each message, frame and commit, which under load are shared by many.
+There is one record for each peer message, frame and commit, timed on the node's monotonic clock. Records are not tied
+to client requests, because under load many requests share one message or commit. A record contains keys, but never
+values.
 """
 
 from __future__ import annotations
@@ -17,29 +19,32 @@ from kvstore.cluster.protocol import messages
 from kvstore.cluster.protocol.lock_messages import LockAcquire, LockStep
 
 LONG_WAIT_S = 0.02
-"""Longer waits are kept apart, so that a flood of short ones does not push them out."""
+"""Waits at least this long have their own buffer, so that a flood of short waits does not push them out."""
 SHORT_WAITS_MAX = 512
+"""The number of recent short waits that the recorder keeps."""
 LONG_WAITS_MAX = 4_096
+"""The number of recent long waits that the recorder keeps."""
 FRAMES_MAX = 16_384
-"""Some seconds of what matters under full load, in a few megabytes."""
+"""The number of recent request frames that the recorder keeps: some seconds at full load, in a few megabytes."""
 KEYS_BYTES_MAX = 4_096
-"""A wait for more keys counts for every key."""
+"""The most bytes of keys stored with one wait. A wait with more is recorded as involving every key."""
 COMMIT = "commit to disk"
 LOAD = "read from disk"
 STALL = "paused or busy"
 FORWARD = "forward"
 THIS_NODE = -1
-"""In place of a peer's slot."""
+"""The node id recorded for a local wait, such as a disk write, as opposed to a wait for a peer."""
 ANY_KEY = b"\xfe"
+"""Stands for all keys in a recorded wait. This byte never occurs in UTF-8, so it cannot be a real key."""
 _KEY_SEPARATOR = b"\xff"
-"""Neither is in any UTF-8."""
+"""Separates the keys of a recorded wait. This byte never occurs in UTF-8."""
 
 TracedKeys = frozenset[bytes] | None
-"""Those that a request is about, the cluster's own too; None where they are not known, and any may be."""
+"""The keys that a traced request involves, including internal keys, or None if they are unknown."""
 
 
 def join_keys(keys: Iterable[bytes]) -> bytes:
-    """As a Wait has them: one object, however many they are."""
+    """Join keys into the single bytes object that a RecordedWait stores, or return ANY_KEY if they are too long."""
     joined = _KEY_SEPARATOR.join(keys)
     return joined if len(joined) <= KEYS_BYTES_MAX else ANY_KEY
 
@@ -57,36 +62,36 @@ _RECORDED_REQUESTS: dict[type, tuple[str, Callable[[Any], bytes]]] = {
     LockAcquire: (FORWARD, lambda request: request.waiting.key),
     LockStep: (FORWARD, lambda request: request.key),
 }
-"""The messages that applications wait for: what each is called, and its keys."""
+"""The types of peer request that clients wait for, each with its label in traces and a function to get its keys."""
 
 
 class RecordedWait(msgspec.Struct, eq=False, gc=False):
-    """For a peer's reply, for the disk, or for this process to go on."""
+    """One period in which this node waited for a peer's reply or for the disk, or in which the process stalled."""
 
     label: str
     keys: bytes
     start_s: float
     node_id: int = THIS_NODE
     number: int = 0
-    """Of the message, on its connection."""
+    """The number of the request on its peer connection."""
     end_s: float = inf
     replied_s: float | None = None
-    """When the reply left, by the peer's clock; None without one."""
+    """The time at which the peer sent its reply, on the peer's clock. None if no reply has arrived."""
 
     def involves(self, keys: TracedKeys) -> bool:
-        """Whether it is about any of them."""
+        """Return True if this wait involves any of the keys, or if the keys are unknown."""
         return keys is None or bool(self.matching_keys(keys))
 
     def matching_keys(self, keys: frozenset[bytes]) -> frozenset[bytes]:
-        """Those that it is about."""
+        """Return the subset of `keys` that this wait involves."""
         return keys if self.keys == ANY_KEY else keys.intersection(self.keys.split(_KEY_SEPARATOR))
 
     def overlap_s(self, from_s: float, to_s: float) -> float:
-        """How much of it lies in that time."""
+        """Return how many seconds of this wait fall between `from_s` and `to_s`."""
         return max(0.0, min(self.end_s, to_s) - max(self.start_s, from_s))
 
     def only_key(self, keys: TracedKeys) -> bytes | None:
-        """The one of them that it is about, where it is just one."""
+        """Return the key among `keys` that this wait involves, or None unless there is exactly one."""
         matching = self.matching_keys(
             frozenset(self.keys.split(_KEY_SEPARATOR)) - {b"", ANY_KEY} if keys is None else keys
         )
@@ -94,43 +99,43 @@ class RecordedWait(msgspec.Struct, eq=False, gc=False):
 
 
 class WaitRecorder:
-    """One node's."""
+    """Keeps a node's unfinished waits and a bounded history of its finished waits, for request tracing."""
 
     def __init__(self) -> None:
         self._open: set[RecordedWait] = set()
         self._short: deque[RecordedWait] = deque(maxlen=SHORT_WAITS_MAX)
         self._long: deque[RecordedWait] = deque(maxlen=LONG_WAITS_MAX)
         self.frames: deque[tuple[str, int, float]] = deque(maxlen=FRAMES_MAX)
-        """Those that peers have sent: who, the number of the first request, and when it was read."""
+        """The request frames received recently, as (peer name, number of the first request, time of reading)."""
 
     def begin(self, label: str, keys: bytes, now_s: float) -> RecordedWait:
-        """A wait at this node, to be ended."""
+        """Record the start of a local wait. The caller must pass the result to end()."""
         self._open.add(wait := RecordedWait(label, keys, now_s))
         return wait
 
     def begin_request(
         self, request: messages.PeerRequest, node_id: int, number: int, now_s: float
     ) -> RecordedWait | None:
-        """The same for a peer; None for a message that no application waits for."""
+        """Record the start of a wait for a peer's reply. Return None for a request type that no client waits for."""
         if (recorded := _RECORDED_REQUESTS.get(type(request))) is None:
             return None
         self._open.add(wait := RecordedWait(recorded[0], recorded[1](request), now_s, node_id, number))
         return wait
 
     def end(self, wait: RecordedWait, now_s: float, replied_s: float | None = None) -> None:
-        """It is over."""
+        """Record the end of a wait and move the wait into the history."""
         wait.end_s = now_s
         wait.replied_s = replied_s
         self._open.discard(wait)
         (self._short if now_s - wait.start_s < LONG_WAIT_S else self._long).append(wait)
 
     def waits_between(self, from_s: float, to_s: float) -> list[RecordedWait]:
-        """The waits of which some part lies in that time."""
+        """Return the recorded waits that overlap the period from `from_s` to `to_s`."""
         waits = list(self._open)
         for ended in (self._short, self._long):
             waits += takewhile(lambda wait: wait.end_s > from_s, reversed(ended))
         return [wait for wait in waits if wait.start_s < to_s]
 
     def request_read_s(self, peer: str, number: int) -> float | None:
-        """When that request of a peer was read; None where it is forgotten."""
+        """Return when this node read the peer's request with this number, or None if that is not recorded."""
         return next((at_s for sender, first, at_s in reversed(self.frames) if sender == peer and first <= number), None)

@@ -1,9 +1,11 @@
-"""TLS as a layer between a socket and a protocol, on both ports of a node. OpenSSL does the work.
+"""A TLS layer between a socket and an asyncio protocol, used on both the HTTP port and the peer port.
 
-The event loop's own layer takes 256 KB a connection, hangs up without the alert that says why, and can't
-share a port with plain connections. This one holds nothing back in either direction, so the socket's back-pressure is
-the protocol's; and a protocol that listens has its connection from the first moment, so its bounds on how many there
-are, and how long one may be silent, hold for handshakes too.
+OpenSSL does the cryptography. The event loop's own TLS layer is not used because it needs 256 KB per connection, closes
+connections without sending the alert that says why, and cannot share a port with plaintext connections.
+
+This layer buffers nothing in either direction, so the protocol sees the socket's back-pressure directly. A listening
+protocol gets its connection before the TLS handshake, so its connection limits and idle timeouts also apply to
+handshakes.
 """
 
 from __future__ import annotations
@@ -18,39 +20,42 @@ from kvstore.cluster.link.tls_failures import HANDSHAKE_ABORTED, HTTP_PORT, NO_T
 from kvstore.cluster.runtime.tasks import set_result_once
 
 TLS_FIRST_BYTES = (b"\x16", b"\x15")
-"""Of a handshake, or of the alert that refuses one. Neither a greeting nor HTTP begins so."""
+"""The first byte of a TLS handshake record and of a TLS alert. Neither HTTP nor a peer handshake starts with them."""
 RECORD_BYTES = 16_384
-"""The most that a record holds. OpenSSL is given no more at once, for its buffers never shrink."""
+"""The largest payload of a TLS record. OpenSSL is given no more than this at once, because its buffers never shrink."""
 LINGER_S = 2.0
-"""How long what a refused one still sends is dropped: a socket closed on it would be reset, and the reason lost."""
+"""How long a connection stays open after a TLS failure, discarding its input.
+
+Closing a socket with unread input resets the connection, and the other side would lose the alert with the reason.
+"""
 
 
 class TlsProvider(Protocol):
-    """What one port shows, and whom it trusts, just now."""
+    """Supplies the current certificates and trusted CAs of one port, and keeps track of the port's TLS connections."""
 
     allows_plaintext: bool
 
     def context(self, *, listens: bool) -> ssl.SSLContext:
-        """For the next connection."""
+        """Return the SSL context for a new connection: the server context if `listens`, and else the client context."""
 
     def opened(self, layer: TlsLayer, session: ssl.SSLObject) -> None:
-        """Its handshake is over."""
+        """Record that a connection has completed its TLS handshake."""
 
     def closed(self, layer: TlsLayer) -> None:
-        """It has ended, however far it had come."""
+        """Record that a connection has closed, whether or not its TLS handshake was complete."""
 
     def failed(self, layer: TlsLayer, failure: TlsFailure) -> None:
-        """One side has refused the other."""
+        """Record that TLS failed on a connection because one side rejected the other."""
 
     def check_node_certificate(self, layer: TlsLayer, name: str) -> str | None:
-        """Why the certificate of its other end is not that of the node of this name."""
+        """Return None if the remote certificate belongs to the node `name`, and otherwise an error message."""
 
     def is_outdated(self, layer: TlsLayer) -> bool:
-        """Whether a connection that was dialled rests on certificates that were replaced, or count no longer."""
+        """Return True if an outgoing connection uses certificates that have been replaced or are no longer valid."""
 
 
 class TlsConnectionError(ConnectionError):
-    """Says why, and what to do."""
+    """A TLS connection failed. The message gives the cause and what to do about it."""
 
 
 async def connect(protocol: asyncio.Protocol, addresses: Sequence[str], port: int, tls: TlsProvider | None) -> None:
@@ -86,11 +91,11 @@ async def _connect_to(protocol: asyncio.Protocol, host: str, port: int, tls: Tls
 
 
 class TlsLayer(asyncio.Transport, asyncio.Protocol):
-    """A protocol to the socket below, and a transport to the protocol above."""
+    """Encrypts and decrypts one connection, as the socket's protocol and the upper protocol's transport."""
 
     _socket: asyncio.Transport
     host: str
-    """Of the other end."""
+    """The IP address of the other end of the connection."""
 
     def __init__(self, tls: TlsProvider, upper: asyncio.Protocol) -> None:
         super().__init__()
@@ -99,23 +104,26 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._session: ssl.SSLObject | None = None
-        self._has_received = self._is_open = self._is_plain = self._has_peer_closed = False
+        self._has_received = False
+        self._is_open = False
+        self._is_plain = False
+        self._has_peer_closed = False
         self._plaintext: list[bytes] = []
         self._failure: TlsFailure | None = None
 
     def _on_first_bytes(self, data: bytes) -> None:
-        """The first bytes have come, which show whether the other side speaks TLS."""
+        """Inspect the first bytes received, which show whether the other side uses TLS."""
         raise NotImplementedError
 
-    # -- from below --------------------------------------------------------------------------------------------
+    # -- Called by the socket ----------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The socket is open."""
+        """Store the socket and the remote address of the new connection."""
         self._socket = cast(asyncio.Transport, transport)
         self.host = (transport.get_extra_info("peername") or "?")[0]
 
     def data_received(self, data: bytes) -> None:
-        """Hands on, in one piece, what the records hold that are whole by now."""
+        """Decrypt all complete TLS records, and pass their plaintext to the upper protocol in one call."""
         if not self._has_received:
             self._has_received = True
             self._on_first_bytes(data)
@@ -162,26 +170,26 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._tls.opened(self, session)
 
     def pause_writing(self) -> None:
-        """The socket's buffer is full."""
+        """Tell the upper protocol that the socket's send buffer is full."""
         self._upper.pause_writing()
 
     def resume_writing(self) -> None:
-        """There is room again."""
+        """Tell the upper protocol that the socket's send buffer has drained."""
         self._upper.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The socket is closed."""
+        """Release the TLS session and tell the upper protocol that the socket has closed."""
         if self._session is not None and not self._is_open and self._failure is None:
             self._failed(HANDSHAKE_ABORTED)
         self._tls.closed(self)
-        # Neither is left to the collector of cycles, which comes rarely and does not see OpenSSL's memory.
+        # Drop both references now. The cycle collector runs rarely and does not see OpenSSL's memory.
         upper = self._upper
         self._upper = asyncio.Protocol()
         self._session = None
         upper.connection_lost(exc if self._failure is None else TlsConnectionError(self._failure.message))
 
     def refuse(self, failure: TlsFailure) -> None:
-        """Ends the connection so that the other side gets to read why."""
+        """Close the connection after a TLS failure, leaving the other side time to read the reason."""
         if not self.is_closing():
             self._failed(failure)
             self._flush()
@@ -198,10 +206,10 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         if self._outgoing.pending and not self._socket.is_closing():
             self._socket.write(self._outgoing.read())
 
-    # -- from above --------------------------------------------------------------------------------------------
+    # -- Called by the upper protocol --------------------------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Encrypts and sends. Before the handshake is over there is nobody to tell anything."""
+        """Encrypt and send data. Data written before the TLS handshake has finished is discarded."""
         session = self._session
         if self._is_plain:
             self._socket.write(data)
@@ -219,7 +227,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._socket.write(b"".join(records))
 
     def close(self) -> None:
-        """Closes after what is written; says so, and does not wait to hear the same."""
+        """Send pending data and a TLS close_notify, then close the socket without waiting for the other side's."""
         if self._session is not None and self._is_open:
             with suppress(ssl.SSLError):
                 self._session.unwrap()
@@ -227,24 +235,27 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._socket.close()
 
     def abort(self) -> None:
-        """Closes at once."""
+        """Close the socket immediately and discard unsent data."""
         self._socket.abort()
 
     def is_closing(self) -> bool:
-        """Whether nothing is sent any more."""
+        """Return True if the connection has failed or is closing, so that no more data will be sent."""
         return self._failure is not None or self._socket.is_closing()
 
     def check_node_certificate(self, name: str) -> str | None:
-        """See Tls. Who may speak in the clear has no certificate to be judged by."""
+        """Return None if the remote certificate belongs to the node `name`, and otherwise an error message.
+
+        A plaintext connection, where those are allowed, has no certificate and always passes.
+        """
         return None if self._is_plain else self._tls.check_node_certificate(self, name)
 
     @property
     def is_outdated(self) -> bool:
-        """See Tls."""
+        """Return True if this outgoing connection uses certificates that have been replaced or are no longer valid."""
         return self._tls.is_outdated(self)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """The socket's, and "sslcontext" and "peercert" where there is TLS."""
+        """Return "sslcontext" and "peercert" from the TLS session, and all other information from the socket."""
         if name == "sslcontext" and self._session is not None:
             return self._session.context
         if name == "peercert" and self._session is not None and self._is_open:
@@ -252,36 +263,36 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         return self._socket.get_extra_info(name, default)
 
     def is_reading(self) -> bool:
-        """The socket's."""
+        """Return True if the underlying socket is being read."""
         return self._socket.is_reading()
 
     def pause_reading(self) -> None:
-        """The socket's."""
+        """Stop reading from the underlying socket."""
         self._socket.pause_reading()
 
     def resume_reading(self) -> None:
-        """The socket's."""
+        """Resume reading from the underlying socket."""
         self._socket.resume_reading()
 
     def get_write_buffer_size(self) -> int:
-        """The socket's."""
+        """Return the number of unsent bytes in the underlying socket's buffer."""
         return self._socket.get_write_buffer_size()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """The socket's."""
+        """Set the flow control limits of the underlying socket's send buffer."""
         self._socket.set_write_buffer_limits(high, low)
 
 
 class TlsServerLayer(TlsLayer):
-    """The end that listens."""
+    """The TLS layer of an accepted connection. It also accepts plaintext if the port allows that."""
 
     def __init__(self, tls: TlsProvider, upper: asyncio.Protocol, plaintext_response: Callable[[bytes], bytes]) -> None:
-        """refusal: what one is answered who sends these bytes in the clear, and may not."""
+        """Create the layer. `plaintext_response` builds the error for a caller that must use TLS but does not."""
         super().__init__(tls, upper)
         self._plaintext_response = plaintext_response
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The socket is open."""
+        """Give the upper protocol its connection at once, before the TLS handshake."""
         super().connection_made(transport)
         self._upper.connection_made(self)
 
@@ -296,7 +307,11 @@ class TlsServerLayer(TlsLayer):
 
 
 class _TlsClientLayer(TlsLayer):
-    """The end that calls. Its protocol hears nothing of a handshake that fails, and can be given another connection."""
+    """The TLS layer of an outgoing connection.
+
+    The upper protocol is attached only after a successful TLS handshake, so after a failure it can be reused for
+    another connection.
+    """
 
     def __init__(self, tls: TlsProvider, protocol: asyncio.Protocol) -> None:
         super().__init__(tls, asyncio.Protocol())

@@ -1,7 +1,11 @@
-"""TLS for many connections with small messages: each step is taken for all of one turn of the loop, then the next.
+"""A faster TLS layer for a port with many connections and small messages, used by the HTTP server.
 
-Kernel, OpenSSL and interpreter push each other out of the processor's caches. Taking turns for each request, they make
-TLS half as dear again. A connection has one small message held back at most, in each direction.
+The kernel, OpenSSL and the interpreter evict each other from the CPU caches. Switching between them for every request
+makes TLS about 50% more expensive. This layer therefore runs each step, such as decrypting, for all connections of one
+event loop iteration before it starts the next step. A connection holds back at most one small message in each
+direction.
+
+This module extends the private methods of TlsLayer, which is why it is next to tls.py.
 """
 
 from __future__ import annotations
@@ -13,11 +17,12 @@ from kvstore.cluster.link.tls import TlsProvider, TlsServerLayer
 from kvstore.cluster.link.tls_failures import TlsFailure
 
 BATCHED_BYTES_MAX = 4_096
-"""Far below what makes a socket push back."""
+"""The largest message that is held back for batching. It is far below the size at which a socket applies back-pressure.
+"""
 
 
 class _BatchedSteps:
-    """Takes these steps at the end of the turn, for all connections that were added in it."""
+    """Runs a sequence of steps at the end of an event loop iteration, for all connections added during it."""
 
     def __init__(self, *steps: Callable[[BatchingTlsLayer], None]) -> None:
         self._steps = steps
@@ -25,7 +30,7 @@ class _BatchedSteps:
         self._layers: list[BatchingTlsLayer] = []
 
     def add(self, layer: BatchingTlsLayer) -> None:
-        """It has held something back."""
+        """Schedule the steps for a connection that has held back a message."""
         if not self._layers:
             self._loop.call_soon(self._run)
         self._layers.append(layer)
@@ -38,12 +43,14 @@ class _BatchedSteps:
                 try:
                     step(layer)
                 except Exception as error:
-                    self._loop.call_exception_handler({"message": "a connection failed", "exception": error})
+                    self._loop.call_exception_handler(
+                        {"message": "unexpected error on a TLS connection", "exception": error}
+                    )
                     layer.abort()
 
 
 class BatchingTlsFactory:
-    """What the connections of one port share."""
+    """The protocol factory for a port with batched TLS. It holds the queues that the port's connections share."""
 
     def __init__(
         self,
@@ -58,21 +65,22 @@ class BatchingTlsFactory:
         self.writing = _BatchedSteps(BatchingTlsLayer._encrypt_held, BatchingTlsLayer._flush)
 
     def __call__(self) -> BatchingTlsLayer:
-        """The next of them."""
+        """Create the TLS layer and the upper protocol for a new connection."""
         return BatchingTlsLayer(self, self._make_protocol())
 
 
 class BatchingTlsLayer(TlsServerLayer):
-    """One connection of that port."""
+    """A server-side TLS layer that defers small reads and writes to the end of the event loop iteration."""
 
     def __init__(self, factory: BatchingTlsFactory, upper: asyncio.Protocol) -> None:
         super().__init__(factory.tls, upper, factory.plaintext_response)
         self._reading = factory.reading
         self._writing = factory.writing
-        self._received = self._to_send = b""
+        self._received = b""
+        self._to_send = b""
 
     def data_received(self, data: bytes) -> None:
-        """See TlsLayer."""
+        """Hold back small input to be decrypted in a batch, and decrypt any other input at once."""
         if self._is_open and not self._received and len(data) <= BATCHED_BYTES_MAX:
             self._received = data
             self._reading.add(self)
@@ -81,7 +89,7 @@ class BatchingTlsLayer(TlsServerLayer):
             super().data_received(data)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """See TlsLayer."""
+        """Hold back small output to be encrypted in a batch, and send any other output at once."""
         is_first = self._is_open and not self._to_send and not self._socket.get_write_buffer_size()
         if is_first and type(data) is bytes and len(data) <= BATCHED_BYTES_MAX:
             self._to_send = data
@@ -91,19 +99,19 @@ class BatchingTlsLayer(TlsServerLayer):
             super().write(data)
 
     def eof_received(self) -> None:
-        """The socket closes after this."""
+        """Process all held-back data now, because the socket closes after this call."""
         self._decrypt_held()
         self._deliver()
         self._encrypt_held()
         self._flush()
 
     def refuse(self, failure: TlsFailure) -> None:
-        """See TlsLayer. After a fault OpenSSL encrypts nothing more."""
+        """Discard held-back output and close the connection. OpenSSL cannot encrypt after a TLS failure."""
         self._to_send = b""
         super().refuse(failure)
 
     def close(self) -> None:
-        """See TlsLayer."""
+        """Send held-back output, then close the connection."""
         self._encrypt_held()
         super().close()
 

@@ -1,4 +1,4 @@
-"""Why TLS failed: OpenSSL's codes as a label for metrics, and in words. "It" is the other side."""
+"""Translates OpenSSL errors into a label for metrics and a message for people."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class TlsFailure(NamedTuple):
-    """One reason."""
+    """The cause of a failed TLS connection, as a metric label and as an error message."""
 
     label: str
     message: str
@@ -15,42 +15,54 @@ class TlsFailure(NamedTuple):
 
 NO_TLS = TlsFailure(
     "plaintext",
-    "it speaks no TLS: applications need https://, nodes --peer-tls-ca; during a change to TLS see --allow-plaintext",
+    "TLS required: the other side does not use TLS. Clients need https://, and nodes need --peer-tls-ca. "
+    "While a cluster is being switched to TLS, use --allow-plaintext",
 )
-HTTP_PORT = TlsFailure("plaintext", "that is a port for applications; give the address that the node has as --peer")
+HTTP_PORT = TlsFailure("plaintext", "Wrong port: this address is a node's HTTP port. Use the node's --peer address")
 HANDSHAKE_ABORTED = TlsFailure(
-    "broken-off", "it did not finish the TLS handshake; perhaps it distrusts this node's certificate"
+    "broken-off", "TLS handshake aborted by the other side, which may not trust this node's certificate"
 )
-EXPIRED = TlsFailure("expired", "its certificate has expired, or that of its authority; renew it")
-UNKNOWN_CA = TlsFailure("unknown-authority", "its certificate is from an unknown authority, not trusted here")
+EXPIRED = TlsFailure("expired", "Certificate expired: the other side's certificate or its CA has expired. Renew it")
+UNKNOWN_CA = TlsFailure(
+    "unknown-authority", "Unknown CA: the other side's certificate was issued by a CA that this node does not trust"
+)
 
 _BY_VERIFY_CODE = {
-    9: TlsFailure("not-yet-valid", "its certificate is not yet valid; compare the clocks"),
+    9: TlsFailure(
+        "not-yet-valid",
+        "Certificate not yet valid: the other side's certificate starts in the future. Compare the clocks",
+    ),
     10: EXPIRED,
-    26: TlsFailure("wrong-usage", "its certificate is not made for this use; a node's needs serverAuth and clientAuth"),
+    26: TlsFailure(
+        "wrong-usage", "Invalid key usage in the other side's certificate. A node needs serverAuth and clientAuth"
+    ),
 } | dict.fromkeys((2, 7, 18, 19, 20, 21), UNKNOWN_CA)
-"""X509_V_ERR_* of openssl/x509_vfy.h."""
+"""The failure for each certificate verification code (X509_V_ERR_* in openssl/x509_vfy.h)."""
 _BY_REASON = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": TlsFailure(
-        "no-certificate", "it has shown no certificate, and one is required"
+        "no-certificate", "Certificate required: the other side sent no certificate"
     ),
-    "UNSUPPORTED_PROTOCOL": TlsFailure("other", "it speaks a TLS that is older than 1.2"),
+    "UNSUPPORTED_PROTOCOL": TlsFailure("other", "Unsupported TLS version: the other side's is older than 1.2"),
 }
 _BY_ALERT = {
-    "CERTIFICATE_EXPIRED": "has expired; renew it",
-    "UNKNOWN_CA": "is from an unknown authority; give it that authority's certificate",
-    "DECRYPT_ERROR": "is from an unknown authority, which has the name of one that it trusts",
-    "BAD_CERTIFICATE": "is bad: for the wrong name, not yet valid, or not trusted",
+    "CERTIFICATE_EXPIRED": "has expired. Renew it",
+    "UNKNOWN_CA": "is from an unknown CA. Give the other side that CA's certificate",
+    "DECRYPT_ERROR": "is from an unknown CA that has the same name as a trusted one",
+    "BAD_CERTIFICATE": "has the wrong name, is not yet valid, or is not trusted",
     "CERTIFICATE_UNKNOWN": "is not trusted",
-    "UNSUPPORTED_CERTIFICATE": "is not made for this use",
+    "UNSUPPORTED_CERTIFICATE": "has the wrong key usage",
 }
 
 
 def classify_error(error: ssl.SSLError) -> TlsFailure:
-    """What the error means."""
+    """Return the metric label and the error message for an OpenSSL error."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return _BY_VERIFY_CODE.get(error.verify_code, TlsFailure("other", f"its certificate: {error.verify_message}"))
+        return _BY_VERIFY_CODE.get(
+            error.verify_code, TlsFailure("other", f"Invalid certificate from the other side: {error.verify_message}")
+        )
     reason = error.reason or "UNKNOWN"
     if problem := _BY_ALERT.get(reason.partition("_ALERT_")[2]):
-        return TlsFailure("refused", f"it says that this node's certificate {problem}")
+        return TlsFailure(
+            "refused", f"Certificate rejected: the other side says that this node's certificate {problem}"
+        )
     return _BY_REASON.get(reason, TlsFailure("other", f"TLS failed: {reason.lower().replace('_', ' ')}"))

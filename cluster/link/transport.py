@@ -1,4 +1,4 @@
-"""Transport: how a request reaches a replica, wherever it is."""
+"""The interface for sending requests to the nodes of the cluster, and its implementation over TCP."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ import structlog
 from msgspec import Raw
 
 from kvstore.cluster.link.discovery import fetch_topology
-from kvstore.cluster.link.frames import LocalNode, encode
+from kvstore.cluster.link.frames import encode
 from kvstore.cluster.link.handshake import NodeIdentity, Proof, check_caller_identity
-from kvstore.cluster.link.outgoing import NOT_SENT, OnDecision, OnReply, PeerDialler, PeerListener
+from kvstore.cluster.link.incoming import OnDecision, PeerListener
+from kvstore.cluster.link.local_node import LocalNode
+from kvstore.cluster.link.outgoing import NOT_SENT, OnReply, PeerDialler
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import AcceptMany, NoReply, PeerRequest, PeerResult
@@ -21,28 +23,28 @@ from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 
 CACHED_ACCEPTS_BYTES_MAX = 128 * 1024
-"""A larger accept round is not kept in memory to save the work of encoding it again."""
+"""The largest encoded AcceptMany that is kept for the next peer. A larger one is encoded again, to save memory."""
 log = structlog.get_logger()
 
 
 class Transport(Protocol):
-    """Carries requests to the nodes of the cluster, this one included.
+    """Sends requests to the nodes of the cluster, including the local node.
 
-    Nothing is promised but this: on_answer(slot, answer) is called exactly once, with a reply or with Lost; more often
-    only where a reply says that it has more (messages.has_more). A message may be late, may overtake another one, and
-    may have been handled though its answer is Lost(sent=True). An answer of this node itself may come before send()
-    returns.
+    The only guarantee is that on_reply(node_id, result) is called exactly once, with a reply or with NoReply. It is
+    called again only if a reply says that more follow (messages.has_more). A message may be delayed or reordered, and a
+    request may have been applied even though its result is NoReply(sent=True). A reply from the local node may arrive
+    before send() returns.
     """
 
     def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
-        """Sends the request to the node in that slot."""
+        """Send a request to a node, and call `on_reply` with the result."""
 
     def is_alive(self, node_id: int) -> bool:
-        """Whether the node seems worth sending to. Advice, never safety."""
+        """Return True if the node appears to be reachable. This guides routing, and safety never depends on it."""
 
 
 async def send_request(transport: Transport, node_id: int, request: PeerRequest, timeout_s: float) -> PeerResult:
-    """The answer to one request; Lost where none comes in time."""
+    """Send one request to a node and return its reply, or NoReply if none arrives within the timeout."""
     reply: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
     transport.send(node_id, request, lambda _, result: set_result_once(reply, result))
     try:
@@ -89,7 +91,7 @@ async def broadcast(
 
 
 class PeerTransport:
-    """The transport over real sockets: a listener, and a dialler for each other member."""
+    """Implements Transport over TCP, with one listener and one dialler for each other member."""
 
     def __init__(self, local: LocalNode, tasks: Tasks) -> None:
         self.local = local
@@ -99,26 +101,28 @@ class PeerTransport:
         self._dial_tasks: dict[int, asyncio.Task[None]] = {}
         self.detector = FailureDetector()
         self.identities: dict[int, NodeIdentity] = {}
-        """Who answered last at each peer's address, by slot, of those that let this node in or were let in."""
+        """The most recent verified identity of each peer, by node id."""
         self.on_new_process: Callable[[int], None] = lambda node_id: None
-        """Called with the slot of a peer that has restarted, before any message is exchanged with its new process."""
+        """Called with the node id of a peer that has restarted, before any message is exchanged with its new process.
+        """
         self.node_id = -1
         self._alive: set[int] = set()
         self._last_accepts: tuple[AcceptMany | None, Raw] = (None, Raw())
         self._listener = PeerListener(local, self._on_authenticated)
 
     async def start(self, host: str | Sequence[str], port: int, node_id: int) -> None:
-        """Listens and begins to dial. Raises OSError when the address can't be had."""
+        """Start listening and dialling the other members. Raises OSError if the address cannot be bound."""
         self.node_id = node_id
         self._alive = {node_id}
         await self._listener.start(host, port)
         self.update_peers(self.local.topology())
-        self._tasks.spawn(self._refresh_liveness_forever(), "look who is alive")
+        self._tasks.spawn(self._refresh_liveness_forever(), "refresh peer liveness")
 
     def update_peers(self, topology: Topology) -> None:
-        """Dials the members of the topology that is about to be this node's, and no others; none if it is no member.
+        """Start and stop diallers to match the topology that this node is about to adopt.
 
-        A member with a new address keeps the connection that it has, until it stops to move there.
+        A node that is not a member of that topology dials no peers. A member whose address has changed keeps its
+        current connection until it restarts at the new address.
         """
         peers = topology.by_node_id if self.node_id in topology.by_node_id else {}
         for node_id, dialler in list(self._diallers.items()):
@@ -147,14 +151,14 @@ class PeerTransport:
             self.detector.discount_stall(now_s - start_s - pause_s, now_s)
 
     async def stop(self) -> None:
-        """Stops listening. The diallers end with the node's tasks."""
+        """Stop listening. The diallers stop when the node's tasks are cancelled."""
         await self._listener.stop()
 
     def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
-        """See Transport."""
+        """Send a request to a node, and call `on_reply` with the result. A request to this node skips the network."""
         if node_id == self.node_id:
             self.local.on_request(request, 0, on_reply, node_id)
-        elif node_id not in self._diallers:  # it has left, or this node has
+        elif node_id not in self._diallers:  # The peer or this node has left the cluster.
             asyncio.get_running_loop().call_soon(on_reply, node_id, NOT_SENT)
         elif type(request) is AcceptMany:
             self._diallers[node_id].send(request, on_reply, self._encode_accepts(request))
@@ -162,7 +166,7 @@ class PeerTransport:
             self._diallers[node_id].send(request, on_reply)
 
     def _encode_accepts(self, accepts: AcceptMany) -> Raw:
-        """It goes to one peer after the other, and is encoded once."""
+        """Encode an AcceptMany and cache the result, because the same message is sent to several peers in a row."""
         if accepts is not self._last_accepts[0]:
             encoded = Raw(encode(accepts))
             if len(encoded) > CACHED_ACCEPTS_BYTES_MAX:
@@ -171,11 +175,11 @@ class PeerTransport:
         return self._last_accepts[1]
 
     def is_alive(self, node_id: int) -> bool:
-        """See Transport. Looked up several times a request, so it is worked out only now and then."""
+        """Return True if the node appears to be reachable. The result is cached because requests need it often."""
         return node_id in self._alive
 
     def refresh_liveness(self) -> None:
-        """Works out anew who seems alive; to be called several times a heartbeat."""
+        """Recompute the cached set of reachable nodes. This must run more than once per heartbeat interval."""
         now_s = self._clock.monotonic_s()
         is_up = self.is_connected
         is_alive = self.detector.is_alive
@@ -184,7 +188,7 @@ class PeerTransport:
         }
 
     def is_connected(self, node_id: int) -> bool:
-        """Whether there is a connection to that node, silent or not."""
+        """Return True if there is an open connection to the node, even if the node has stopped replying."""
         return node_id == self.node_id or (node_id in self._diallers and self._diallers[node_id].is_up)
 
     def _on_heard(self, node_id: int) -> None:
@@ -197,7 +201,7 @@ class PeerTransport:
         self._alive.discard(node_id)
 
     def rejections(self) -> dict[str, list[str]]:
-        """Why this node was refused when it called last, and by whom."""
+        """Return the names of the peers that rejected this node's last handshake, grouped by their reason."""
         by_reason: dict[str, list[str]] = {}
         for dialler in self._diallers.values():
             if dialler.rejection:
@@ -205,7 +209,11 @@ class PeerTransport:
         return by_reason
 
     def _on_authenticated(self, identity: NodeIdentity, proof: Proof, on_decision: OnDecision) -> None:
-        """A peer proved the secret on a connection that it dialled; whether it is who it says it is, is to be seen."""
+        """Decide whether to accept an incoming peer that has proved the cluster secret.
+
+        If the peer has a newer epoch, fetch its topology first, because the peer may be a member that this node does
+        not know yet.
+        """
         if (
             proof.peer is not None
             and proof.epoch > max(self.local.topology().epoch, 1)
@@ -213,14 +221,18 @@ class PeerTransport:
         ):
             self._tasks.spawn(
                 self._fetch_topology_then_decide(identity, proof.peer, on_decision),
-                f"ask {identity.name} for its topology",
+                f"fetch the topology from {identity.name}",
             )
         else:
             self._decide(identity, on_decision)
 
     def _is_trusted_for_topology(self, identity: NodeIdentity) -> bool:
-        """Whether its word on who is a member counts. An authority may sign for others than nodes: where a certificate
-        is all that a stranger has shown, this node learns of him from a member, if it knows any."""
+        """Return True if this node may take a newer topology from the caller.
+
+        A CA may also issue certificates to parties that are not nodes. An unknown caller that has shown only a
+        certificate, and no cluster secret, is therefore not trusted, unless this node knows no other member to learn
+        from.
+        """
         members = self.local.topology().by_name
         return self.local.tls is None or bool(self.local.secret) or identity.name in members or len(members) == 1
 
@@ -237,11 +249,13 @@ class PeerTransport:
             (candidate for candidate in self._diallers.values() if candidate.peer.name == identity.name), None
         )
         if dialler is None:
-            on_decision(f"{identity.name} is no member of this cluster")
+            on_decision(f"Unknown node: {identity.name} is not a member of this cluster")
         elif identity.is_same_process(self.identities.get(dialler.peer.node_id)):
             on_decision(self._admit(dialler, identity))
         else:
-            self._tasks.spawn(self._verify_identity(dialler, identity, on_decision), f"look who {identity.name} is")
+            self._tasks.spawn(
+                self._verify_identity(dialler, identity, on_decision), f"verify the identity of {identity.name}"
+            )
 
     async def _verify_identity(self, dialler: PeerDialler, identity: NodeIdentity, on_decision: OnDecision) -> None:
         peer = dialler.peer
@@ -257,9 +271,8 @@ class PeerTransport:
         return reason
 
     def _on_up(self, node_id: int, identity: NodeIdentity) -> str | None:
-        has_changed_membership = (
-            identity.protocol >= REBALANCING_PROTOCOL
-        )  # its zone may be a new one; its topology will say so
+        # After a membership change the peer may be in a new zone, which its topology will confirm.
+        has_changed_membership = identity.protocol >= REBALANCING_PROTOCOL
         reason = None if has_changed_membership else self.local.check_peer(identity.name, identity.zone)
         if reason is not None:
             return reason

@@ -16,6 +16,7 @@ import structlog
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.protocol.acceptor import Acceptor, AcceptorDecision
 from kvstore.cluster.protocol.disk_full import needs_disk_space
+from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.protocol.messages import (
     UNKNOWN_BALLOT,
     Accept,
@@ -53,8 +54,6 @@ from kvstore.storage.engine import StorageEngine, StorageError
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Record, ReplicaState
 
-SCAN_VALUE_BYTES_MAX = 4 * 1024 * 1024
-"""Values in one page of a scan, so that a page fits a frame."""
 log = structlog.get_logger()
 
 

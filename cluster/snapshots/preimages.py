@@ -9,6 +9,7 @@ from tempfile import SpooledTemporaryFile
 from msgspec import msgpack
 
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.protocol.messages import PeerReply, Respond, Scan, ScanReply, Unhealthy
 from kvstore.cluster.protocol.snapshot_messages import (
     DropSnapshot,
@@ -19,7 +20,6 @@ from kvstore.cluster.protocol.snapshot_messages import (
     SnapshotAck,
     SnapshotRequest,
 )
-from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageError
 from kvstore.storage.record import Record

@@ -622,7 +622,7 @@ FAULTS = (
         "a node that was given up wakes up, and its vote makes a majority that is none any more",
         lambda: [
             patch.object(Topology, "serves", lambda *_: True),
-            patch("kvstore.cluster.link.frames.allows_previous_epoch", lambda _: True),
+            patch("kvstore.cluster.link.local_node.allows_previous_epoch", lambda _: True),
         ],
         scenes.THREE,
         scenes.wake_up_the_replaced,

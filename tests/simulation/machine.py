@@ -13,8 +13,8 @@ from copy import deepcopy
 from random import Random
 from typing import Any, TypeVar
 
-from kvstore.cluster.link.frames import LocalNode
-from kvstore.cluster.link.handshake import PROTOCOL_VERSION, NodeIdentity
+from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, NodeIdentity
+from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.runtime.tasks import Tasks
@@ -196,7 +196,7 @@ class Process:
         if not self.is_copy:
             self.machine.entered(self.machine, topology)
 
-    def _on_knock(self, cluster: str, candidate: Member | None) -> str | None:
+    def _on_knock(self, cluster: str, candidate: Member | None) -> HandshakeRejected | None:
         reason = self._standing.why_not_of(cluster)
         if reason is None and candidate is not None:
             self.node.admin.called(candidate)

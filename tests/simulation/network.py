@@ -24,9 +24,10 @@ from random import Random
 from typing import Any, Protocol
 
 from kvstore.cluster.link import handshake
-from kvstore.cluster.link.discovery import DISCOVERY_TIMEOUT_S
-from kvstore.cluster.link.frames import LocalNode, ReplyFrame, RequestFrame, decode_replies, decode_requests, encode
+from kvstore.cluster.link.discovery import DISCOVERY_TIMEOUT_S, DiscoveryFailure
+from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests, encode
 from kvstore.cluster.link.handshake import NodeIdentity
+from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.outgoing import NOT_SENT, REPLY_LOST, RETRY_S_MAX, RETRY_S_MIN, SILENCE_S_MAX, OnReply
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
@@ -173,18 +174,19 @@ class Network:
         secret: bytes,
         waits_at: tuple[str, int] | None,
         tls: None,
-    ) -> Topology | str:
+    ) -> Topology | DiscoveryFailure:
         """In place of that of cluster/link/discovery.py."""
         source = host_of(identity.name)
         host = port - FIRST_PORT
         target = self.processes.get(host)
         if target is None:
-            return "nobody listens there"
+            return DiscoveryFailure("nobody listens there")
         if target.life.is_paused or not self.is_open(source, host):
             await asyncio.sleep(DISCOVERY_TIMEOUT_S)
-            return "it does not answer in time"
+            return DiscoveryFailure("it does not answer in time")
         candidate = waits_at and Member(identity.name, -1, *waits_at)
-        told = target.home.on_discovery(identity.cluster_id, candidate) or target.topology
+        rejection = target.home.on_discovery(identity.cluster_id, candidate)
+        told = target.topology if rejection is None else DiscoveryFailure(rejection.reason, rejection.is_other_cluster)
         await asyncio.sleep(min(4 * self.delay_s(self.links[host, source]), DISCOVERY_TIMEOUT_S))
         return told
 
@@ -314,7 +316,7 @@ class Connection:
         self._target.home.dispatch(requests, source.identity.name, self._age_ms(requests.sent_ms), self._respond)
 
     def _age_ms(self, sent_ms: int) -> int:
-        """How much longer this frame took than the fastest one, as cluster/link/outgoing.py has it."""
+        """How much longer this frame took than the fastest one, as cluster/link/incoming.py has it."""
         difference = int(self._target.clock.monotonic_s() * 1000) - sent_ms
         if self._fastest_ms is None or difference < self._fastest_ms:
             self._fastest_ms = difference

@@ -8,6 +8,7 @@ import structlog
 from msgspec import structs
 
 from kvstore.api.addresses import Address
+from kvstore.cluster.link.discovery import DiscoveryFailure
 from kvstore.cluster.membership.membership import (
     PeerAddresses,
     address_mismatch,
@@ -25,7 +26,7 @@ from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch, StorageEngine
 
-Ask = Callable[[Topology, list[Address]], Awaitable[Topology | str]]
+Ask = Callable[[Topology, list[Address]], Awaitable[Topology | DiscoveryFailure]]
 """(what the folder knows, peer addresses) -> the newest topology of the members there, or why none tells."""
 MEMBER = "member"
 """The fact that says whose folder it is."""

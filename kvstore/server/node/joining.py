@@ -12,7 +12,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 
 from kvstore.api.addresses import Address, parse_address
 from kvstore.api.paths import CLUSTER
-from kvstore.cluster.link.discovery import DISCOVERY_TIMEOUT_S, fetch_topology
+from kvstore.cluster.link.discovery import DISCOVERY_TIMEOUT_S, DiscoveryFailure, fetch_topology
 from kvstore.cluster.link.handshake import NodeIdentity
 from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.tls import TlsProvider
@@ -38,10 +38,14 @@ class Joining:
         config = self._config
         own = self._config.reached_at
         while True:
-            told = await self.ask(peers_of(known), waits_at=own) if known is not None else "nobody is known"
-            if isinstance(told, str) and config.join:
+            told = (
+                await self.ask(peers_of(known), waits_at=own)
+                if known is not None
+                else DiscoveryFailure("no member is known")
+            )
+            if isinstance(told, DiscoveryFailure) and config.join:
                 told = await self.ask_seeds(waits_at=own)
-            if isinstance(told, str):
+            if isinstance(told, DiscoveryFailure):
                 self._say(f"it reaches no member ({told})")
             elif known is None or told.epoch >= known.epoch:
                 known = told
@@ -57,18 +61,18 @@ class Joining:
                     )
             await asyncio.sleep(CALL_EVERY_S)
 
-    async def ask_seeds(self, waits_at: Address | None = None) -> Topology | str:
+    async def ask_seeds(self, waits_at: Address | None = None) -> Topology | DiscoveryFailure:
         """ask() at the addresses of --join, which may as well be those that applications use, where they need no
         token: the root token is sent to nobody."""
         seeds = self._config.join
         told = await self.ask(seeds, waits_at)
-        if isinstance(told, str) and not self._config.root_token_file:
+        if isinstance(told, DiscoveryFailure) and not self._config.root_token_file:
             scheme = "https" if self._config.tls_cert else "http"
             peers = [peer for seed in seeds for peer in await _peers_told_at(scheme, seed, self._tls)]
             return await self.ask(peers, waits_at) if peers else told
         return told
 
-    async def ask(self, peers: Iterable[Address], waits_at: Address | None = None) -> Topology | str:
+    async def ask(self, peers: Iterable[Address], waits_at: Address | None = None) -> Topology | DiscoveryFailure:
         """The newest topology of the members at these addresses, or why none of them tells."""
         config = self._config
         own = None if waits_at is None else (waits_at.host, waits_at.port)
@@ -81,7 +85,8 @@ class Joining:
         if topologies := [answer for answer in answers if isinstance(answer, Topology)]:
             return max(topologies, key=lambda topology: topology.epoch)
         reasons = (f"{peer}: {answer}" for peer, answer in zip(asked, answers, strict=True))
-        return "; ".join(reasons) or "it knows no address but its own"
+        is_other_cluster = any(isinstance(answer, DiscoveryFailure) and answer.is_other_cluster for answer in answers)
+        return DiscoveryFailure("; ".join(reasons) or "it knows no address but its own", is_other_cluster)
 
     def _say(self, state: str) -> None:
         if state != self.state:

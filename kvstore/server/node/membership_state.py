@@ -6,7 +6,8 @@ import asyncio
 import secrets
 
 from kvstore.api.addresses import Address
-from kvstore.cluster.link.handshake import PROTOCOL_VERSION, NodeIdentity
+from kvstore.cluster.link.discovery import DiscoveryFailure
+from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, NodeIdentity
 from kvstore.cluster.link.tls import TlsProvider
 from kvstore.cluster.membership.membership import FORMING, Membership
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
@@ -18,8 +19,6 @@ from kvstore.server.node.cluster_identity import CLUSTER, MEMBER, known_topology
 from kvstore.server.node.joining import Joining
 from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch, StorageEngine
 from kvstore.storage.group_commit import GroupCommit
-
-OTHER_CLUSTER = "it belongs to another cluster"
 
 
 class Standing:
@@ -89,13 +88,13 @@ class Standing:
         )
         return topology, {name for name, zone in zones.items() if config.zone and not zone}
 
-    async def _ask_members(self, known: Topology, peers: list[Address]) -> Topology | str:
+    async def _ask_members(self, known: Topology, peers: list[Address]) -> Topology | DiscoveryFailure:
         return await Joining(self._config, lambda: self.identity(known), self._tls).ask(peers)
 
     async def _refuse_if_apart(self) -> None:
         """Who was a cluster of one would go on as that, and its operator wait for it to join."""
         told = await self._joining.ask_seeds()
-        if isinstance(told, str) and OTHER_CLUSTER in told:
+        if isinstance(told, DiscoveryFailure) and told.is_other_cluster:
             raise DataDirectoryUnusable(
                 f"{self._config.data} belongs to a cluster of its own, whose keys can't be merged into another's. "
                 "Nothing was touched; to join, give this node an empty folder"
@@ -134,12 +133,12 @@ class Standing:
             return f"this node {how}; {self._joining.state}"
         return "this node is leaving its cluster" if topology.is_ending and self.node_id in topology.leaving else None
 
-    def why_not_of(self, cluster: str) -> str | None:
+    def why_not_of(self, cluster: str) -> HandshakeRejected | None:
         """Why it can't speak for the cluster with that id or name."""
         if not self.is_member or not self.membership.is_formed:
-            return "it is no member of a cluster itself"
+            return HandshakeRejected("Not a member: the node at this address does not belong to a cluster itself")
         if cluster not in (self.topology().cluster_id, self._config.cluster_name):
-            return f"{OTHER_CLUSTER}, called {self._config.cluster_name}; see --cluster-name"
+            return HandshakeRejected.other_cluster(self._config.cluster_name)
         return None
 
     # -- when it changes ---------------------------------------------------------------------------------------

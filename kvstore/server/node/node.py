@@ -22,7 +22,8 @@ import structlog
 from kvstore.api.stats_report import Report
 from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
-from kvstore.cluster.link.frames import LocalNode
+from kvstore.cluster.link.handshake import HandshakeRejected
+from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.outgoing import FOUNDER_RETRY_S_MAX
 from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.link.transport import PeerTransport
@@ -261,7 +262,7 @@ class Node:
         else:
             respond(token, Unhealthy("this node's topology is still forming"))
 
-    def _on_knock(self, cluster: str, candidate: Member | None) -> str | None:
+    def _on_knock(self, cluster: str, candidate: Member | None) -> HandshakeRejected | None:
         reason = self.standing.why_not_of(cluster)
         if reason is None and candidate is not None:
             self.admin.called(candidate)

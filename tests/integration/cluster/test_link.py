@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import gc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
@@ -14,22 +15,30 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cluster.link import frames, outgoing
+from kvstore.cluster.link import frames, incoming, outgoing
+from kvstore.cluster.link.discovery import DiscoveryFailure, fetch_topology
 from kvstore.cluster.link.frames import (
     FRAME_BYTES_MAX,
     FRAME_BYTES_SOFT,
     HANDSHAKE_FRAME_BYTES_MAX,
     LENGTH_BYTES,
     FramedConnection,
-    LocalNode,
-    OnRequest,
     Outbox,
     ReplyFrame,
     RequestFrame,
     encode,
 )
-from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeReady, NodeIdentity, encode_handshake
-from kvstore.cluster.link.outgoing import PeerDialler, PeerListener
+from kvstore.cluster.link.handshake import (
+    OTHER_CLUSTER_CODE,
+    PROTOCOL_VERSION,
+    HandshakeReady,
+    HandshakeRejected,
+    NodeIdentity,
+    encode_handshake,
+)
+from kvstore.cluster.link.incoming import PeerListener
+from kvstore.cluster.link.local_node import LocalNode, OnRequest
+from kvstore.cluster.link.outgoing import PeerDialler
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
@@ -235,7 +244,7 @@ async def test_large_replies_of_one_turn_are_cut_into_frames_a_peer_accepts(repl
 
 async def test_silent_strangers_keep_no_peer_out(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
     """A limit on all connections let as many sockets that said nothing shut the real peers out."""
-    monkeypatch.setattr(outgoing, "UNAUTHENTICATED_MAX", 8)
+    monkeypatch.setattr(incoming, "UNAUTHENTICATED_MAX", 8)
     port = await ends.listen()
     is_over = asyncio.Event()
 
@@ -258,7 +267,7 @@ async def test_silent_strangers_keep_no_peer_out(ends: Ends, monkeypatch: pytest
 
 async def test_the_stranger_that_was_here_longest_makes_room(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
     """A peer is the newest when it calls, and done within milliseconds."""
-    monkeypatch.setattr(outgoing, "UNAUTHENTICATED_MAX", 2)
+    monkeypatch.setattr(incoming, "UNAUTHENTICATED_MAX", 2)
     port = await ends.listen()
     oldest, *others = [await asyncio.open_connection(HOST, port) for _ in range(3)]
     async with asyncio.timeout(PATIENCE_S):
@@ -410,7 +419,7 @@ async def test_to_ask_who_answers_where_nobody_does_leaves_no_error_behind(ends:
     """Each call of a copy whose original is down had asyncio log a traceback: `exception was never retrieved`."""
     errors: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
-    assert "is it running at" in str(await ends.dial(1).identify_peer())
+    assert "Check that the node is running" in str(await ends.dial(1).identify_peer())
     await asyncio.sleep(0)  # the loop lets go of it
     gc.collect()
     assert errors == []
@@ -430,7 +439,7 @@ async def test_a_host_name_that_cannot_be_one_does_not_end_the_dialling(ends: En
     dialler = ends.dial(1, host="a" * 70 + ".example")
     await until(lambda: bool(dialler._logged_reason))
     assert not ends.dialling.done()
-    assert "is it running at" in dialler._logged_reason
+    assert "Check that the node is running" in dialler._logged_reason
 
 
 class Heard(FramedConnection):
@@ -481,3 +490,49 @@ async def test_each_frame_of_replies_says_how_far_its_sender_had_committed_befor
         await until(lambda: ends.heard[-1:] == [RecordReply])
         assert ends.heard == [(0, 7, sequence), RecordReply]
         ends.heard.clear()
+
+
+LEGACY_OTHER_CLUSTER = "it belongs to another cluster"
+
+
+@pytest.mark.parametrize(
+    ("rejection", "is_other_cluster"),
+    [
+        (HandshakeRejected.other_cluster("c"), True),
+        (HandshakeRejected("any words", code=OTHER_CLUSTER_CODE), True),
+        (HandshakeRejected(f"{LEGACY_OTHER_CLUSTER}, called c; see --cluster-name"), True),
+        (HandshakeRejected(LEGACY_OTHER_CLUSTER, code="a code of a later release"), False),
+        (HandshakeRejected("it is no member of a cluster itself"), False),
+    ],
+)
+async def test_discovery_recognizes_another_cluster_by_its_code_or_by_the_text_of_older_releases(
+    ends: Ends, rejection: HandshakeRejected, is_other_cluster: bool
+) -> None:
+    local = dataclasses.replace(ends._home("a", lambda: TOPOLOGY), on_discovery=lambda *_: rejection)
+    ends.listener = PeerListener(local, lambda _, __, decided: decided(None))
+    failure = await fetch_topology(HOST, await ends.listen(), _identity("new"), SECRET)
+    assert failure == DiscoveryFailure(f"Rejected by the peer: {rejection.reason}", is_other_cluster)
+
+
+async def test_discovery_reports_a_release_that_has_no_membership_changes(ends: Ends) -> None:
+    """Such a release answers Hello with a rejection that has only a reason."""
+
+    async def reject(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(4096)
+        _write_frame(writer, encode([5, f"{LEGACY_OTHER_CLUSTER}; compare --cluster-name"]))
+        writer.close()
+
+    failure = await fetch_topology(HOST, await ends.stranger(reject), _identity("new"), SECRET)
+    assert isinstance(failure, DiscoveryFailure)
+    assert failure.message.startswith("Version too old")
+    assert not failure.is_other_cluster
+
+
+def test_older_releases_find_their_text_in_the_rejection_from_another_cluster() -> None:
+    class OlderRejected(msgspec.Struct, array_like=True, tag=5):
+        reason: str
+        topology: bytes = b""
+
+    decoded = msgspec.msgpack.decode(encode_handshake(HandshakeRejected.other_cluster("c")), type=OlderRejected)
+    assert decoded.reason.startswith(LEGACY_OTHER_CLUSTER)
+    assert decoded.topology == b""

@@ -1,0 +1,96 @@
+"""The interface through which the peer link calls the node that it runs in."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from random import Random
+
+from kvstore.cluster.link.frames import RequestFrame
+from kvstore.cluster.link.handshake import HandshakeRejected, NodeIdentity
+from kvstore.cluster.link.span_recorder import WaitRecorder
+from kvstore.cluster.link.tls import TlsProvider
+from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
+from kvstore.cluster.protocol.messages import (
+    PeerRequest,
+    Respond,
+    Unhealthy,
+    WrongEpoch,
+    allows_previous_epoch,
+    is_safe_with_bad_clock,
+)
+from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.runtime.tasks import call_safely
+
+OnRequest = Callable[[PeerRequest, int, Respond, int], None]
+"""Handles a request from a peer.
+
+The arguments are the request, its age in milliseconds, the callback for the reply, and the token for that callback.
+"""
+
+
+def _reject_discovery(cluster: str, candidate: Member | None) -> HandshakeRejected:
+    return HandshakeRejected("Discovery is not supported by this node")
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class LocalNode:
+    """The settings and callbacks that all peer connections need from the node that they belong to."""
+
+    identity: Callable[[], NodeIdentity]
+    secret: bytes
+    tls: TlsProvider | None = None
+    http_scheme: str = "http"
+    clock: Clock
+    random: Random
+    topology: Callable[[], Topology]
+    check_peer: Callable[[str, str], str | None]
+    """Takes the name and zone of an authenticated peer, and returns the reason to reject the peer, or None."""
+    on_request: OnRequest
+    """Handles requests from peers, and the requests that this node sends to itself."""
+    rejection_reason: Callable[[str], str | None]
+    """Takes a peer's name, and returns why its requests must be answered with Unhealthy, or None to serve them.
+
+    Requests that are safe even if the peer's clock is wrong are served in either case.
+    """
+    commit_position: Callable[[], tuple[int, int]]
+    """Returns this node's boot id and commit sequence number, which are sent in every reply frame."""
+    on_replies: Callable[[int, int, int], None]
+    """Receives a peer's node id, boot id and commit sequence number before the replies in its frame are delivered."""
+    on_topology: Callable[[Topology], None] = lambda topology: None
+    """Receives a peer's topology, which may be newer than this node's."""
+    on_discovery: Callable[[str, Member | None], HandshakeRejected | None] = _reject_discovery
+    """Decides whether an authenticated node may fetch the topology: returns None if so, and a rejection if not.
+
+    The arguments are the id or name of the cluster that the caller is looking for, and the caller as a candidate member
+    if it asks to be admitted.
+    """
+    recorder: WaitRecorder = field(default_factory=WaitRecorder)
+
+    def receive_topology(self, topology: bytes) -> None:
+        """Decode a topology that a peer has sent and pass it to the node. Most frames carry none, which is ignored."""
+        if topology:
+            call_safely(self.on_topology, decode_topology(topology))
+
+    def dispatch(self, requests: RequestFrame, peer: str, age_ms: int, respond: Respond) -> None:
+        """Pass each request of a frame to the node.
+
+        A request under a topology that this node does not serve gets WrongEpoch. The first such reply carries this
+        node's topology, so that the sender can catch up.
+        """
+        self.receive_topology(requests.topology)
+        reason = self.rejection_reason(peer)
+        has_sent_topology = False
+        for number, request in requests.items:
+            topology = self.topology()
+            if requests.epoch == topology.epoch:
+                is_served = requests.fingerprint == topology.fingerprint
+            else:
+                is_served = topology.serves(requests.epoch) and allows_previous_epoch(request)
+            if not is_served:
+                respond(number, WrongEpoch(topology.epoch, b"" if has_sent_topology else encode_topology(topology)))
+                has_sent_topology = True
+            elif reason is not None and not is_safe_with_bad_clock(request):
+                respond(number, Unhealthy(reason))
+            else:
+                call_safely(self.on_request, request, age_ms, respond, number)
