@@ -61,9 +61,9 @@ COMMANDS = {
     "token": "kvstore.cli.commands.token",
     "certs": "kvstore.cli.commands.certs",
     "health": "kvstore.cli.commands.health",
-    "replicas": "kvstore.cli.commands.status",
+    "replicas": "kvstore.cli.commands.replicas",
     "trace": "kvstore.cli.commands.trace",
-    "repair": "kvstore.cli.commands.status",
+    "repair": "kvstore.cli.commands.repair",
     "check": "kvstore.cli.commands.check.command",
     "verify": "kvstore.cli.commands.verify.command",
 }

@@ -1,7 +1,7 @@
-"""`kvstore dev`: a cluster on this machine, each node its own process.
+"""The `dev` command, which runs a cluster on this machine with one process per node.
 
-A folder that holds a cluster already belongs to its members at their addresses, so the layout is written down
-(dev.json) when the folder is made, and later starts take it from there.
+The data of an existing cluster is tied to its members and their addresses. So the first start saves the cluster's
+layout in `dev.json`, and later starts read the layout from that file.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import os
 import shlex
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -23,9 +23,10 @@ from kvstore.api.durations import seconds_of
 from kvstore.api.paths import CLUSTER
 from kvstore.api.text_files import shown_path
 from kvstore.backends.credentials import VARIABLES
-from kvstore.cli.commands.status import is_member
+from kvstore.cli.common.cluster_overview import ClusterOverview
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.options import Decorated, NewPath, ParsedType, env_variable_for, option
+from kvstore.cli.common.local_ports import NODES_MAX, base_port_option, refuse_busy_ports
+from kvstore.cli.common.options import NewPath, ParsedType, env_variable_for, option
 from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import install_signal_handlers, run
 from kvstore.cluster.runtime.workers import for_each_concurrently
@@ -33,105 +34,97 @@ from kvstore.server.config.settings import SETTINGS
 from kvstore.tools.local.cluster import (
     EXPLAIN_EVERY_S,
     HOST,
-    PEER_PORT_OFFSET,
     READY_WITHIN_S,
     ClusterFailed,
     Layout,
     LocalCluster,
     NodeEnded,
-    is_free,
 )
 from kvstore.tools.local.node_process import NodeProcess
 
 CLUSTER_FILE = "cluster.json"
-"""Says where the nodes are while they run."""
-NODES_MAX = 16
-"""Beyond this a single machine shows nothing more."""
-LOOK_EVERY_S = 1.0
-"""At why nodes are not ready."""
-BASE_PORT_MAX = 65_535 - PEER_PORT_OFFSET - NODES_MAX
+"""The file that lists the addresses and process ids of the nodes. It exists only while the nodes run."""
+READINESS_INTERVAL_S = 1.0
+"""How often, during startup, the nodes that are not ready are asked for the reason."""
+
+_DEV_ONLY_OPTIONS = ("--nodes", "--base-port", "--restart-after", "--zones", "--new-cluster")
+"""The options of `dev` whose environment variables must not be passed on to the nodes."""
+
+RESTART_AFTER = ParsedType("duration", lambda text: None if text == "never" else seconds_of(text))
+"""The type of `--restart-after`: a duration in seconds, or None for "never"."""
+ZONES = ParsedType("zones", lambda text: tuple(zone.strip() for zone in text.split(",") if zone.strip()) or None)
 
 
-def settled_layout(folder: Path, wishes: Mapping[str, Any], new_cluster: bool) -> Layout:
-    """The layout that the folder remembers, or that the person wishes for; None is no wish.
+def resolve_layout(data_dir: Path, layout_options: Mapping[str, Any], new_cluster: bool) -> Layout:
+    """Return the layout that is saved in `data_dir`, or for a new directory the layout that the options describe.
 
-    Raises CommandFailed when the two differ: members that are written down can't be moved by a flag. Only copies that
-    become a new cluster can, to other ports.
+    Args:
+        data_dir: The directory that holds the data of all nodes.
+        layout_options: The command's options, by `Layout` field name. None means that the option was not given.
+        new_cluster: Whether `data_dir` is a copy that becomes a separate cluster. Only then can the ports change.
+
+    Raises:
+        CommandFailed: An option contradicts the saved layout, or the saved layout cannot be read.
     """
-    wished = {name: wish for name, wish in wishes.items() if wish is not None}
+    requested = {name: value for name, value in layout_options.items() if value is not None}
     try:
-        remembered = json.loads((folder / "dev.json").read_text())
+        saved = json.loads((data_dir / "dev.json").read_text())
     except FileNotFoundError:
-        return replace(Layout(), **wished)
+        return replace(Layout(), **requested)
     except (OSError, ValueError) as error:
-        raise CommandFailed(f"{folder / 'dev.json'} can't be read: {error}") from error
-    layout = Layout(**{**remembered, "zones": tuple(remembered["zones"])})
+        raise CommandFailed(f"Cannot read {data_dir / 'dev.json'}: {error}") from error
+    layout = Layout(**{**saved, "zones": tuple(saved["zones"])})
     if new_cluster:
-        layout = replace(layout, base_port=wished.get("base_port", layout.base_port))
-    differing = [name for name, wish in wished.items() if getattr(layout, name) != wish]
+        layout = replace(layout, base_port=requested.get("base_port", layout.base_port))
+    differing = [name for name, value in requested.items() if getattr(layout, name) != value]
     if differing:
-        was = ", ".join(f"--{name.replace('_', '-')} {getattr(layout, name)}" for name in differing)
+        saved_flags = ", ".join(f"--{name.replace('_', '-')} {getattr(layout, name)}" for name in differing)
         raise CommandFailed(
-            f"{folder} holds a cluster that was made with {was}, which can't be changed here: "
-            "leave the option out (`kvstore cluster` changes members, zones and replicas), "
-            "choose another folder with --data, or, if this folder is a copy, add --new-cluster: "
-            "with other ports it becomes a cluster of its own",
+            f"Conflicting options: {data_dir} holds a cluster that was created with {saved_flags}, and `kvstore dev` "
+            "cannot change that. Omit the option (`kvstore cluster` changes members, zones and replicas), or choose "
+            "another directory with --data. If this directory is a copy, add --new-cluster to run it as a separate "
+            "cluster on other ports.",
             ExitCode.USAGE,
         )
     return layout
 
 
-def base_port_option(default: str) -> Callable[[Decorated], Decorated]:
-    """`--base-port`, for who starts nodes on this machine."""
-    text = f"HTTP of the first node; the others follow, and peers are {PEER_PORT_OFFSET} above. {default}"
-    return option("--base-port", type=click.IntRange(1, BASE_PORT_MAX), help=text)
-
-
-def refuse_busy_ports(layout: Layout, advice: str) -> None:
-    """Raises CommandFailed, with the advice, where something listens on a port of the cluster already."""
-    if busy := [port for port in layout.ports() if not is_free(HOST, port)]:
-        ports = ", ".join(map(str, busy))
-        there = f"something listens on {HOST} port {ports} already, maybe another `kvstore dev`"
-        raise CommandFailed(f"{there}; nothing was started: {advice}")
-
-
 def write_json(path: Path, content: Mapping[str, Any]) -> None:
-    """Writes the file so that a reader sees all of it or the one before."""
-    beside = path.with_name(f".{path.name}.{os.getpid()}")
-    beside.write_text(json.dumps(content, indent=2) + "\n")
-    beside.replace(path)
+    """Replace a JSON file atomically, so that a reader sees either the old or the new content."""
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary.write_text(json.dumps(content, indent=2) + "\n")
+    temporary.replace(path)
 
 
-_OWN_OPTIONS = ("--nodes", "--base-port", "--restart-after", "--zones", "--new-cluster")
-
-
-RESTART_AFTER = ParsedType("duration", lambda text: None if text == "never" else seconds_of(text))
-"""Seconds, or None for never."""
-ZONES = ParsedType("zones", lambda text: tuple(zone.strip() for zone in text.split(",") if zone.strip()) or None)
-
-
-def _root_token_file(text: str) -> Any:
+def _parse_root_token_file(text: str) -> Any:
     try:
-        return next(one for one in SETTINGS if one.name == "root_token_file").read(text)
-    except ValueError as wrong:
-        raise ValueError(f"{shown_path(text)} can't be used: it must be {wrong}") from None
+        return next(setting for setting in SETTINGS if setting.name == "root_token_file").read(text)
+    except ValueError as expected:
+        raise ValueError(f"{shown_path(text)} is invalid: it must be {expected}") from None
 
 
 @click.command("dev")
-@option("--nodes", type=click.IntRange(1, NODES_MAX), help="How many nodes. [default: 3]")
+@option("--nodes", type=click.IntRange(1, NODES_MAX), help="Number of nodes. [default: 3]")
 @base_port_option("[default: 7001]")
 @option(
     "--data",
     type=NewPath(path_type=Path, file_okay=False),
     default="kvstore-data",
-    help="Folder for the data of all nodes.",
+    help="Directory for the data of all nodes.",
 )
-@option("--replicas", type=click.IntRange(1, 9), help="How many nodes hold each key. [default: 3]")
-@option("--zones", type=ZONES, metavar="A,B,...", help="Zones, dealt out to the nodes in turn.")
-@option("--new-cluster", is_flag=True, help="DATA is a copy: make it a cluster of its own, on other ports.")
-@option("--restart-after", type=RESTART_AFTER, default="5s", help="Start a dead node again after this time, or never.")
+@option("--replicas", type=click.IntRange(1, 9), help="Number of nodes that store each key. [default: 3]")
+@option("--zones", type=ZONES, metavar="A,B,...", help="Zones, assigned to the nodes round-robin.")
+@option("--new-cluster", is_flag=True, help="Run a copied --data directory as a separate cluster on other ports.")
 @option(
-    "--root-token-file", type=ParsedType("file", _root_token_file), help="Requests need a token; this one may do all."
+    "--restart-after",
+    type=RESTART_AFTER,
+    default="5s",
+    help="Restart a node this long after it exits. `never` turns restarts off.",
+)
+@option(
+    "--root-token-file",
+    type=ParsedType("file", _parse_root_token_file),
+    help="Require a token for requests. This file holds the root token, which has all permissions.",
 )
 def dev_command(
     *,
@@ -139,127 +132,143 @@ def dev_command(
     new_cluster: bool,
     restart_after: float | None,
     root_token_file: Path | None,
-    **wishes: int | tuple[str, ...] | None,
+    **layout_options: int | tuple[str, ...] | None,
 ) -> ExitCode:
-    """Run a cluster on this machine until Ctrl-C or SIGTERM.
+    """Run a development cluster on this machine.
 
-    Node i is called n<i> and listens on base-port + i - 1 (HTTP) and 100 above (peers). Once all are ready,
-    DATA/cluster.json says where they are. Each node writes its log to DATA/n<i>/node.log.
+    The cluster runs until Ctrl-C or SIGTERM. The nodes are called n1, n2 and so on. Once they are ready,
+    DATA/cluster.json lists their addresses, where DATA is the --data directory. Each node logs to DATA/NAME/node.log.
     """
-    folder = data.absolute()
-    layout = settled_layout(folder, wishes, new_cluster)
-    refuse_busy_ports(layout, "end it, or choose other ports with --base-port and another folder with --data")
+    data_dir = data.absolute()
+    layout = resolve_layout(data_dir, layout_options, new_cluster)
+    refuse_busy_ports(layout, "stop that process, or choose other ports with --base-port and another --data directory")
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / CLUSTER_FILE).unlink(missing_ok=True)  # one that a killed dev left would name processes that are gone
-        write_json(folder / "dev.json", asdict(layout))
+        data_dir.mkdir(parents=True, exist_ok=True)
+        # If an earlier `kvstore dev` was killed, its file lists processes that no longer exist.
+        (data_dir / CLUSTER_FILE).unlink(missing_ok=True)
+        write_json(data_dir / "dev.json", asdict(layout))
     except OSError as error:
-        raise CommandFailed(f"{folder} can't be used: {error.strerror}; nothing was started") from error
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # what a script starts with & ignores it, but this shall heed it
+        raise CommandFailed(f"Cannot use the directory {data_dir}: {error.strerror}. Nothing was started.") from error
+    # A shell script starts background commands with SIGINT ignored, but this command must stop on SIGINT.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
     install_signal_handlers()
-    # A node knows settings that are called almost like dev's own options, and like a client's.
-    own = {*map(env_variable_for, _OWN_OPTIONS), *VARIABLES.values()}
-    environment = {name: value for name, value in os.environ.items() if name not in own}
+    # Some node settings have almost the same names as the options of `dev` and the client's credentials.
+    withheld = {*map(env_variable_for, _DEV_ONLY_OPTIONS), *VARIABLES.values()}
+    environment = {name: value for name, value in os.environ.items() if name not in withheld}
     if root_token_file is not None:
         environment[env_variable_for("--root-token-file")] = str(root_token_file.absolute())
-    plans = layout.plans(folder, environment, *(["--new-cluster"] if new_cluster else []))
-    return run(_run(layout, LocalCluster(plans, _say), folder, restart_after))
+    plans = layout.plans(data_dir, environment, *(["--new-cluster"] if new_cluster else []))
+    return run(_run_cluster(layout, LocalCluster(plans, _log), data_dir, restart_after))
 
 
-async def _run(layout: Layout, cluster: LocalCluster, folder: Path, restart_after_s: float | None) -> ExitCode:
-    """The cluster's whole life: from start to the signal that ends it."""
-    began = time.monotonic()
-    where = folder / CLUSTER_FILE
+async def _run_cluster(
+    layout: Layout, cluster: LocalCluster, data_dir: Path, restart_after_s: float | None
+) -> ExitCode:
+    """Start the nodes, restart any that exit, and stop them all when a signal cancels this task."""
+    started_s = time.monotonic()
+    cluster_file = data_dir / CLUSTER_FILE
 
-    async def keep_alive(name: str) -> None:
-        while await _revived(cluster.processes[name], restart_after_s):
-            _write_cluster(where, layout, cluster)
+    async def supervise(name: str) -> None:
+        while await _restart_after_exit(cluster.processes[name], restart_after_s):
+            _write_cluster_file(cluster_file, layout, cluster)
 
     try:
         await cluster.start()
-        serving = await _wait_serving(cluster)
-        _write_cluster(where, layout, cluster)
-        click.echo(
-            _how_to_talk(layout, [cluster.processes[name] for name in serving], folder, time.monotonic() - began)
-        )
-        await for_each_concurrently(cluster.names, keep_alive, layout.nodes)
-        raise CommandFailed("no node is left")
+        ready_nodes = [cluster.processes[name] for name in await _wait_until_ready(cluster)]
+        _write_cluster_file(cluster_file, layout, cluster)
+        click.echo(_startup_message(layout, ready_nodes, data_dir, time.monotonic() - started_s))
+        await for_each_concurrently(cluster.names, supervise, layout.nodes)
+        raise CommandFailed("All nodes have exited.")
     except ClusterFailed as error:
         raise CommandFailed(str(error)) from error
     except OSError as error:
-        raise CommandFailed(f"{where} can't be written, so the nodes are ended: {error.strerror}") from error
+        raise CommandFailed(f"Cannot write {cluster_file}: {error.strerror}. The nodes were stopped.") from error
     except asyncio.CancelledError:
-        _say("ending the nodes")
+        _log("stopping the nodes")
         return ExitCode.DONE
     finally:
         await cluster.stop()
-        where.unlink(missing_ok=True)
+        cluster_file.unlink(missing_ok=True)
 
 
-async def _wait_serving(cluster: LocalCluster) -> list[str]:
-    """Waits until the nodes are ready, and names those that are. Raises ClusterFailed.
+async def _wait_until_ready(cluster: LocalCluster) -> list[str]:
+    """Wait until every node that can become ready is ready, and return the names of those nodes.
 
-    Once the members were changed, some may never be: they have left, or wait for members that are not ours to start.
-    After an interrupted restore none is ready, and they must keep running so that the restore can be finished.
+    Raises ClusterFailed if a node exits or is not ready in time.
     """
-    began_s = told_s = time.monotonic()
+    started_s = time.monotonic()
+    explained_s = started_s
     while True:
         try:
-            await cluster.wait_ready(within_s=LOOK_EVERY_S)
+            await cluster.wait_ready(within_s=READINESS_INTERVAL_S)
             return cluster.names
         except NodeEnded:
             raise
         except ClusterFailed:
-            reasons = {name: why for name, node in cluster.processes.items() if (why := await node.unready_because())}
+            reasons = {
+                name: reason for name, node in cluster.processes.items() if (reason := await node.unready_because())
+            }
         now_s = time.monotonic()
-        views = {name: await _overview(cluster.processes[name]) for name in reasons}
-        is_late = now_s - began_s > EXPLAIN_EVERY_S
-        if all(
-            view.get("restore_unfinished") or (view.get("epoch", 1) != 1 and (is_late or not is_member(view)))
-            for view in views.values()
-        ):
-            for name, reason in reasons.items():
-                _say(f"{name} is {'not ready' if is_member(views[name]) else 'no member'}, and runs on: {reason}")
+        overviews = {name: await _fetch_overview(cluster.processes[name]) for name in reasons}
+        is_late = now_s - started_s > EXPLAIN_EVERY_S
+        if all(_may_stay_unready(overview, is_late) for overview in overviews.values()):
+            for name, overview in overviews.items():
+                state = "not ready" if overview is not None and overview.is_member else "not a member"
+                _log(f"{name} is {state}, but keeps running: {reasons[name]}")
             return cluster.others(*reasons)
         name, reason = next(iter(reasons.items()))
-        if now_s - began_s > READY_WITHIN_S:
-            raise ClusterFailed(f"{name} was not ready within {READY_WITHIN_S:g} s: {reason}")
-        if now_s - told_s > EXPLAIN_EVERY_S:
-            told_s = now_s
-            _say(f"waiting for {name}: {reason}")
+        if now_s - started_s > READY_WITHIN_S:
+            raise ClusterFailed(f"Timeout: {name} was not ready within {READY_WITHIN_S:g} s: {reason}")
+        if now_s - explained_s > EXPLAIN_EVERY_S:
+            explained_s = now_s
+            _log(f"waiting for {name}: {reason}")
 
 
-async def _overview(node: NodeProcess) -> Mapping[str, Any]:
-    """How it sees its cluster; empty where it does not say."""
+def _may_stay_unready(overview: ClusterOverview | None, is_late: bool) -> bool:
+    """Return whether startup should finish without waiting any longer for a node that is not ready.
+
+    After a membership change, a node may have left the cluster, or may be waiting for members that `dev` does not
+    start. After an interrupted restore no node is ready, and the nodes must keep running so that it can be finished.
+    """
+    if overview is None:
+        return False
+    return overview.restore_unfinished or (overview.epoch != 1 and (is_late or not overview.is_member))
+
+
+async def _fetch_overview(node: NodeProcess) -> ClusterOverview | None:
+    """Return the node's view of its cluster, or None if the request fails."""
     status, body = await node.page(CLUSTER)
-    return dict(json.loads(body)) if status == 200 else {}
+    return ClusterOverview.from_json(json.loads(body)) if status == 200 else None
 
 
-async def _revived(node: NodeProcess, after_s: float | None) -> bool:
-    """Waits for the node's end, and starts it again. False when the dead shall stay dead. Raises CommandFailed."""
+async def _restart_after_exit(node: NodeProcess, delay_s: float | None) -> bool:
+    """Wait until a node exits, and restart it after `delay_s`. Return False if restarts are turned off.
+
+    Raises CommandFailed if the node's process cannot be started.
+    """
     name = node.plan.name
     pid = node.pid
-    how = await node.ended()
-    _say(f"{name} (pid {pid}) died: {how}; it wrote last:{node.last_words() or ' nothing'}")
-    if after_s is None:
-        _say(f"{name} stays dead, as --restart-after never wishes")
+    exit_status = await node.ended()
+    _log(f"{name} (pid {pid}) died: {exit_status}; its last log lines:{node.last_words() or ' none'}")
+    if delay_s is None:
+        _log(f"{name} will not be restarted, because --restart-after is never")
         return False
-    _say(f"{name} starts again in {after_s:g} s")
-    await asyncio.sleep(after_s)
+    _log(f"restarting {name} in {delay_s:g} s")
+    await asyncio.sleep(delay_s)
     try:
         await node.start()
     except OSError as error:
-        raise CommandFailed(f"{name} can't be started again, so the nodes are ended: {error}") from error
-    _say(f"{name} is started again (pid {node.pid})")
+        raise CommandFailed(f"Cannot restart {name}: {error}. The other nodes were stopped.") from error
+    _log(f"{name} was restarted (pid {node.pid})")
     return True
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     note(f"kvstore dev: {text}")
 
 
-def _write_cluster(where: Path, layout: Layout, cluster: LocalCluster) -> None:
-    """Says where the nodes are; pid is null for one that is dead for now."""
+def _write_cluster_file(path: Path, layout: Layout, cluster: LocalCluster) -> None:
+    """Write the addresses, process ids and data directories of the nodes. A node that is down has a null `pid`."""
     nodes = [
         {
             "name": name,
@@ -270,29 +279,33 @@ def _write_cluster(where: Path, layout: Layout, cluster: LocalCluster) -> None:
         }
         for index, (name, node) in enumerate(cluster.processes.items())
     ]
-    write_json(where, {"nodes": nodes})
+    write_json(path, {"nodes": nodes})
 
 
-def _how_to_talk(layout: Layout, serving: list[NodeProcess], folder: Path, seconds: float) -> str:
-    """One curl per level, each through another node where there are three."""
-    if not serving:
+def _startup_message(layout: Layout, ready_nodes: list[NodeProcess], data_dir: Path, elapsed_s: float) -> str:
+    """Return the text that is printed after startup, with a curl example for each consistency level.
+
+    The examples go to different nodes if there are enough nodes.
+    """
+    if not ready_nodes:
         return (
-            f"The nodes in {folder} run, and none is ready: start the members that have joined, or finish the restore "
-            "if one was interrupted. Ctrl-C ends them."
+            f"The nodes in {data_dir} are running, but none is ready. Start the members that joined the cluster later, "
+            "or finish the restore if one was interrupted. Ctrl-C stops the nodes."
         )
-    addresses = [node.url.removeprefix("http://") for node in serving]
-    urls = [f"{serving[index % len(serving)].url}/v1/kv/greeting" for index in range(3)]
-    elsewhere = "" if layout.base_port == Layout().base_port else f" --endpoints {','.join(addresses)}"
+    addresses = [node.url.removeprefix("http://") for node in ready_nodes]
+    urls = [f"{ready_nodes[index % len(ready_nodes)].url}/v1/kv/greeting" for index in range(3)]
+    status_flags = "" if layout.base_port == Layout().base_port else f" --endpoints {','.join(addresses)}"
     curl = "curl -i"
-    if root := serving[0].own.setting("root_token_file"):
-        curl += f" -H @<(sed 's/^/Authorization: Bearer /' {shlex.quote(root)})"
-        elsewhere += f" --token-file {shlex.quote(root)}"
-    count, whose = (f"{len(serving)} nodes are", "Their") if len(serving) > 1 else ("One node is", "Its")
-    return f"""{count} ready after {seconds:.1f} s. {whose} data is in {folder}.
+    if token_file := ready_nodes[0].own.setting("root_token_file"):
+        curl += f" -H @<(sed 's/^/Authorization: Bearer /' {shlex.quote(token_file)})"
+        status_flags += f" --token-file {shlex.quote(token_file)}"
+    subject = f"{len(ready_nodes)} nodes are" if len(ready_nodes) > 1 else "One node is"
+    possessive = "Their" if len(ready_nodes) > 1 else "Its"
+    return f"""{subject} ready after {elapsed_s:.1f} s. {possessive} data is in {data_dir}.
 
   strong    {curl} -X PUT '{urls[0]}' -d 'hello'
   weak      {curl} '{urls[1]}?consistency=weak'
   eventual  {curl} -X PUT '{urls[2]}?consistency=eventual' -d 'hello again'
 
-The console is at {serving[0].url}/ui
-`kvstore status{elsewhere}` shows the members. Ctrl-C ends them; the data stays."""
+The console is at {ready_nodes[0].url}/ui
+`kvstore status{status_flags}` shows the members. Ctrl-C stops the nodes and keeps their data."""

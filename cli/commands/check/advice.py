@@ -1,4 +1,7 @@
-"""What to do about a damaged folder: the gentlest remedy that is sure to work. No step deletes anything."""
+"""Chooses the least disruptive remedy that is certain to fix a corrupt data directory.
+
+The remedy is only printed, and none of its steps deletes anything.
+"""
 
 from __future__ import annotations
 
@@ -10,127 +13,153 @@ from typing import Literal, NamedTuple
 
 from kvstore.api.addresses import without_user
 from kvstore.cli.commands.check.diagnosis import Diagnosis
-from kvstore.cli.commands.check.other_replicas import Others
+from kvstore.cli.commands.check.other_replicas import OtherReplicas
 from kvstore.cluster.recovery import quarantine
 from kvstore.storage.sqlite.checking.files import STATE_FILE_NAMES
 from kvstore.storage.sqlite.checking.findings import StoragePart
 from kvstore.storage.sqlite.data_directory import RESERVE_NAME
 
-IN_PLACE_MAX = 100
-"""A node settles some damaged keys a second; with more it is quicker to learn all anew."""
-WITHOUT_DATA = (StoragePart.SUMS, StoragePart.RESERVE)
-SETTLING_S = 10
-"""For a node to meet the others, and for one round that fails."""
+IN_PLACE_REPAIRS_MAX = 100
+"""A node repairs only a few corrupt keys per second. With more than this many, recovering all keys is quicker."""
+PARTS_WITHOUT_DATA = (StoragePart.SUMS, StoragePart.RESERVE)
+"""The parts of a data directory that hold no user data, and that a node can rebuild on its own."""
+STARTUP_ALLOWANCE_S = 10
+"""The time that the advice allows for a node to connect to its peers, and for one failed repair round."""
 
 
-class Step(NamedTuple):
-    """One thing to do, and the line for a shell that does it, if there is one."""
+class RemedyStep(NamedTuple):
+    """One instruction for the operator, with the shell command that carries it out, if there is one."""
 
-    do: str
+    instruction: str
     command: str | None = None
 
 
 class Advice(NamedTuple):
-    """A remedy, what it means for the data, and its steps in order."""
+    """The remedy for a data directory, an explanation of what it means for the data, and its steps in order."""
 
     remedy: Literal["none", "start", "relearn", "restore", "relearn-or-restore"]
     outlook: str
-    steps: tuple[Step, ...] = ()
+    steps: tuple[RemedyStep, ...] = ()
 
 
-def advise(diagnosis: Diagnosis, others: Others) -> Advice:
-    """Of any folder, a sound one too."""
-    advice = _for_the_database(diagnosis, others)
-    if diagnosis.has_left or all(one.part is not StoragePart.RESERVE for one in diagnosis.findings):
+def advise(diagnosis: Diagnosis, others: OtherReplicas) -> Advice:
+    """Return the advice for a data directory. An intact directory gets the remedy "none"."""
+    advice = _advise_on_database(diagnosis, others)
+    if diagnosis.has_left or all(finding.part is not StoragePart.RESERVE for finding in diagnosis.findings):
         return advice
-    move = f"(cd {shlex.quote(str(diagnosis.folder.absolute()))} && mv {RESERVE_NAME} {RESERVE_NAME}.damaged)"
-    return advice._replace(steps=(Step("Test the disk, and move the reserve aside:", move), *advice.steps))
+    move = f"(cd {shlex.quote(str(diagnosis.data_dir.absolute()))} && mv {RESERVE_NAME} {RESERVE_NAME}.damaged)"
+    first_step = RemedyStep("Test the disk, and move the disk space reserve file out of the way:", move)
+    return advice._replace(steps=(first_step, *advice.steps))
 
 
-def _for_the_database(diagnosis: Diagnosis, others: Others) -> Advice:
-    findings = [one for one in diagnosis.findings if one.part not in WITHOUT_DATA]
+def _advise_on_database(diagnosis: Diagnosis, others: OtherReplicas) -> Advice:
+    findings = [finding for finding in diagnosis.findings if finding.part not in PARTS_WITHOUT_DATA]
     topology = diagnosis.topology
     if diagnosis.has_left:
-        return Advice("none", "This node has left its cluster, which needs nothing of this folder.")
+        return Advice("none", "This node has left its cluster, and the cluster does not need this data directory.")
     if not diagnosis.findings:
-        unfinished = "The node was still learning its keys from the others, and goes on with that when it is started."
+        unfinished = "The node was still recovering its keys from other replicas. It continues when you start it."
         return Advice("none", unfinished if diagnosis.is_recovering else "There is nothing to do.")
     if not findings:
-        return Advice("start", "Nothing is lost: that holds no data, and the node makes it anew.", (_start(diagnosis),))
+        outlook = "No data is lost. The corrupt part holds no keys, and the node rebuilds it."
+        return Advice("start", outlook, (_start_step(diagnosis),))
     if topology is None:
         outlook = (
-            "The folder no longer tells which cluster it belongs to. If other members hold its keys, they give them "
-            "back; if it was the only node, or --replicas was 1, only a backup does."
+            "The data directory no longer shows which cluster it belongs to. If other members store its keys, the node "
+            "can recover the keys from them. If it was the only node, or --replicas was 1, you need a backup."
         )
-        restore = Step("Only if nobody else holds its keys: restore a backup with `kvstore restore FILE`.")
-        return Advice("relearn-or-restore", outlook, (*_relearn(diagnosis, others), restore))
+        restore = RemedyStep("Only if no other node stores the keys, restore a backup with `kvstore restore FILE`.")
+        return Advice("relearn-or-restore", outlook, (*_full_recovery_steps(diagnosis, others), restore))
     if topology.n == 1:
         outlook = (
-            "No other node holds these keys: restore a backup. What was written since it was made is lost. Without "
-            "a backup, copy the folder and try to start the node: it serves what is sound, and no damaged value."
+            "No other node stores these keys, so you need to restore a backup. Writes made after the backup are lost. "
+            "If you have no backup, copy the data directory and try to start the node. It serves the intact records, "
+            "and never returns a corrupt value."
         )
-        return Advice("restore", outlook, tuple(_restore(diagnosis, len(topology.members))))
-    risk = "Only weak and eventual writes that had reached no other node are lost."
-    if len(findings) <= IN_PLACE_MAX and all(one.part is StoragePart.ROW and one.key for one in findings):
-        outlook = f"The node mends these records by itself, from the other replicas. {risk}"
-        return Advice("start", outlook, tuple(_in_place(diagnosis, others)))
-    outlook = f"This database can't be trusted; the node learns all its keys anew from the other replicas. {risk}"
-    return Advice("relearn", outlook, tuple(_relearn(diagnosis, others)))
+        return Advice("restore", outlook, tuple(_restore_steps(diagnosis, len(topology.members))))
+    risk = "The only data lost is weak and eventual writes that had not reached another node."
+    if len(findings) <= IN_PLACE_REPAIRS_MAX and all(
+        finding.part is StoragePart.ROW and finding.key for finding in findings
+    ):
+        outlook = f"The node repairs these records automatically from the other replicas. {risk}"
+        return Advice("start", outlook, tuple(_in_place_repair_steps(diagnosis, others)))
+    outlook = f"This database cannot be trusted, so the node must recover all its keys from the other replicas. {risk}"
+    return Advice("relearn", outlook, tuple(_full_recovery_steps(diagnosis, others)))
 
 
-def _in_place(diagnosis: Diagnosis, others: Others) -> Iterator[Step]:
-    if absent := _absent(diagnosis, others):
-        yield Step(f"See that these members run: {absent}.")
-    yield _start(diagnosis)
-    sweep_s = 2 * diagnosis.rows / quarantine.ROWS_PER_S  # it reads for about as long as it pauses
-    wait_s = SETTLING_S + sweep_s + len(diagnosis.keys) / quarantine.AT_ONCE * quarantine.INTERVAL_S
-    wait = f"Give it {wait_s:.0f} seconds to go through its rows, and wait until it is ready with nothing quarantined:"
-    yield Step(wait, _command("status", others))
-    yield Step("Compare all replicas:", _command("repair", others))
+def _in_place_repair_steps(diagnosis: Diagnosis, others: OtherReplicas) -> Iterator[RemedyStep]:
+    """Yield the steps with which the node keeps its database and repairs the corrupt records itself."""
+    if unavailable := _unavailable_members(diagnosis, others):
+        yield RemedyStep(f"Make sure that these members are running: {unavailable}.")
+    yield _start_step(diagnosis)
+    scan_s = 2 * diagnosis.rows / quarantine.ROWS_PER_S  # The scan spends about as long reading as pausing.
+    wait_s = STARTUP_ALLOWANCE_S + scan_s + len(diagnosis.keys) / quarantine.AT_ONCE * quarantine.INTERVAL_S
+    yield RemedyStep(
+        f"Give the node {wait_s:.0f} seconds to scan its rows. Then wait until it is ready with nothing quarantined:",
+        _command_line("status", others),
+    )
+    yield RemedyStep("Compare and repair all replicas:", _command_line("repair", others))
 
 
-def _relearn(diagnosis: Diagnosis, others: Others) -> Iterator[Step]:
-    if absent := _absent(diagnosis, others):
-        yield Step(
-            f"First see that these run and are ready, with nothing quarantined: {absent}. If one of them has lost its "
-            'data too, stop here: see "A node that lost its memory" in docs/operations.md.'
+def _full_recovery_steps(diagnosis: Diagnosis, others: OtherReplicas) -> Iterator[RemedyStep]:
+    """Yield the steps with which the node starts with an empty database and recovers all keys from its peers."""
+    if unavailable := _unavailable_members(diagnosis, others):
+        yield RemedyStep(
+            f"First make sure that these members are running and ready, with nothing quarantined: {unavailable}. If "
+            'one of them has lost its data too, stop here and read "A node that lost its memory" in docs/operations.md.'
         )
-    yield from _set_aside(diagnosis.folder)
-    start = _start(diagnosis)
+    yield from _move_files_steps(diagnosis.data_dir)
+    start = _start_step(diagnosis)
     if diagnosis.topology and diagnosis.topology.is_changed:
-        peers = ",".join(member.peer for member in diagnosis.sharers())
-        start = Step(f"{start.do} If they name members that have left or moved, write --join {peers} in their place.")
+        peers = ",".join(member.peer for member in diagnosis.shared_partitions())
+        start = RemedyStep(
+            f"{start.instruction} If the settings list members that have left or moved, use --join {peers} instead."
+        )
     yield start
-    yield Step("Wait until it is ready:", _command("status", others))
+    yield RemedyStep("Wait until the node is ready:", _command_line("status", others))
 
 
-def _restore(diagnosis: Diagnosis, members: int) -> Iterator[Step]:
-    if members > 1:
-        yield Step("Stop all other members, and then start them on empty folders: a backup fills a whole cluster.")
-    yield from _set_aside(diagnosis.folder)
-    yield _start(diagnosis)
-    yield Step("Restore your newest backup, with --endpoints naming this node:", "kvstore restore FILE")
+def _restore_steps(diagnosis: Diagnosis, member_count: int) -> Iterator[RemedyStep]:
+    """Yield the steps that restore a backup, for a cluster that stores only one replica of each key."""
+    if member_count > 1:
+        yield RemedyStep(
+            "Stop all other members and restart them with empty data directories, because a backup is restored into "
+            "the whole cluster."
+        )
+    yield from _move_files_steps(diagnosis.data_dir)
+    yield _start_step(diagnosis)
+    yield RemedyStep("Restore your latest backup, with --endpoints set to this node:", "kvstore restore FILE")
 
 
-def _absent(diagnosis: Diagnosis, others: Others) -> str:
+def _unavailable_members(diagnosis: Diagnosis, others: OtherReplicas) -> str:
+    """Return a list of the members that the recovery needs but cannot use right now, or "" if there are none."""
     if diagnosis.topology is None:
         return "all other members"
-    return ", ".join(one.name for one in diagnosis.sharers() if others.state_of(one.name) != "ready")
+    return ", ".join(
+        member.name for member in diagnosis.shared_partitions() if not others.can_recover_from(member.name)
+    )
 
 
-def _set_aside(folder: Path) -> Iterator[Step]:
-    """Inside the folder, which may be a mount point, and keeps its owner so."""
-    aside = next(name for number in count(1) if not (folder / (name := f"damaged-{number}")).exists())
-    if names := " ".join(name for name in STATE_FILE_NAMES if (folder / name).exists()):
-        command = f"(cd {shlex.quote(str(folder.absolute()))} && mkdir {aside} && mv {names} {aside}/)"
-        yield Step("Move the damaged files aside, and keep them until nothing is missed:", command)
+def _move_files_steps(data_dir: Path) -> Iterator[RemedyStep]:
+    """Yield the step that moves the database files into a new subdirectory, if any of those files exist.
+
+    The data directory itself is not renamed, because it may be a mount point and must keep its owner.
+    """
+    target = next(name for number in count(1) if not (data_dir / (name := f"damaged-{number}")).exists())
+    if names := " ".join(name for name in STATE_FILE_NAMES if (data_dir / name).exists()):
+        command = f"(cd {shlex.quote(str(data_dir.absolute()))} && mkdir {target} && mv {names} {target}/)"
+        yield RemedyStep(
+            "Move the corrupt files away, and keep them until you are sure that no data is missing:", command
+        )
 
 
-def _start(diagnosis: Diagnosis) -> Step:
-    return Step(f"Start {diagnosis.name or 'the node'} on this folder, with its usual settings.")
+def _start_step(diagnosis: Diagnosis) -> RemedyStep:
+    return RemedyStep(f"Start {diagnosis.name or 'the node'} on this data directory, with its usual settings.")
 
 
-def _command(name: str, others: Others) -> str:
-    endpoints = ",".join(map(without_user, [member.address for member in others.members.values()] or others.named))
-    files = [word for kind, file in others.files.items() for word in (f"--{kind.replace('_', '-')}", file)]
-    return shlex.join(["kvstore", name, *(["--endpoints", endpoints] if endpoints else []), *files])
+def _command_line(command: str, others: OtherReplicas) -> str:
+    """Return a shell line that runs a kvstore command against this cluster, with the user's credential files."""
+    addresses = [status.address for status in others.members.values()] or others.endpoints
+    endpoints = ",".join(map(without_user, addresses))
+    flags = [word for name, file in others.credential_files.items() for word in (f"--{name.replace('_', '-')}", file)]
+    return shlex.join(["kvstore", command, *(["--endpoints", endpoints] if endpoints else []), *flags])

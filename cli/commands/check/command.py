@@ -1,4 +1,4 @@
-"""`check`: the command, and what it says of a path that is no node's folder."""
+"""The `check` command, and its explanations for a path that is not a node's data directory."""
 
 from __future__ import annotations
 
@@ -20,67 +20,77 @@ from kvstore.storage.shared_file.schema import is_shared_file as is_embedded
 from kvstore.storage.sqlite.checking.files import HEADER_BYTES, STATE_FILE_NAMES, is_data_directory, read_file
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 
-_WANTED = "name the folder that the node has as --data"
+_PATH_ADVICE = "pass the directory that the node uses as --data"
 
 
 @click.command("check")
-@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path, readable=False))
+@click.argument("data_dir", metavar="DIR", type=click.Path(path_type=Path, readable=False))
 @common_options
 @click.pass_obj
-def check_command(choices: CliOptions, folder: Path) -> ExitCode:
-    """Look for damage in the folder of a stopped node.
+def check_command(options: CliOptions, data_dir: Path) -> ExitCode:
+    """Check a stopped node's data directory for corruption.
 
-    Says what is damaged, what the other members still have, and what to do. Changes nothing. The others are asked at
-    --endpoints, or else where the folder knows them. Exit 0 if it is sound, 9 if it is damaged, 2 if it can't be
-    checked.
+    Reports what is corrupt, which data the other members still have, and how to recover. The check changes nothing. It
+    contacts the other members at --endpoints, or else at the addresses stored in DIR.
+
+    The exit code is 0 if DIR is intact, 9 if it is corrupt, and 2 if it cannot be checked.
     """
-    from kvstore.cli.commands.check import advice, diagnosis, other_replicas, render  # noqa: PLC0415 - `--help` needs none of it
+    from kvstore.cli.commands.check import advice, diagnosis, other_replicas, render  # noqa: PLC0415 - keeps `--help` fast
 
-    folder = Path(os.path.expanduser(folder))
+    data_dir = Path(os.path.expanduser(data_dir))
     try:
-        if (reason := _why_no_folder(folder)) is not None:
+        if (reason := _explain_wrong_path(data_dir)) is not None:
             raise DataDirectoryUnusable(reason)
         with ProgressDisplay() as progress:
-            found = diagnosis.diagnose(folder, partial(_show, progress))
+            result = diagnosis.diagnose(data_dir, partial(_show_progress, progress))
     except DataDirectoryLocked as error:
-        raise CommandFailed(f"{error}; stop it first, or ask it with `kvstore status`", ExitCode.USAGE) from None
+        message = f"{str(error).rstrip('.')}. Stop the node first, or use `kvstore status` while it is running."
+        raise CommandFailed(message, ExitCode.USAGE) from None
     except DataDirectoryUnusable as error:
         raise CommandFailed(str(error), ExitCode.USAGE) from None
     except OSError as error:
-        hint = "run this as the node's user" if isinstance(error, PermissionError) else "nothing was checked"
-        told = f"{error.filename or folder} can't be read: {error.strerror}; {hint}"
-        raise CommandFailed(told, ExitCode.USAGE) from None
-    heard = run(other_replicas.ask_others(found, choices)) if found.findings else other_replicas.Others()
-    report = render.report_of(found, heard, advice.advise(found, heard))
-    if wants_json(choices.output):
+        hint = "Run this command as the node's user." if isinstance(error, PermissionError) else "Nothing was checked."
+        message = f"Cannot read {error.filename or data_dir}: {error.strerror}. {hint}"
+        raise CommandFailed(message, ExitCode.USAGE) from None
+    if result.findings:
+        others = run(other_replicas.query_other_replicas(result, options))
+    else:
+        others = other_replicas.OtherReplicas()
+    report = render.build_report(result, others, advice.advise(result, others))
+    if wants_json(options.output):
         show_fields(report, "json")
     else:
         render.print_report(report)
-    return ExitCode.VIOLATION if found.findings else ExitCode.DONE
+    return ExitCode.VIOLATION if result.findings else ExitCode.DONE
 
 
-def _show(progress: ProgressDisplay, what: str, done: int, total: int | None) -> None:
-    progress.show(f"check: {done:,} of {total:,} {what}" if total else f"check: {what}", done, total)
+def _show_progress(progress: ProgressDisplay, stage: str, done: int, total: int | None) -> None:
+    progress.show(f"check: {done:,} of {total:,} {stage}" if total else f"check: {stage}", done, total)
 
 
-def _why_no_folder(path: Path) -> str | None:
-    """None for a node's folder, however damaged. Raises OSError."""
+def _explain_wrong_path(path: Path) -> str | None:
+    """Return why `path` is not a node's data directory, or None if it is one, even if corrupt. Raises OSError."""
     if not path.exists():
-        return f"{path} does not exist; {_WANTED}"
+        return f"{path} does not exist; {_PATH_ADVICE}"
     file = path / DATABASE_NAME if path.is_dir() else path
     if is_embedded(read_file(file, HEADER_BYTES)):
-        return f"{file} is an embedded store (--file), which verifies each value as it is read, not a node's folder"
+        return (
+            f"{file} is an embedded store (--file), not a node's data directory. An embedded store verifies each value "
+            "when the value is read."
+        )
     if not path.is_dir():
-        meant = _line("check", path.parent) if path.name in STATE_FILE_NAMES else _line("backup check", path)
-        return f"{path} is a file, not a node's folder. Did you mean: {meant}"
+        if path.name in STATE_FILE_NAMES:
+            suggestion = _command_line("check", path.parent)
+        else:
+            suggestion = _command_line("backup check", path)
+        return f"{path} is a file, not a node's data directory. Did you mean: {suggestion}"
     if is_data_directory(path):
         return None
-    if below := sorted(one for one in path.iterdir() if os.access(one / DATABASE_NAME, os.F_OK)):
-        return f"{path} holds the folders of nodes; check each:" + "".join(
-            f"\n  {_line('check', one)}" for one in below
-        )
-    return f"{path} is not a node's folder: it has no {DATABASE_NAME}; {_WANTED}"
+    if data_dirs := sorted(child for child in path.iterdir() if os.access(child / DATABASE_NAME, os.F_OK)):
+        commands = "".join(f"\n  {_command_line('check', child)}" for child in data_dirs)
+        return f"{path} contains the data directories of nodes. Check each of them:{commands}"
+    return f"{path} is not a node's data directory, because it has no {DATABASE_NAME}; {_PATH_ADVICE}"
 
 
-def _line(command: str, path: Path) -> str:
+def _command_line(command: str, path: Path) -> str:
     return f"kvstore {command} {shlex.quote(str(path))}"

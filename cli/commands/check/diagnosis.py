@@ -1,4 +1,4 @@
-"""Whose a folder is, and what is damaged in it."""
+"""Inspects a data directory to find out which node it belongs to and which parts of it are corrupt."""
 
 from __future__ import annotations
 
@@ -20,63 +20,77 @@ from kvstore.storage.sqlite.checking.inspection import STEP_ROWS, Inspection, On
 
 @dataclass(frozen=True)
 class Diagnosis:
-    """Of one folder. Name and topology are None where it does not tell them."""
+    """The result of inspecting one data directory."""
 
-    folder: Path
+    data_dir: Path
     name: str | None
+    """The name of the node, or None if it cannot be read from the data directory."""
     topology: Topology | None
+    """The cluster's topology, or None if it cannot be read from the data directory."""
     has_left: bool
+    """Whether the node has been removed from its cluster."""
     is_recovering: bool
+    """Whether the node was still recovering its keys from other replicas when it stopped."""
     rows: int
+    """The number of database rows that were checked."""
     findings: list[CorruptionFinding]
 
     @property
     def keys(self) -> list[bytes]:
-        """Those that are known to be damaged."""
+        """Return the keys whose records are known to be corrupt, without duplicates."""
         return list(dict.fromkeys(finding.key for finding in self.findings if finding.key is not None))
 
-    def sharers(self) -> dict[Member, int]:
-        """The other members that hold partitions of this node, and how many."""
+    def shared_partitions(self) -> dict[Member, int]:
+        """Return the other members that store partitions of this node, with the number of shared partitions."""
         if (topology := self.topology) is None or self.has_left:
             return {}
         own = [node_ids for node_ids in topology.owners if self.name is None or self.name in topology.names(node_ids)]
         shared = {
-            one: sum(one.node_id in node_ids for node_ids in own) for one in topology.members if one.name != self.name
+            member: sum(member.node_id in node_ids for node_ids in own)
+            for member in topology.members
+            if member.name != self.name
         }
         return {member: count for member, count in shared.items() if count}
 
-    def holders(self, key: bytes) -> list[str]:
-        """The other replicas of the key."""
+    def other_replicas_of(self, key: bytes) -> list[str]:
+        """Return the names of the other nodes that store `key`."""
         names = self.topology.names(self.topology.replicas_of(key)) if self.topology else ()
         return [name for name in names if name != self.name]
 
 
-def diagnose(folder: Path, on_progress: OnProgress) -> Diagnosis:
-    """Raises what Inspection.run does."""
-    inspection = Inspection(folder, on_progress)
+def diagnose(data_dir: Path, on_progress: OnProgress) -> Diagnosis:
+    """Inspect a data directory without changing it. Errors from `Inspection.run` propagate to the caller."""
+    inspection = Inspection(data_dir, on_progress)
     with inspection.run():
-        facts = inspection.metadata
+        metadata = inspection.metadata
         findings = inspection.findings
-        topology = decode_topology(facts[TOPOLOGY]) if TOPOLOGY in facts else None
-        is_recovering = bool(facts.get(RECOVERY))
-        if noted := facts.get(QUARANTINE):
-            what = "the node found the record damaged, and has not learned it anew yet"
-            findings += [CorruptionFinding(StoragePart.ROW, what, key) for key in msgspec.msgpack.decode(noted)]
-        if topology and not is_recovering and all(one.part is StoragePart.RESERVE for one in findings):
-            findings += _lost_rows(inspection, topology.partitions, on_progress)
-    name = facts.get(MEMBER, b"").decode() or None
-    has_left = topology is not None and NODE_ID in facts and int(facts[NODE_ID]) not in topology.by_node_id
-    return Diagnosis(folder, name, topology, has_left, is_recovering, inspection.rows, findings)
+        topology = decode_topology(metadata[TOPOLOGY]) if TOPOLOGY in metadata else None
+        is_recovering = bool(metadata.get(RECOVERY))
+        if quarantined := metadata.get(QUARANTINE):
+            description = "the node has quarantined this corrupt record and has not repaired it yet"
+            findings += [
+                CorruptionFinding(StoragePart.ROW, description, key) for key in msgspec.msgpack.decode(quarantined)
+            ]
+        if topology and not is_recovering and all(finding.part is StoragePart.RESERVE for finding in findings):
+            findings += _find_lost_rows(inspection, topology.partitions, on_progress)
+    name = metadata.get(MEMBER, b"").decode() or None
+    has_left = topology is not None and NODE_ID in metadata and int(metadata[NODE_ID]) not in topology.by_node_id
+    return Diagnosis(data_dir, name, topology, has_left, is_recovering, inspection.rows, findings)
 
 
-def _lost_rows(inspection: Inspection, partitions: int, on_progress: OnProgress) -> list[CorruptionFinding]:
-    """A row that is gone, or is back as it once was, fails no checksum; but its sum was written with it."""
+def _find_lost_rows(inspection: Inspection, partitions: int, on_progress: OnProgress) -> list[CorruptionFinding]:
+    """Detect rows that are missing or have reverted to an older state, by comparing all rows with the hash trees.
+
+    Such a row fails no checksum. However, its hash tree leaf was written together with it, and so no longer matches.
+    """
     trees = HashTrees(partitions, inspection.leaves)
     for done, (key, ballot, fences) in enumerate(inspection.versions()):
         trees.replace_digest(hash_of(key), digest(key, ballot, fences), 0)
         if done % STEP_ROWS == 0:
-            on_progress("sums", done, inspection.rows)
-    on_progress("sums", inspection.rows, inspection.rows)
+            on_progress("row hashes", done, inspection.rows)
+    on_progress("row hashes", inspection.rows, inspection.rows)
     differing = sum(trees.sum_of(leaf) != 0 for leaf in range(partitions * LEAVES))
-    what = f"rows are missing or out of date, at least {differing:,}: they don't add up to the sums written with them"
-    return [CorruptionFinding(StoragePart.ROW, what)] if differing else []
+    description = (
+        f"rows are missing or out of date (at least {differing:,}): the rows do not match the stored hash trees"
+    )
+    return [CorruptionFinding(StoragePart.ROW, description)] if differing else []

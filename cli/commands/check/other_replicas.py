@@ -1,4 +1,7 @@
-"""What the other members have of a damaged folder: by their own word where they answer, else by its topology."""
+"""Finds out which data of a corrupt data directory the other members of the cluster still have.
+
+Reachable members are queried directly. For the others, the report relies on the topology in the data directory.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from kvstore.api.addresses import Address, parse_address
 from kvstore.api.paths import PLACEMENT
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.commands.check.diagnosis import Diagnosis
-from kvstore.cli.commands.status import Sighting, ask_everybody, is_member
+from kvstore.cli.common.admin_client import AdminClient, DiscoveredNodes, NodeStatus
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cluster.link.discovery import fetch_identity
@@ -22,93 +25,122 @@ from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError
 
-KEYS_AT_ONCE = 32
-KEYS_WITHIN_S = 10.0
-"""For all damaged keys together; of those that are left, only the holders are named."""
+CONCURRENT_KEYS = 32
+"""How many corrupt keys are looked up on the other replicas at once."""
+KEYS_TIMEOUT_S = 10.0
+"""The time limit for looking up all corrupt keys. For the remaining keys, the report only names the replicas."""
 
 
 @dataclass
-class Others:
-    """What was heard."""
+class OtherReplicas:
+    """What the other members of the cluster reported about themselves and about the corrupt keys."""
 
-    members: dict[str, Sighting] = field(default_factory=dict)
-    """Those of the folder's cluster that answered, by name."""
+    members: dict[str, NodeStatus] = field(default_factory=dict)
+    """The members of the data directory's cluster that responded, by name."""
     versions: dict[bytes, dict[str, str | None]] = field(default_factory=dict)
-    """Of damaged keys, by replica: a version, "unreachable", or None for one that holds nothing."""
+    """For each corrupt key and each replica: the version, "unreachable", or None if the replica lacks the key."""
     notes: list[str] = field(default_factory=list)
-    named: tuple[str, ...] = ()
-    files: dict[str, str] = field(default_factory=dict)
-    """The endpoints and credentials that were given, for the commands that are advised."""
+    """Remarks for the report, such as why a node could not be queried."""
+    endpoints: tuple[str, ...] = ()
+    """The endpoints that the user gave. The suggested commands repeat them."""
+    credential_files: dict[str, str] = field(default_factory=dict)
+    """The credential files that the user gave. The suggested commands repeat them."""
 
-    def state_of(self, name: str) -> str:
-        """In words; "ready" for a member that can be learned from."""
-        if (member := self.members.get(name)) is None:
+    def can_recover_from(self, name: str) -> bool:
+        """Return whether the named member responded, is ready, and has no corrupt records of its own."""
+        status = self.members.get(name)
+        return status is not None and status.not_ready_reason is None and not _has_corrupt_records(status)
+
+    def describe_state(self, name: str) -> str:
+        """Return the named member's `state` for the report. Scripts read these values from the JSON output."""
+        if (status := self.members.get(name)) is None:
             return "not reached"
-        if member.ready != "yes":
-            return f"not ready: {member.ready.removeprefix('no: ')}"
-        return "has damaged records" if member.overview.get("convergence", {}).get("quarantined") else "ready"
+        if status.not_ready_reason is not None:
+            return f"not ready: {status.not_ready_reason}"
+        return "has damaged records" if _has_corrupt_records(status) else "ready"
 
 
-async def ask_others(diagnosis: Diagnosis, choices: CliOptions) -> Others:
-    """Asks the endpoints that were named, else the members that the folder knows. Silence is no error."""
-    others = Others(files=choices.credential_files)
+def _has_corrupt_records(status: NodeStatus) -> bool:
+    convergence = status.overview.convergence
+    return convergence is not None and convergence.quarantined > 0
+
+
+async def query_other_replicas(diagnosis: Diagnosis, options: CliOptions) -> OtherReplicas:
+    """Query the endpoints that the user gave, or else the members that the data directory lists.
+
+    An unreachable node is noted in the result, and does not raise an error.
+    """
+    others = OtherReplicas(credential_files=options.credential_files)
     topology = diagnosis.topology
-    if choices.address_source is not ParameterSource.DEFAULT:
-        others.named = choices.endpoints
-    if topology is not None and not diagnosis.sharers():
+    if options.address_source is not ParameterSource.DEFAULT:
+        others.endpoints = options.endpoints
+    if topology is not None and not diagnosis.shared_partitions():
         return others
-    endpoints = list(others.named)
+    endpoints = list(others.endpoints)
     if not endpoints and topology is not None:
-        found = (_endpoint_of(member, topology, choices.credentials.scheme) for member in diagnosis.sharers())
-        endpoints += filter(None, await asyncio.gather(*found))
+        scheme = options.credentials.scheme
+        lookups = (_find_http_endpoint(member, topology, scheme) for member in diagnosis.shared_partitions())
+        endpoints += filter(None, await asyncio.gather(*lookups))
     if endpoints:
-        async with Nodes(endpoints, choices.credentials, is_patient=False) as nodes:
-            _sort(await ask_everybody(nodes), diagnosis, others)
+        async with Nodes(endpoints, options.credentials, is_patient=False) as nodes:
+            _classify_nodes(await AdminClient(nodes).discover(), diagnosis, others)
             if others.members and topology is not None:
-                await _ask_for_keys(nodes, diagnosis, others)
+                await _fetch_key_versions(nodes, diagnosis, others)
     if others.members and topology is None:
-        others.notes.append("Nothing proves that these members are of this folder's cluster.")
+        others.notes.append("The check cannot verify that these members belong to this data directory's cluster.")
     if not others.members and not others.notes:
-        others.notes.append("No other member was reached. If some run, name one with --endpoints, and --ca for TLS.")
+        others.notes.append(
+            "No other member was reached. If one is running, pass its address to --endpoints, and add --ca for TLS."
+        )
     return others
 
 
-async def _endpoint_of(member: Member, topology: Topology, scheme: str) -> str | None:
-    """A folder knows peer addresses only. Just the port is believed: a token goes to no host but the member's."""
+async def _find_http_endpoint(member: Member, topology: Topology, scheme: str) -> str | None:
+    """Ask a member's peer port for its HTTP endpoint, because a data directory stores only peer addresses.
+
+    Only the port of the reply is used, so that the user's token is never sent to a host other than the member's.
+    """
     protocol = REBALANCING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION
     caller = NodeIdentity(protocol, topology.cluster_id, "check", "", "", "")
-    said = await fetch_identity(member.peer_host, member.peer_port, caller)
-    if said is not None and said.cluster_id == topology.cluster_id:
+    reply = await fetch_identity(member.peer_host, member.peer_port, caller)
+    if reply is not None and reply.cluster_id == topology.cluster_id:
         with suppress(ValueError):
-            return f"{scheme}://{Address(member.peer_host, parse_address(said.http).port)}"
+            return f"{scheme}://{Address(member.peer_host, parse_address(reply.http).port)}"
     return None
 
 
-def _sort(sightings: list[Sighting], diagnosis: Diagnosis, others: Others) -> None:
-    for one in sightings:
-        if one.refusal:
-            others.notes.append(f"{one.address} refuses to tell: {TOKEN_ADVICE}.")
-        elif not one.overview:
-            if not any(other.overview or other.refusal for other in sightings):
-                others.notes.append(f"{one.address} does not answer: {one.ready}")
-        elif diagnosis.topology and one.overview.get("cluster_id") != diagnosis.topology.cluster_id:
-            others.notes.append(f"{one.address} belongs to another cluster, and does not count.")
-            others.named = ()
-        elif one.overview.get("node") == diagnosis.name:
-            others.notes.append(f"{diagnosis.name} runs at {one.address} on another folder: don't start it twice.")
-        elif is_member(one.overview):
-            others.members[one.overview["node"]] = one
+def _classify_nodes(discovered: DiscoveredNodes, diagnosis: Diagnosis, others: OtherReplicas) -> None:
+    """Add the other members of the data directory's cluster to `others`, and add notes about all other nodes."""
+    any_responded = bool(discovered.statuses) or any(failure.is_permission_denied for failure in discovered.failures)
+    for failure in discovered.failures:
+        if failure.is_permission_denied:
+            others.notes.append(f"{failure.address} denied access: {TOKEN_ADVICE}.")
+        elif not any_responded:
+            others.notes.append(f"{failure.address} is unreachable: {failure.reason}")
+    for status in discovered.statuses:
+        if diagnosis.topology and status.overview.cluster_id != diagnosis.topology.cluster_id:
+            others.notes.append(f"{status.address} belongs to another cluster and was ignored.")
+            others.endpoints = ()
+        elif status.overview.node == diagnosis.name:
+            others.notes.append(
+                f"{diagnosis.name} is already running at {status.address} with another data directory. "
+                "Do not start it twice."
+            )
+        elif status.overview.is_member:
+            others.members[status.overview.node] = status
 
 
-async def _ask_for_keys(nodes: Nodes, diagnosis: Diagnosis, others: Others) -> None:
-    address = min(others.members.values(), key=lambda member: member.ready != "yes").address
+async def _fetch_key_versions(nodes: Nodes, diagnosis: Diagnosis, others: OtherReplicas) -> None:
+    """Fill `others.versions` with the version of each corrupt key on each other replica."""
+    address = min(others.members.values(), key=lambda status: status.not_ready_reason is not None).address
 
-    async def ask(key: bytes) -> None:
-        with suppress(KvstoreError, UnicodeDecodeError):  # the keys of locks and tokens can't be asked for
-            told = await nodes.look(PLACEMENT, {"key": key.decode(), "versions": "true", "timeout": "2s"}, only=address)
-            replicas = (one for one in told["replicas"] if one["name"] != diagnosis.name)
-            others.versions[key] = {one["name"]: one["version"] for one in replicas}
+    async def fetch(key: bytes) -> None:
+        with suppress(KvstoreError, UnicodeDecodeError):  # The API does not expose internal keys (locks and tokens).
+            query = {"key": key.decode(), "versions": "true", "timeout": "2s"}
+            placement = await nodes.look(PLACEMENT, query, only=address)
+            replicas = (replica for replica in placement["replicas"] if replica["name"] != diagnosis.name)
+            others.versions[key] = {replica["name"]: replica["version"] for replica in replicas}
 
     with suppress(TimeoutError):
-        async with asyncio.timeout(KEYS_WITHIN_S):
-            await for_each_concurrently(diagnosis.keys, ask, KEYS_AT_ONCE)
+        async with asyncio.timeout(KEYS_TIMEOUT_S):
+            await for_each_concurrently(diagnosis.keys, fetch, CONCURRENT_KEYS)

@@ -1,4 +1,4 @@
-"""The report of a check, as JSON and for people."""
+"""Builds the report of `kvstore check` as a JSON object, and prints that object as text."""
 
 from __future__ import annotations
 
@@ -9,93 +9,99 @@ from typing import Any
 
 from kvstore.cli.commands.check.advice import Advice
 from kvstore.cli.commands.check.diagnosis import Diagnosis
-from kvstore.cli.commands.check.other_replicas import Others
+from kvstore.cli.commands.check.other_replicas import OtherReplicas
 from kvstore.cli.common.output import Row, escape_unprintable, print_table
 from kvstore.storage.sqlite.checking.inspection import FINDINGS_MAX
 
-LINES_MAX = 20
-"""Of a table, so that what to do stays in sight."""
+TABLE_ROWS_MAX = 20
+"""Tables in the text report are cut off after this many rows, so that the advice stays on the screen."""
 
 
-def report_of(diagnosis: Diagnosis, others: Others, advice: Advice) -> dict[str, Any]:
-    """All that is known; docs/check.md has the fields."""
-    shared = {member.name: count for member, count in diagnosis.sharers().items()} if diagnosis.findings else {}
+def build_report(diagnosis: Diagnosis, others: OtherReplicas, advice: Advice) -> dict[str, Any]:
+    """Return the complete report as a JSON object. Its fields are public, and are described in docs/check.md."""
+    shared_partitions = diagnosis.shared_partitions() if diagnosis.findings else {}
+    shared = {member.name: count for member, count in shared_partitions.items()}
     return {
-        "folder": str(diagnosis.folder),
+        "folder": str(diagnosis.data_dir),
         "state": "damaged" if diagnosis.findings else "sound",
         "node": diagnosis.name,
         "cluster_id": diagnosis.topology and diagnosis.topology.cluster_id,
         "rows": diagnosis.rows,
-        "findings": [{"part": one.part, "key": _text(one.key), "what": one.description} for one in diagnosis.findings],
+        "findings": [
+            {"part": finding.part, "key": _key_text(finding.key), "what": finding.description}
+            for finding in diagnosis.findings
+        ],
         "complete": len(diagnosis.findings) < FINDINGS_MAX,
         "others": [
-            {"member": name, "shared_partitions": shared.get(name), "state": others.state_of(name)}
+            {"member": name, "shared_partitions": shared.get(name), "state": others.describe_state(name)}
             for name in sorted({*shared, *others.members})
         ],
         "keys": [
             {
-                "key": _text(key),
-                "replicas": others.versions.get(key, dict.fromkeys(diagnosis.holders(key), "not asked")),
+                "key": _key_text(key),
+                "replicas": others.versions.get(key, dict.fromkeys(diagnosis.other_replicas_of(key), "not asked")),
             }
             for key in diagnosis.keys
         ],
         "notes": others.notes,
         "remedy": advice.remedy,
         "outlook": advice.outlook,
-        "steps": [step._asdict() for step in advice.steps],
+        "steps": [{"do": step.instruction, "command": step.command} for step in advice.steps],
     }
 
 
 def print_report(report: Row) -> None:
-    """The verdict, and then one part for each question."""
-    whose = f" (node {report['node']})" if report["node"] else ""
-    print(escape_unprintable(f"{report['folder']}{whose} is {report['state']}; {report['rows']:,} rows were checked."))
-    if findings := report["findings"]:
-        parts = ", ".join(f"{part} {count:,}" for part, count in Counter(one["part"] for one in findings).items())
-        print(f"\nWhat is damaged ({parts}{'' if report['complete'] else '; no more was looked for'})")
-        _table(sorted(findings, key=_is_internal))
-        if any(map(_is_internal, findings)):
-            _paragraph(r"Keys that begin with \x00 are kvstore's own: locks, tokens, notes of recent writes.")
+    """Print the result of the check, followed by what is corrupt, what the other members have, and what to do."""
+    findings = report["findings"]
+    node = f" (node {report['node']})" if report["node"] else ""
+    state = "corrupt" if findings else "intact"
+    print(escape_unprintable(f"{report['folder']}{node} is {state}; {report['rows']:,} rows were checked."))
+    if findings:
+        counts = Counter(finding["part"] for finding in findings)
+        parts = ", ".join(f"{part} {count:,}" for part, count in counts.items())
+        print(f"\nWhat is corrupt ({parts}{'' if report['complete'] else '; the check stopped at its limit'})")
+        _print_rows(sorted(findings, key=_has_internal_key))
+        if any(map(_has_internal_key, findings)):
+            _print_paragraph(
+                r"Keys that begin with \x00 are internal. They store locks, tokens and idempotency records."
+            )
             print()
-        print("What the others have")
-        _table(report["others"])
-        keys = [one for one in report["keys"] if one["replicas"] and not _is_internal(one)]
-        _table([{"key": one["key"], "versions": _held(one["replicas"])} for one in keys])
+        print("What the other members have")
+        _print_rows(report["others"])
+        keys = [row for row in report["keys"] if row["replicas"] and not _has_internal_key(row)]
+        _print_rows([{"key": row["key"], "versions": _describe_versions(row["replicas"])} for row in keys])
     for text in (*report["notes"], report["outlook"]):
-        _paragraph(text)
+        _print_paragraph(text)
     if report["steps"]:
         print("\nWhat to do")
     for number, step in enumerate(report["steps"], 1):
-        _paragraph(f"{number}. {step['do']}", indent="   ")
+        _print_paragraph(f"{number}. {step['do']}", indent="   ")
         if step["command"]:
             print(f"     {step['command']}")
 
 
-def _is_internal(row: Row) -> bool:
+def _has_internal_key(row: Row) -> bool:
     return (row["key"] or "").startswith("\0")
 
 
-def _text(key: bytes | None) -> str | None:
+def _key_text(key: bytes | None) -> str | None:
     return None if key is None else key.decode(errors="backslashreplace")
 
 
-def _held(replicas: Row) -> str:
-    return ", ".join(f"{name}: {version or 'nothing'}" for name, version in sorted(replicas.items()))
+def _describe_versions(versions: Row) -> str:
+    return ", ".join(f"{name}: {version or 'nothing'}" for name, version in sorted(versions.items()))
 
 
-def _table(rows: list[Row]) -> None:
+def _print_rows(rows: list[Row]) -> None:
     if not rows:
         return
-    print_table(rows[:LINES_MAX], [column for column in rows[0] if any(row[column] for row in rows)])
-    if len(rows) > LINES_MAX:
-        print(f"and {len(rows) - LINES_MAX:,} more, which -o json lists")
+    print_table(rows[:TABLE_ROWS_MAX], [column for column in rows[0] if any(row[column] for row in rows)])
+    if len(rows) > TABLE_ROWS_MAX:
+        print(f"and {len(rows) - TABLE_ROWS_MAX:,} more; use -o json to list all")
     print()
 
 
-def _paragraph(text: str, indent: str = "") -> None:
+def _print_paragraph(text: str, indent: str = "") -> None:
     width = shutil.get_terminal_size().columns
-    print(
-        textwrap.fill(
-            escape_unprintable(text), width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
-        )
-    )
+    text = escape_unprintable(text)
+    print(textwrap.fill(text, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False))

@@ -1,4 +1,4 @@
-"""What the commands of `kvstore cluster` do: each asks, shows, and returns its exit code."""
+"""The implementation of the `kvstore cluster` subcommands."""
 
 from __future__ import annotations
 
@@ -10,160 +10,190 @@ from typing import TypeVar
 
 from kvstore.api.paths import ABORT, CLUSTER, COMMIT, PLAN, PROGRESS, RECOVER
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.cli.commands.cluster.render import is_under_way, show_loss, show_plan, show_progress, show_staged
-from kvstore.cli.commands.cluster.requests import Members
-from kvstore.cli.commands.cluster.wait import follow
+from kvstore.cli.commands.cluster.render import show_loss, show_plan, show_progress, show_staged
+from kvstore.cli.commands.cluster.requests import MembershipClient
+from kvstore.cli.commands.cluster.wait import wait_for_change
 from kvstore.cli.common import signals
 from kvstore.cli.common.errors import CommandFailed, ExitCode
+from kvstore.cli.common.membership_progress import is_in_progress
 from kvstore.cli.common.output import note
 from kvstore.cluster.rebalancing.outcomes import Loss, Plan, Progress
 from kvstore.errors import ConditionFailed, KvstoreError, NotAllowed, OutcomeUnknown
 
-SETTLE_S = 60.0
-"""How long an unknown outcome is asked after."""
-AGAIN_S = 0.5
+UNKNOWN_OUTCOME_TIMEOUT_S = 60.0
+"""How long a request with an unknown outcome is retried before the command gives up."""
+RETRY_INTERVAL_S = 0.5
+"""The pause between two retries of a request with an unknown outcome."""
 
 T = TypeVar("T")
 
 
-class Operator:
-    """Changes the members on a person's behalf. All methods raise KvstoreError and CommandFailed."""
+class ClusterActions:
+    """Runs the `kvstore cluster` subcommands.
+
+    Each public method sends its requests, prints the result and returns the exit code. Each can raise KvstoreError or
+    CommandFailed.
+    """
 
     def __init__(self, nodes: Nodes, output: str | None) -> None:
-        self._members = Members(nodes)
+        self._client = MembershipClient(nodes)
         self._output = output
 
     async def stage(self, step: str, **fields: object) -> ExitCode:
-        """One more step."""
-        staging = _settled(lambda: self._members.post(f"{CLUSTER}/{step}", Plan, **fields))
-        show_staged(await signals.track_change("staging", staging), self._output)
+        """Add one step, such as "join" or "leave", to the staged membership change."""
+        staging = _retry_until_known(lambda: self._client.post(f"{CLUSTER}/{step}", Plan, **fields))
+        show_staged(await signals.track_change("staging the step", staging), self._output)
         return ExitCode.DONE
 
     async def plan(self) -> ExitCode:
-        """What is staged, or the change that is under way."""
-        found = await self._plan_or_change()
-        if isinstance(found, Plan):
-            show_plan(found, self._output)
+        """Show the plan for the staged steps, or the progress of the membership change if one is running."""
+        current = await self._fetch_plan_or_progress()
+        if isinstance(current, Plan):
+            show_plan(current, self._output)
         else:
-            show_progress(found, self._output)
+            show_progress(current, self._output)
         return ExitCode.DONE
 
     async def commit(self, plan_id: str | None) -> ExitCode:
-        """Begins what is staged, unless a change is under way, and waits for the end."""
-        found = await self._plan_or_change()
-        if isinstance(found, Progress):
-            return await self._pick_up(found)
+        """Start the staged membership change, unless a change is already running, and wait until it ends."""
+        current = await self._fetch_plan_or_progress()
+        if isinstance(current, Progress):
+            return await self._resume_waiting(current)
         try:
-            await self._commit(found, plan_id)
+            await self._commit(current, plan_id)
         except ConditionFailed:
-            # The same steps make another plan once a member that leaves has come back, or has fallen silent.
-            now = None if plan_id else await self._plan_or_change()
-            if not isinstance(now, Plan) or (now.epoch, now.steps) != (found.epoch, found.steps) or now.id == found.id:
+            # The same steps produce a different plan if a leaving member has just become reachable or unreachable.
+            latest = None if plan_id else await self._fetch_plan_or_progress()
+            if (
+                not isinstance(latest, Plan)
+                or (latest.epoch, latest.steps) != (current.epoch, current.steps)
+                or latest.id == current.id
+            ):
                 raise
-            note("the members that answer are others than a moment ago; the plan is made anew")
-            await self._commit(now, None)
-        note(f"committed: {', '.join(found.steps)}")
-        return await self._see_through(found.epoch + 1)
+            note("The set of reachable members has just changed, so the plan was recomputed.")
+            await self._commit(latest, None)
+        note(f"Committed: {', '.join(current.steps)}")
+        return await self._wait_and_report(current.epoch + 1)
 
-    async def progress(self, *, waits: bool) -> ExitCode:
-        """Shows the change that is under way, or the last one."""
-        now = await self._progress()
-        if waits and is_under_way(now):
-            return await self._pick_up(now)
-        show_progress(now, self._output)
+    async def progress(self, *, wait: bool) -> ExitCode:
+        """Show the running membership change, and with `wait` follow it to its end. Otherwise show the last change."""
+        progress = await self._fetch_progress()
+        if wait and is_in_progress(progress):
+            return await self._resume_waiting(progress)
+        show_progress(progress, self._output)
         return ExitCode.DONE
 
     async def abort(self) -> ExitCode:
-        """Drops what is staged, or turns the change back and waits until it is."""
-        before = await self._progress()
-        now = await signals.track_change("the abort", _settled(lambda: self._members.post(ABORT, Progress)))
-        was_under_way = is_under_way(before) or is_under_way(now)
-        if is_under_way(now):
-            now = await follow(self._members, now.change)
-        if not was_under_way:
-            note("nothing is staged any more; no change was under way, so none was turned back")
-        show_progress(now, self._output)
-        if was_under_way and now.state == "done":
-            told = "the change had taken its last step, and is done: stage the opposite to go back"
-            raise CommandFailed(told, ExitCode.CONDITION_FAILED)
+        """Discard the staged steps, or roll back the running membership change and wait for the rollback to end."""
+        before = await self._fetch_progress()
+        after = await signals.track_change("the abort", _retry_until_known(lambda: self._client.post(ABORT, Progress)))
+        was_in_progress = is_in_progress(before) or is_in_progress(after)
+        if is_in_progress(after):
+            after = await wait_for_change(self._client, after.change)
+        if not was_in_progress:
+            note("Any staged steps were discarded. No membership change was in progress, so nothing was rolled back.")
+        show_progress(after, self._output)
+        if was_in_progress and after.state == "done":
+            raise CommandFailed(
+                "Too late to abort: the membership change had reached its last step and is now done. "
+                "To undo it, stage and commit the opposite steps.",
+                ExitCode.CONDITION_FAILED,
+            )
         return ExitCode.DONE
 
-    async def recover(self, *, accepts: bool, loss_id: str | None) -> ExitCode:
-        """Says what would be forgotten; where that is accepted, forgets it and waits until the rest is whole."""
-        loss = await self._members.post(RECOVER, Loss)
-        if not accepts:
+    async def recover(self, *, accept_data_loss: bool, loss_id: str | None) -> ExitCode:
+        """Show what a recovery from a lost majority would lose. If the loss is accepted, recover and wait."""
+        loss = await self._client.post(RECOVER, Loss)
+        if not accept_data_loss:
             show_loss(loss, self._output)
-            way_back = f"{', '.join(loss.forgotten)} can be started again"
+            alternative = f"restart {', '.join(loss.forgotten)}" if loss.forgotten else "restore the data directories"
             raise CommandFailed(
-                f"nothing was changed. If {way_back if loss.forgotten else 'the lost folders can be put back'}, do "
-                f"that: nothing is lost. If not: kvstore cluster recover --accept-data-loss --loss {loss.id}",
+                f"Confirmation required. Nothing was changed. If you can {alternative}, do that instead, and no data "
+                f"is lost. Otherwise run: kvstore cluster recover --accept-data-loss --loss {loss.id}",
                 ExitCode.USAGE,
             )
-        recovery = self._members.post(RECOVER, Loss, accept_data_loss=True, loss_id=loss_id or loss.id)
+        recovery = self._client.post(RECOVER, Loss, accept_data_loss=True, loss_id=loss_id or loss.id)
         show_loss(await signals.track_change("the recovery", recovery), self._output)
-        await follow(self._members, (await self._progress()).change)
+        await wait_for_change(self._client, (await self._fetch_progress()).change)
         return ExitCode.DONE
 
-    async def _progress(self) -> Progress:
-        return await self._members.get(PROGRESS, Progress)
+    async def _fetch_progress(self) -> Progress:
+        return await self._client.get(PROGRESS, Progress)
 
-    async def _plan_or_change(self) -> Plan | Progress:
-        if is_under_way(before := await self._progress()):  # which needs no majority, as a plan does
+    async def _fetch_plan_or_progress(self) -> Plan | Progress:
+        """Return the progress of the running membership change, or the staged plan if no change is running."""
+        # The progress is fetched first, because a node can report it without a majority. A plan needs a majority.
+        if is_in_progress(before := await self._fetch_progress()):
             return before
         try:
-            return await self._members.get(PLAN, Plan)
+            return await self._client.get(PLAN, Plan)
         except ConditionFailed:
-            if (now := await self._progress()).change > before.change:
-                return now
+            if (after := await self._fetch_progress()).change > before.change:
+                return after
             raise
 
     async def _commit(self, plan: Plan, plan_id: str | None) -> None:
         for warning in plan.warnings:
-            note(f"warning: {warning}")
-        await signals.track_change("the commit", _settled(lambda: self._begin(plan, plan_id or plan.id)))
+            note(f"Warning: {warning}")
+        commit = _retry_until_known(lambda: self._send_commit(plan, plan_id or plan.id))
+        await signals.track_change("the commit", commit)
 
-    async def _begin(self, plan: Plan, plan_id: str) -> None:
-        """May be repeated: the id is of one epoch. Where an earlier try or another person has begun it, all is well."""
+    async def _send_commit(self, plan: Plan, plan_id: str) -> None:
+        """Send the request that commits a plan. A retry is safe, because a plan id is valid for one epoch only.
+
+        An error is ignored if an earlier attempt or another operator has already started this very plan.
+        """
         try:
-            await self._members.post(COMMIT, Plan, plan_id=plan_id)
+            await self._client.post(COMMIT, Plan, plan_id=plan_id)
         except KvstoreError:
             with suppress(KvstoreError):
-                now = await self._progress()
-                if (now.change, now.steps, plan_id) == (plan.epoch + 1, plan.steps, plan.id):
+                progress = await self._fetch_progress()
+                if (progress.change, progress.steps, plan_id) == (plan.epoch + 1, plan.steps, plan.id):
                     return
             raise
 
-    async def _pick_up(self, now: Progress) -> ExitCode:
-        note(f"under way: {', '.join(now.steps)}")
-        return await self._see_through(now.change)
+    async def _resume_waiting(self, progress: Progress) -> ExitCode:
+        """Wait for a membership change that was started before this command ran."""
+        note(f"In progress: {', '.join(progress.steps)}")
+        return await self._wait_and_report(progress.change)
 
-    async def _see_through(self, number: int) -> ExitCode:
-        end = await follow(self._members, number)
-        show_progress(end, self._output)
-        if end.state == "aborted":
-            told = "the change was aborted: the members are as they were before it, and no data is lost"
-            raise CommandFailed(told, ExitCode.CONDITION_FAILED)
+    async def _wait_and_report(self, change_number: int) -> ExitCode:
+        """Wait until a membership change ends, and print its result. Raises CommandFailed if it was aborted."""
+        result = await wait_for_change(self._client, change_number)
+        show_progress(result, self._output)
+        if result.state == "aborted":
+            raise CommandFailed(
+                "The membership change was aborted. The cluster has the same members as before, and no data was lost.",
+                ExitCode.CONDITION_FAILED,
+            )
         return ExitCode.DONE
 
 
-async def _settled(ask: Callable[[], Awaitable[T]]) -> T:
-    """The answer to what may be repeated. After an unknown outcome only a yes or a no of the members is one."""
+async def _retry_until_known(send: Callable[[], Awaitable[T]]) -> T:
+    """Send an idempotent membership request, and retry it for as long as its outcome is unknown.
+
+    After an unknown outcome, only a success or a rejection by the members (ConditionFailed) shows what happened. Any
+    other error says nothing about the first attempt.
+    """
     try:
-        return await ask()
+        return await send()
     except OutcomeUnknown:
-        note("the outcome is not known yet; asking again")
-    end_s = time.monotonic() + SETTLE_S
+        note("The outcome of the request is unknown; retrying.")
+    deadline_s = time.monotonic() + UNKNOWN_OUTCOME_TIMEOUT_S
     while True:
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RETRY_INTERVAL_S)
         try:
-            return await ask()
+            return await send()
         except ConditionFailed:
             raise
         except NotAllowed as error:
-            raise OutcomeUnknown(f"It may take effect, now or later; asked again, a node said: {error}") from error
+            raise OutcomeUnknown(
+                f"Outcome unknown: the request may take effect, now or later. Its retry was rejected: {error}"
+            ) from error
         except KvstoreError as error:
-            if time.monotonic() > end_s:
+            if time.monotonic() > deadline_s:
                 raise OutcomeUnknown(
-                    f"Too few members have answered for {SETTLE_S:g} s, so it may take effect, now or later. Once they "
-                    "are back, `kvstore cluster plan` shows what is staged or under way."
+                    f"Outcome unknown: too few members responded for {UNKNOWN_OUTCOME_TIMEOUT_S:g} s. The request may "
+                    "take effect, now or later. When the members are back, `kvstore cluster plan` shows what is staged "
+                    "or in progress."
                 ) from error

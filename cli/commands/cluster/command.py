@@ -1,4 +1,4 @@
-"""`kvstore cluster` and its commands, as they are typed."""
+"""The arguments, options and help texts of `kvstore cluster` and its subcommands."""
 
 from __future__ import annotations
 
@@ -14,57 +14,63 @@ from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DashArgumentCommand, ParsedType, common_options, option
 
 if TYPE_CHECKING:
-    from kvstore.cli.commands.cluster.actions import Operator
+    from kvstore.cli.commands.cluster.actions import ClusterActions
 
 
-def _kind(name: str, parse: Callable[[str], object]) -> ParsedType:
-    def read(text: str) -> str:
+def _text_type(name: str, parse: Callable[[str], object]) -> ParsedType:
+    """Return a click type that validates text with `parse`, whose ValueError must complete "it must be ..."."""
+
+    def convert(text: str) -> str:
         try:
             return str(parse(text))
-        except ValueError as wrong:
-            raise ValueError(f"{text!r} can't be used: it must be {wrong}") from None
+        except ValueError as expected:
+            raise ValueError(f"{text!r} is invalid: it must be {expected}") from None
 
-    return ParsedType(name, read)
+    return ParsedType(name, convert)
 
 
-def _id(text: str) -> str:
+def _parse_id(text: str) -> str:
     if not (text and text.isascii()):
-        raise ValueError("the id that was shown")
+        raise ValueError("the id that `kvstore cluster plan` or `kvstore cluster recover` printed")
     return text
 
 
-NAME = _kind("name", parse_name)
-ADDRESS = _kind("address", parse_address)
-ID = _kind("id", _id)
-ZONE = _kind("zone", lambda text: text and parse_name(text))
+NAME = _text_type("name", parse_name)
+ADDRESS = _text_type("address", parse_address)
+ID = _text_type("id", _parse_id)
+ZONE = _text_type("zone", lambda text: text and parse_name(text))
 
 
-class _InOrder(click.Group):
+class _OrderedGroup(click.Group):
+    """A command group whose help lists the subcommands in the order of their definition and use."""
+
     command_class = DashArgumentCommand
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """As they follow one another."""
+        """Return the names of the subcommands in definition order."""
         return list(self.commands)
 
 
-def _do(work: Callable[[Operator], Awaitable[ExitCode]]) -> ExitCode:
-    from kvstore.cli.commands.cluster.actions import Operator  # noqa: PLC0415 - see cli/opening.py
+def _run(action: Callable[[ClusterActions], Awaitable[ExitCode]]) -> ExitCode:
+    """Connect to the cluster, run one action, and return its exit code."""
+    from kvstore.cli.commands.cluster.actions import ClusterActions  # noqa: PLC0415 - `--help` must not load the client
 
-    choices: CliOptions = click.get_current_context().obj
-    return with_nodes(choices, lambda nodes: work(Operator(nodes, choices.output)))
+    options: CliOptions = click.get_current_context().obj
+    return with_nodes(options, lambda nodes: action(ClusterActions(nodes, options.output)))
 
 
 def _stage(step: str, **fields: object) -> ExitCode:
-    return _do(lambda operator: operator.stage(step, **fields))
+    return _run(lambda actions: actions.stage(step, **fields))
 
 
-@click.group("cluster", cls=_InOrder)
+@click.group("cluster", cls=_OrderedGroup)
 @common_options
 def cluster_command() -> None:
-    """Change the members while the cluster serves.
+    """Add, remove or replace members without downtime.
 
-    Stage one step or several, look at the `plan`, then `commit`: nothing moves before that. Exit code 4 when the
-    cluster refuses, or the change was aborted. See docs/change-a-cluster.md.
+    First stage one or more steps, then review them with `plan`, and then apply them with `commit`. No data moves before
+    the commit. The exit code is 4 if the cluster rejects the request or the change was aborted. See
+    docs/change-a-cluster.md.
     """
 
 
@@ -72,7 +78,10 @@ def cluster_command() -> None:
 @click.argument("name", type=NAME)
 @common_options
 def join(name: str) -> ExitCode:
-    """Stage: admit NAME, which was started with `serve --join`."""
+    """Stage adding the node NAME to the cluster.
+
+    Start the new node with `kvstore serve --join` first.
+    """
     return _stage("join", name=name)
 
 
@@ -80,7 +89,7 @@ def join(name: str) -> ExitCode:
 @click.argument("name", type=NAME)
 @common_options
 def leave(name: str) -> ExitCode:
-    """Stage: remove the member NAME, alive or dead."""
+    """Stage removing the member NAME, whether it is up or down."""
     return _stage("leave", name=name)
 
 
@@ -89,9 +98,10 @@ def leave(name: str) -> ExitCode:
 @click.argument("new", type=NAME)
 @common_options
 def replace(old: str, new: str) -> ExitCode:
-    """Stage: give all that OLD holds to NEW, and remove OLD.
+    """Stage replacing the member OLD with the node NEW.
 
-    NEW was started with `serve --join`. OLD may be dead; its votes never count again, also when it wakes up.
+    NEW takes over all partitions of OLD. Start NEW with `kvstore serve --join` first. OLD may be down. Once it is
+    removed, it never counts towards a quorum again, even if it restarts.
     """
     return _stage("replace", old=old, new=new)
 
@@ -101,83 +111,97 @@ def replace(old: str, new: str) -> ExitCode:
 @click.argument("peer", type=ADDRESS, metavar="HOST:PORT")
 @common_options
 def address(name: str, peer: str) -> ExitCode:
-    """Stage: the other members reach NAME at HOST:PORT."""
+    """Stage changing the peer address of the member NAME.
+
+    After the commit, the other members connect to NAME at HOST:PORT.
+    """
     return _stage("address", name=name, address=peer)
 
 
 @cluster_command.command("zone")
 @click.argument("name", type=NAME)
-@click.argument("where", type=ZONE, metavar="ZONE")
+@click.argument("zone_name", type=ZONE, metavar="ZONE")
 @common_options
-def zone(name: str, where: str) -> ExitCode:
-    """Stage: NAME stands in ZONE; '' is none."""
-    return _stage("zone", name=name, zone=where)
+def zone(name: str, zone_name: str) -> ExitCode:
+    """Stage assigning the member NAME to ZONE.
+
+    Pass an empty ZONE ('') to remove the member's zone.
+    """
+    return _stage("zone", name=name, zone=zone_name)
 
 
 @cluster_command.command("replicas")
 @click.argument("count", type=click.IntRange(1, 9), metavar="N")
 @common_options
 def replicas(count: int) -> ExitCode:
-    """Stage: N nodes hold each key."""
+    """Stage changing the number of replicas per key to N."""
     return _stage("replicas", replicas=count)
 
 
 @cluster_command.command("balance")
 @common_options
 def balance() -> ExitCode:
-    """Stage: move partitions from full members to emptier ones."""
+    """Stage spreading the partitions evenly across the members."""
     return _stage("balance")
 
 
 @cluster_command.command("plan")
 @common_options
 def plan() -> ExitCode:
-    """Show what would move where, and what may fail meanwhile.
+    """Show what the staged steps would do.
 
-    While a change is under way, it shows that instead.
+    The plan lists the data that would move, and says how many nodes can fail during the change. If a membership change
+    is in progress, this command shows its progress instead.
     """
-    return _do(lambda operator: operator.plan())
+    return _run(lambda actions: actions.plan())
 
 
 @cluster_command.command("commit")
-@option("--plan", "plan_id", type=ID, help="Begin no other plan than the one of this id, as `plan` showed it.")
+@option("--plan", "plan_id", type=ID, help="Commit only if the plan still has this id, as printed by `plan`.")
 @common_options
 def commit(plan_id: str | None) -> ExitCode:
-    """Carry out what is staged, and wait until all is moved.
+    """Apply the staged steps and wait until all data has moved.
 
-    Ctrl-C leaves the change running. Where one is under way already, it waits for that one.
+    Ctrl-C stops waiting, but the membership change continues. If a change is already in progress, this command waits
+    for that change instead.
     """
-    return _do(lambda operator: operator.commit(plan_id))
+    return _run(lambda actions: actions.commit(plan_id))
 
 
 @cluster_command.command("progress")
-@option("--no-wait", is_flag=True, help="Show how far it is now, and end.")
+@option("--no-wait", is_flag=True, help="Print the current progress and exit.")
 @common_options
 def progress(*, no_wait: bool) -> ExitCode:
-    """Follow the change that is under way to its end.
+    """Follow the running membership change until it ends.
 
-    Where none is, it shows how the last one ended.
+    If no change is in progress, this command shows how the last change ended.
     """
-    return _do(lambda operator: operator.progress(waits=not no_wait))
+    return _run(lambda actions: actions.progress(wait=not no_wait))
 
 
 @cluster_command.command("abort")
 @common_options
 def abort() -> ExitCode:
-    """Drop what is staged, or turn the change back.
+    """Discard the staged steps, or roll back a running change.
 
-    It waits until the members are as they were. Once all is copied and the last step is taken, it is refused.
+    This command waits until the previous membership is restored. A change cannot be aborted after all data has been
+    copied and its last step has started.
     """
-    return _do(lambda operator: operator.abort())
+    return _run(lambda actions: actions.abort())
 
 
 @cluster_command.command("recover")
-@click.option("--accept-data-loss", is_flag=True, help="Forget it. No variable stands for this flag.")
-@option("--loss", "loss_id", type=ID, help="Accept no other loss than the one of this id, as it was shown.")
+@click.option(
+    "--accept-data-loss",
+    is_flag=True,
+    help="Accept the data loss and recover. This flag has no environment variable.",
+)
+@option("--loss", "loss_id", type=ID, help="Recover only if the loss still has this id, as printed by an earlier run.")
 @common_options
 def recover(*, accept_data_loss: bool, loss_id: str | None) -> ExitCode:
-    """Go on without a majority that is lost for good.
+    """Recover a cluster that has permanently lost its majority.
 
-    Without --accept-data-loss it says what would be forgotten, changes nothing, and ends with exit code 2.
+    Without --accept-data-loss, this command only shows which members and data would be lost, changes nothing, and exits
+    with code 2.
     """
-    return _do(lambda operator: operator.recover(accepts=accept_data_loss, loss_id=loss_id))
+    return _run(lambda actions: actions.recover(accept_data_loss=accept_data_loss, loss_id=loss_id))

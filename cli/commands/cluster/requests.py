@@ -1,141 +1,158 @@
-"""Whom to ask about a change of members, while any node may die, leave, or be behind.
+"""Sends the requests of `kvstore cluster` to the most up-to-date member.
 
-Before each question the nodes say how they see their cluster: the endpoints, and the members that those name. Then the
-one is asked that knows most. Only nodes of the same cluster count: from here a member's address may lead anywhere.
+During a membership change, any node can crash, leave the cluster or fall behind. So before each request, the client
+fetches the cluster overview from the configured endpoints and from the members that they list, and then picks the node
+with the newest view. Nodes of other clusters are ignored, because from this machine a member's advertised address may
+lead to an unrelated server.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
-from kvstore.api.paths import CLUSTER
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.responses import read
-from kvstore.cli.commands.status import ANSWER_TIMEOUT_S, is_member
+from kvstore.cli.common.admin_client import AdminClient, NodeFailure, all_failed_error
+from kvstore.cli.common.cluster_overview import ClusterOverview
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, Unavailable
 
 CHANGE_TIMEOUT_S = 20.0
-"""A node takes 15 s at most."""
-STRAGGLERS_S = 0.3
-"""How long the others are waited for once a member has answered."""
-LOOKED_AT_MAX = 16
-"""Members beside the endpoints, other ones each time: of a large cluster that is enough to find one that knows."""
-ASKED_MAX = 3
-"""Nodes that are asked one question: what the best three can't do, the others can't either."""
+"""The timeout of a membership request. It exceeds the 15 s after which a node gives up, so the node's error arrives."""
+STRAGGLER_WAIT_S = 0.3
+"""How long to wait for the remaining cluster overviews after the first member has responded."""
+SAMPLED_MEMBERS_MAX = 16
+"""How many random members are queried besides the endpoints. That finds an up-to-date node even in a large cluster."""
+TRIED_NODES_MAX = 3
+"""How many nodes one request is sent to at most. If the three most up-to-date nodes fail, the others would fail too."""
 
 T = TypeVar("T")
-Overview = Mapping[str, Any]
 
 
-class Members:
-    """The cluster that the endpoints lead to."""
+class MembershipClient:
+    """Sends membership requests to the most up-to-date nodes of the cluster that the endpoints belong to."""
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
-        self._newest: Overview = {}
+        self._admin = AdminClient(nodes)
+        self._newest: ClusterOverview | None = None
+        """The most up-to-date overview that any node has sent so far."""
         self._addresses: dict[str, str] = {}
-        """By name: where a node has answered, or else where it is said to be."""
-        self._views: dict[str, Overview] = {}
-        """By address, of those who answered the last time."""
+        """For each node name, the configured endpoint at which the node responded, or else its advertised address."""
+        self._overviews: dict[str, ClusterOverview] = {}
+        """The overviews that the last refresh received, by address."""
 
-    async def get(self, path: str, kind: type[T], timeout_s: float = CHANGE_TIMEOUT_S) -> T:
-        """What is shown there. Raises KvstoreError, CommandFailed."""
-        return await self._ask("GET", path, b"", kind, timeout_s)
+    async def get(self, path: str, response_type: type[T], timeout_s: float = CHANGE_TIMEOUT_S) -> T:
+        """Send a GET request and return the decoded response. Raises KvstoreError or CommandFailed."""
+        return await self._send("GET", path, b"", response_type, timeout_s)
 
-    async def post(self, path: str, kind: type[T], /, **fields: object) -> T:
-        """The answer to these. They go to another node only where they surely were not applied. Raises the same."""
-        return await self._ask("POST", path, msgspec.json.encode(fields), kind, CHANGE_TIMEOUT_S)
+    async def post(self, path: str, response_type: type[T], /, **fields: object) -> T:
+        """Send `fields` as a JSON body and return the decoded response. Raises KvstoreError or CommandFailed.
 
-    async def have_reached(self, epoch: int) -> bool:
-        """Whether all who answer, and take themselves for members, know that epoch."""
-        await self._look_around()
-        return all(view["epoch"] >= epoch for view in self._views.values() if is_member(view))
+        The request is retried on another node only if it was certainly not applied.
+        """
+        return await self._send("POST", path, msgspec.json.encode(fields), response_type, CHANGE_TIMEOUT_S)
 
-    async def _ask(self, method: str, path: str, body: bytes, kind: type[T], timeout_s: float) -> T:
-        failures: list[KvstoreError] = []
+    async def all_have_reached(self, epoch: int) -> bool:
+        """Return whether every responding node that considers itself a member has reached `epoch`."""
+        await self._refresh()
+        return all(overview.epoch >= epoch for overview in self._overviews.values() if overview.is_member)
+
+    async def _send(self, method: str, path: str, body: bytes, response_type: type[T], timeout_s: float) -> T:
+        errors: list[KvstoreError] = []
         headers = {"Content-Type": "application/json"} if body else {}
-        for address in await self._best():
+        for address in await self._best_addresses():
             request = Request(method, path, headers=headers, body=body, only=address, is_timed=False)
             try:
-                answer = await self._nodes.ask(request, timeout_s)
-                return read(answer, lambda said: msgspec.json.decode(said.body, type=kind), is_read=request.is_read)
+                return read(
+                    await self._nodes.ask(request, timeout_s),
+                    lambda response: msgspec.json.decode(response.body, type=response_type),
+                    is_read=request.is_read,
+                )
             except (Unavailable, NoNodeReachable, ReadFailed) as error:
-                failures.append(error)
-        raise next((error for error in failures if error.status is not None), failures[0])
+                errors.append(error)
+        raise next((error for error in errors if error.status is not None), errors[0])
 
-    async def _best(self) -> list[str]:
-        is_first = not self._newest
-        failures = await self._look_around()
-        if is_first and set(self._addresses.values()) - set(self._nodes.endpoints):
-            failures = await self._look_around()
-        if not self._views:
-            raise _nobody(failures)
-        able = [address for address, view in self._views.items() if "placement" in view]
-        if not able:
+    async def _best_addresses(self) -> list[str]:
+        """Return the addresses of the most up-to-date nodes, best first. Raises KvstoreError or CommandFailed."""
+        is_first_request = self._newest is None
+        failures = await self._refresh()
+        if is_first_request and self._advertised_addresses():  # The first refresh has found more members to query.
+            failures = await self._refresh()
+        if not self._overviews:
+            # An error response from a node says more than a failure to connect.
+            responses = (failure.error for failure in failures if failure.error.status is not None)
+            raise next(responses, all_failed_error(failures))
+        capable = [address for address, overview in self._overviews.items() if overview.supports_membership_changes]
+        if not capable:
             raise CommandFailed(
-                "the nodes that answer run a version whose members are fixed; nothing was changed: upgrade them",
+                "Unsupported: the reachable nodes run an older version that cannot change its membership. "
+                "Nothing was changed. Upgrade the nodes first.",
                 ExitCode.CONDITION_FAILED,
             )
-        return sorted(able, key=lambda address: _knowledge(self._views[address]), reverse=True)[:ASKED_MAX]
+        return sorted(capable, key=lambda address: _recency(self._overviews[address]), reverse=True)[:TRIED_NODES_MAX]
 
-    async def _look_around(self) -> list[KvstoreError]:
-        """Notes how the nodes see their cluster now. Returns why others did not say."""
-        others = sorted(set(self._addresses.values()) - set(self._nodes.endpoints))
-        addresses = [*self._nodes.endpoints, *self._nodes.random.sample(others, min(len(others), LOOKED_AT_MAX))]
-        views: dict[str, Overview] = {}
-        failures: list[KvstoreError] = []
-        patience = asyncio.timeout(None)
+    def _advertised_addresses(self) -> list[str]:
+        """Return the known member addresses that are not among the configured endpoints."""
+        return sorted(set(self._addresses.values()) - set(self._nodes.endpoints))
 
-        async def look(address: str) -> None:
+    async def _refresh(self) -> list[NodeFailure]:
+        """Fetch and record the current overviews of the endpoints and of some other members. Return the failures."""
+        advertised = self._advertised_addresses()
+        sample = self._nodes.random.sample(advertised, min(len(advertised), SAMPLED_MEMBERS_MAX))
+        addresses = [*self._nodes.endpoints, *sample]
+        overviews: dict[str, ClusterOverview] = {}
+        failures: list[NodeFailure] = []
+        deadline = asyncio.timeout(None)
+
+        async def fetch(address: str) -> None:
             try:
-                view = await self._nodes.look(CLUSTER, only=address, timeout_s=ANSWER_TIMEOUT_S)
+                overview = await self._admin.fetch_overview(address)
             except KvstoreError as error:
-                failures.append(error)
+                failures.append(NodeFailure(address, error))
                 return
-            if isinstance(view, dict) and "cluster_id" in view and self._is_ours(view):
-                views[address] = view
-                if is_member(view) and patience.when() is None:
-                    patience.reschedule(asyncio.get_running_loop().time() + STRAGGLERS_S)
+            if self._is_same_cluster(overview):
+                overviews[address] = overview
+                if overview.is_member and deadline.when() is None:
+                    deadline.reschedule(asyncio.get_running_loop().time() + STRAGGLER_WAIT_S)
 
         with suppress(TimeoutError):
-            async with patience:
-                await for_each_concurrently(addresses, look, len(addresses))
-        self._note({address: views[address] for address in addresses if address in views})
+            async with deadline:
+                await for_each_concurrently(addresses, fetch, len(addresses))
+        self._record({address: overviews[address] for address in addresses if address in overviews})
         return failures
 
-    def _note(self, views: dict[str, Overview]) -> None:
-        if not views:
-            self._views = {}
+    def _record(self, overviews: dict[str, ClusterOverview]) -> None:
+        """Store the overviews from a refresh. Raises CommandFailed if they come from members of different clusters."""
+        if not overviews:
+            self._overviews = {}
             return
-        clusters = {view["cluster_id"]: address for address, view in views.items() if is_member(view)}
+        clusters = {overview.cluster_id: address for address, overview in overviews.items() if overview.is_member}
         if len(clusters) > 1:
             raise CommandFailed(
-                f"{' and '.join(clusters.values())} are nodes of different clusters; nothing was changed: name those "
-                "of one with --endpoints. A node that is to join is started with --join, on an empty folder",
+                f"Invalid endpoints: {' and '.join(clusters.values())} are nodes of different clusters. Nothing was "
+                "changed. Pass the nodes of a single cluster to --endpoints. To add a node to a cluster, start the "
+                "node with --join on an empty data directory.",
                 ExitCode.USAGE,
             )
-        self._newest = max(filter(None, (*views.values(), self._newest)), key=_knowledge)
-        self._views = {address: view for address, view in views.items() if self._is_ours(view)}
-        known = self._addresses | {view["node"]: address for address, view in self._views.items()}
-        told = {one["name"]: self._nodes.endpoint_at(one["http"]) for one in self._newest["members"] if one["http"]}
-        self._addresses = told | {name: address for name, address in known.items() if address in self._nodes.endpoints}
+        self._newest = max(filter(None, (*overviews.values(), self._newest)), key=_recency)
+        self._overviews = {
+            address: overview for address, overview in overviews.items() if self._is_same_cluster(overview)
+        }
+        known = self._addresses | {overview.node: address for address, overview in self._overviews.items()}
+        configured = {name: address for name, address in known.items() if address in self._nodes.endpoints}
+        self._addresses = self._admin.member_endpoints(self._newest) | configured
 
-    def _is_ours(self, view: Overview) -> bool:
-        return not self._newest.get("epoch") or view["cluster_id"] == self._newest["cluster_id"]
+    def _is_same_cluster(self, overview: ClusterOverview) -> bool:
+        """Return whether a node belongs to the cluster seen so far. Every node does until a cluster has been seen."""
+        return self._newest is None or not self._newest.epoch or overview.cluster_id == self._newest.cluster_id
 
 
-def _knowledge(view: Overview) -> tuple[int, bool, int]:
-    return view["epoch"], is_member(view), sum(member["state"] == "alive" for member in view["members"])
-
-
-def _nobody(failures: list[KvstoreError]) -> KvstoreError:
-    tried = [f"{address}: {why}" for error in failures for address, why in error.fields.get("tried", {}).items()]
-    silence = NoNodeReachable(f"no node answers: {'; '.join(tried) or 'what listens there is none of this cluster'}")
-    return next((error for error in failures if error.status is not None), silence)
+def _recency(overview: ClusterOverview) -> tuple[int, bool, int]:
+    """Return a sort key that prefers the latest epoch, then a member, then the node that reaches the most peers."""
+    return overview.epoch, overview.is_member, sum(member.state == "alive" for member in overview.members)

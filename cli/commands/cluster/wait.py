@@ -1,4 +1,7 @@
-"""Follows a change of members to its end. The cluster carries it out by itself: this only looks on."""
+"""Waits for a membership change to end, and shows its progress.
+
+The cluster carries out the change on its own. This module only polls, so interrupting it does not affect the change.
+"""
 
 from __future__ import annotations
 
@@ -7,91 +10,104 @@ import time
 from contextlib import suppress
 
 from kvstore.api.paths import PROGRESS
-from kvstore.cli.commands.cluster.render import how_far, is_under_way
-from kvstore.cli.commands.cluster.requests import Members
+from kvstore.cli.commands.cluster.requests import MembershipClient
 from kvstore.cli.common import signals
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.progress import ProgressDisplay as Bar
+from kvstore.cli.common.membership_progress import describe_phase, is_in_progress
+from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cluster.rebalancing.outcomes import Progress
 from kvstore.errors import KvstoreError, NotAllowed
 
-LOOK_EVERY_S = 0.3
-LOOK_TIMEOUT_S = 6.0
-SILENCE_S_MAX = 120.0
-"""How long nobody may know of the change: time enough to start all nodes again."""
-SPREAD_S_MAX = 3.0
-"""How long its end may take to reach all who answer, so that what is asked next finds it at each of them."""
-HELD_UP_S = 1.0
-"""What is waited for no longer than this is the usual course of things."""
-PICK_UP = "`kvstore cluster progress` picks it up"
+POLL_INTERVAL_S = 0.3
+POLL_TIMEOUT_S = 6.0
+NO_PROGRESS_TIMEOUT_S = 120.0
+"""The command gives up if no node reports the progress for this long. That is enough time to restart all nodes."""
+PROPAGATION_TIMEOUT_S = 3.0
+"""How long to wait until all reachable members know that the change has ended, so that the next command sees that."""
+BLOCKER_DELAY_S = 1.0
+"""What a change is waiting for is printed only after this delay, because shorter waits are normal."""
+RESUME_ADVICE = "run `kvstore cluster progress` to follow it"
 
 
-async def follow(members: Members, number: int) -> Progress:
-    """How the change of that number ended. Raises CommandFailed where that can't be learnt."""
+async def wait_for_change(client: MembershipClient, change_number: int) -> Progress:
+    """Wait until a membership change ends, and return its final state. Raises CommandFailed if that stays unknown."""
     signals.set_change_status(
-        f"the change goes on by itself: {PICK_UP}, and `kvstore cluster abort` turns it back while it can"
+        f"the membership change continues in the background; {RESUME_ADVICE}, or `kvstore cluster abort` to roll it "
+        "back while that is still possible"
     )
-    with Bar() as bar:
-        end = await _watch(members, number, bar)
-    signals.set_change_status(f"the change is {end.state}")
+    with ProgressDisplay() as display:
+        result = await _poll_until_ended(client, change_number, display)
+    signals.set_change_status(f"the membership change is {result.state}")
     with suppress(TimeoutError):
-        async with asyncio.timeout(SPREAD_S_MAX):
-            while not await members.have_reached(end.epoch):  # noqa: ASYNC110 - other processes set no event
-                await asyncio.sleep(LOOK_EVERY_S)
-    return end
+        async with asyncio.timeout(PROPAGATION_TIMEOUT_S):
+            while not await client.all_have_reached(result.epoch):  # noqa: ASYNC110 - this polls other processes
+                await asyncio.sleep(POLL_INTERVAL_S)
+    return result
 
 
-async def _watch(members: Members, number: int, bar: Bar) -> Progress:
-    epoch = number
-    heard_s = time.monotonic()
-    hindrances = _Hindrances(bar)
+async def _poll_until_ended(client: MembershipClient, change_number: int, display: ProgressDisplay) -> Progress:
+    epoch = change_number
+    last_report_s = time.monotonic()
+    blockers = _BlockerPrinter(display)
     shown = Progress("none", 0)
     while True:
-        now = await _news(members, epoch)
-        if isinstance(now, str):
-            if time.monotonic() - heard_s > SILENCE_S_MAX:
-                told = f"for {SILENCE_S_MAX:g} s no node has said how far the change is ({now})"
-                raise CommandFailed(f"{told}. It goes on once they are back, and {PICK_UP}", ExitCode.UNKNOWN)
-            hindrances.tell(("a node that says how far the change is",))
-        elif now.change != number:
-            told = "the change has ended, and another was committed before a node said how"
-            raise CommandFailed(f"{told}: `kvstore status` shows the members", ExitCode.UNKNOWN)
+        progress = await _fetch_progress(client, epoch)
+        if isinstance(progress, str):
+            if time.monotonic() - last_report_s > NO_PROGRESS_TIMEOUT_S:
+                raise CommandFailed(
+                    f"Timeout: no node has reported the progress of the membership change for "
+                    f"{NO_PROGRESS_TIMEOUT_S:g} s ({progress}). The change continues when the nodes are back; "
+                    f"{RESUME_ADVICE}.",
+                    ExitCode.UNKNOWN,
+                )
+            blockers.update(("a node that can report the progress of the change",))
+        elif progress.change != change_number:
+            raise CommandFailed(
+                "Outcome unknown: the membership change has ended, but another change was committed before a node "
+                "reported the result. Run `kvstore status` to see the current members.",
+                ExitCode.UNKNOWN,
+            )
         else:
-            epoch = now.epoch
-            heard_s = time.monotonic()
-            if not now.waits_for or (now.epoch, now.share_done) >= (shown.epoch, shown.share_done):
-                shown = now  # else a node is away, and what it has copied is on its disk, though nobody counts it
-            bar.show(how_far(shown), 1.0 if now.state == "done" else min(shown.share_done, 0.99), 1.0)
-            if not is_under_way(now):
-                return now
-            hindrances.tell(now.waits_for)
-        await asyncio.sleep(LOOK_EVERY_S)
+            epoch = progress.epoch
+            last_report_s = time.monotonic()
+            # While a node is unreachable, the data that it has copied is not counted, although it is still on the
+            # node's disk. The display does not move backwards in that case.
+            if not progress.waits_for or (progress.epoch, progress.share_done) >= (shown.epoch, shown.share_done):
+                shown = progress
+            display.show(describe_phase(shown), 1.0 if progress.state == "done" else min(shown.share_done, 0.99), 1.0)
+            if not is_in_progress(progress):
+                return progress
+            blockers.update(progress.waits_for)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _news(members: Members, epoch: int) -> Progress | str:
-    """The word of a node that knows that epoch at least, or why there is none."""
+async def _fetch_progress(client: MembershipClient, min_epoch: int) -> Progress | str:
+    """Return the progress from a node that has reached `min_epoch`, or a text that explains why there is none."""
     try:
-        now = await members.get(PROGRESS, Progress, LOOK_TIMEOUT_S)
+        progress = await client.get(PROGRESS, Progress, POLL_TIMEOUT_S)
     except NotAllowed as error:
-        told = f"{error.detail} The change goes on by itself; with a token that may, {PICK_UP}"
-        raise CommandFailed(told, ExitCode.NOT_ALLOWED) from error
+        raise CommandFailed(
+            f"{error.detail} The membership change continues in the background; with a valid token, {RESUME_ADVICE}.",
+            ExitCode.NOT_ALLOWED,
+        ) from error
     except (KvstoreError, CommandFailed) as error:
         return str(error)
-    return now if now.epoch >= epoch else "those that answer are behind"
+    return progress if progress.epoch >= min_epoch else "the reachable nodes are at an older epoch"
 
 
-class _Hindrances:
-    """Says what holds the change up, once each time that it does."""
+class _BlockerPrinter:
+    """Prints what a membership change is waiting for, once each time that a reason appears."""
 
-    def __init__(self, bar: Bar) -> None:
-        self._bar = bar
-        self._told: tuple[str, ...] = ()
-        self._since_s = time.monotonic()
+    def __init__(self, display: ProgressDisplay) -> None:
+        self._display = display
+        self._printed: tuple[str, ...] = ()
+        self._updated_s = time.monotonic()
 
-    def tell(self, reasons: tuple[str, ...]) -> None:
-        news = [reason for reason in reasons if reason not in self._told]
-        if news and time.monotonic() - self._since_s < HELD_UP_S:
+    def update(self, reasons: tuple[str, ...]) -> None:
+        new_reasons = [reason for reason in reasons if reason not in self._printed]
+        if new_reasons and time.monotonic() - self._updated_s < BLOCKER_DELAY_S:
             return
-        self._told, self._since_s = reasons, time.monotonic()
-        for reason in news:
-            self._bar.say(f"waits for: {reason}")
+        self._printed = reasons
+        self._updated_s = time.monotonic()
+        for reason in new_reasons:
+            self._display.say(f"Waiting for: {reason}")

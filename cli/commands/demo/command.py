@@ -17,8 +17,8 @@ from kvstore.cli.commands.demo.acts import (
     vote,
 )
 from kvstore.cli.commands.demo.story import NotSeen, Stage, Story
-from kvstore.cli.commands.dev import base_port_option
 from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.local_ports import base_port_option
 from kvstore.cli.common.options import option, output_option
 from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import run

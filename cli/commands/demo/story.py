@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO, TypeVar
 
-from kvstore.cli.commands.dev import refuse_busy_ports
 from kvstore.cli.common.errors import ExitCode
+from kvstore.cli.common.local_ports import refuse_busy_ports
 from kvstore.cli.common.output import escape_unprintable, json_text, note
 from kvstore.tools.local.cluster import Layout, LocalCluster, free_layout, plain_environment
 

@@ -9,7 +9,7 @@ import sys
 import click
 import msgspec
 
-from kvstore.cli.commands.top.source import Source
+from kvstore.cli.commands.top.source import StatsSource
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, connection_options, option, output_option
@@ -39,9 +39,9 @@ def top_command(choices: CliOptions, once: bool, interval: float) -> None:
         raise click.BadParameter(f"it is {INTERVAL_S_MIN}s at least", param_hint="--interval")
     has_screen = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
     if has_screen and not once and choices.output != "json":
-        with_nodes(choices, lambda nodes: show_live(Source(nodes), interval))
+        with_nodes(choices, lambda nodes: show_live(StatsSource(nodes), interval))
         return
-    report = with_nodes(choices, lambda nodes: Source(nodes).report())
+    report = with_nodes(choices, lambda nodes: StatsSource(nodes).fetch_report())
     if choices.output == "json":
         show_fields(msgspec.to_builtins(report), choices.output)
     else:

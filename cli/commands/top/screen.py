@@ -14,7 +14,7 @@ from rich.text import Text
 
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.commands.top.render import page
-from kvstore.cli.commands.top.source import Source
+from kvstore.cli.commands.top.source import StatsSource
 from kvstore.cli.common.errors import describe_error
 from kvstore.cli.common.output import escape_unprintable
 from kvstore.errors import KvstoreError
@@ -26,7 +26,7 @@ if IS_POSIX:
 QUIT_KEY = "q" if IS_POSIX else "Ctrl-C"
 
 
-async def show_live(source: Source, interval_s: float) -> None:
+async def show_live(source: StatsSource, interval_s: float) -> None:
     """Returns at q. Raises KvstoreError if there is no first report; later trouble is shown, and outlasted."""
     drawing = asyncio.create_task(_draw(source, interval_s))  # noqa: TID251 - it is waited for here
     with _on_q(drawing.cancel):
@@ -35,15 +35,15 @@ async def show_live(source: Source, interval_s: float) -> None:
         drawing.result()
 
 
-async def _draw(source: Source, interval_s: float) -> None:
+async def _draw(source: StatsSource, interval_s: float) -> None:
     console = Console()
-    shown = page(await source.report(), console.width)
+    shown = page(await source.fetch_report(), console.width)
     with console.screen() as screen:
         while True:
             screen.update(Text(f"kvstore top  {time.strftime('%X')}  {QUIT_KEY} quits", "bold"), shown)
             await asyncio.sleep(interval_s)
             try:
-                shown = page(await source.report(), console.width)
+                shown = page(await source.fetch_report(), console.width)
             except KvstoreError as error:
                 shown = Text(f"{escape_unprintable(describe_error(error))}\nTrying again.", "bold red")
 

@@ -1,4 +1,4 @@
-"""Where `top` gets its reports: from one node for as long as that answers, then from any other that it knows of."""
+"""Fetches the statistics that `top` displays, and fails over to another node if the current one stops responding."""
 
 from __future__ import annotations
 
@@ -6,47 +6,44 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from kvstore.api.paths import CLUSTER, STATS
+from kvstore.api.paths import STATS
 from kvstore.api.stats_report import Report
-from kvstore.cli.commands.status import ANSWER_TIMEOUT_S, Sighting, is_member, nobody_among
+from kvstore.cli.common.admin_client import QUERY_TIMEOUT_S, AdminClient, NodeFailure, all_failed_error
 from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
-from kvstore.errors import KvstoreError, NotAllowed
+from kvstore.errors import KvstoreError, Unavailable
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes
 
 
-class Source:
-    """The endpoints, and the members that they have named."""
+class StatsSource:
+    """Fetches cluster statistics from the configured endpoints, or from the other members that those endpoints list."""
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
+        self._admin = AdminClient(nodes)
         self._addresses = list(nodes.endpoints)
+        """All known addresses, in the order in which they are tried. An address that fails moves to the end."""
 
-    async def report(self) -> Report:
-        """Of the first node that gives one. Raises NoNodeReachable or NotAllowed."""
-        failed: dict[str, Sighting] = {}
-        while address := next((one for one in self._addresses if one not in failed), None):
+    async def fetch_report(self) -> Report:
+        """Return the statistics from the first node that provides them. Raises NoNodeReachable or NotAllowed."""
+        failures: dict[str, NodeFailure] = {}
+        while address := next((address for address in self._addresses if address not in failures), None):
             try:
-                report = await self._ask(address)
+                report = await self._fetch_from(address)
             except KvstoreError as error:
-                why = error.fields.get("tried", {}).get(address) or error.detail
-                failed[address] = Sighting(address, {}, why, error if isinstance(error, NotAllowed) else None)
+                failures[address] = NodeFailure(address, error)
                 continue
-            if isinstance(report, Report):
-                self._addresses.sort(key=failed.__contains__)
-                return report
-            failed[address] = Sighting(address, {}, report)
-        raise nobody_among(list(failed.values()))
+            self._addresses.sort(key=failures.__contains__)
+            return report
+        raise all_failed_error(list(failures.values()))
 
-    async def _ask(self, address: str) -> Report | str:
-        """Its report, or why it has none."""
-        overview = await self._nodes.look(CLUSTER, only=address, timeout_s=ANSWER_TIMEOUT_S)
-        members = overview.get("members", ())
-        named = [self._nodes.endpoint_at(member["http"]) for member in members if member.get("http")]
-        self._addresses = list(dict.fromkeys([*self._addresses, *named]))
-        if not is_member(overview):
-            return "it is no member of a cluster"
-        if any(member["state"] == "self" and member.get("protocol", 0) < SNAPSHOT_PROTOCOL for member in members):
-            return "its version tells no figures; upgrade it"
-        return msgspec.convert(await self._nodes.look(STATS, only=address, timeout_s=ANSWER_TIMEOUT_S), Report)
+    async def _fetch_from(self, address: str) -> Report:
+        """Return one node's statistics report, and remember the members that the node lists. Raises KvstoreError."""
+        overview = await self._admin.fetch_overview(address)
+        self._addresses = list(dict.fromkeys([*self._addresses, *self._admin.member_endpoints(overview).values()]))
+        if not overview.is_member:
+            raise Unavailable("the node is not a member of a cluster")
+        if any(member.state == "self" and (member.protocol or 0) < SNAPSHOT_PROTOCOL for member in overview.members):
+            raise Unavailable("the node runs an older version that reports no statistics; upgrade it")
+        return msgspec.convert(await self._nodes.look(STATS, only=address, timeout_s=QUERY_TIMEOUT_S), Report)

@@ -19,8 +19,8 @@ from kvstore.api.paths import WHOAMI
 from kvstore.backends.cluster.nodes import LOOK_TIMEOUT_S, Nodes
 from kvstore.backends.cluster.operation_bodies import transaction_of
 from kvstore.backends.store import CallOptions
-from kvstore.cli.commands.status import ask_each, nobody_among
 from kvstore.cli.commands.verify.render import judge_aloud, show_judgement
+from kvstore.cli.common.admin_client import AdminClient, all_failed_error
 from kvstore.cli.common.engines import probe_members
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.output import note, print_table
@@ -123,18 +123,19 @@ async def _survey_store(plan: Plan, members: Sequence[str]) -> Survey:
 
 async def _survey_nodes(plan: Plan, endpoints: Sequence[str]) -> Survey:
     async with Nodes(endpoints, plan.credentials, is_patient=False) as nodes:
-        sightings = await ask_each(nodes, nodes.endpoints)
-        if closed := [one.address for one in sightings if one.overview.get("authentication")]:
+        discovered = await AdminClient(nodes).query_all(nodes.endpoints)
+        overviews = {status.address: status.overview for status in discovered.statuses}
+        if closed := [address for address, overview in overviews.items() if overview.authentication]:
             _require_rights(plan, (await nodes.look(WHOAMI, only=closed[0]))["allow"])
-        skipped = await _too_new(plan, nodes, [one.address for one in sightings if one.overview])
-    silent = [f"{one.address} does not answer: {one.ready}" for one in sightings if not one.overview]
-    if len(silent) == len(sightings):
-        raise nobody_among(sightings)
-    for reason in silent:
-        note(f"kvstore verify: {reason}")
-    if NEEDS_COPIES in plan.workloads and max(int(one.overview.get("n", 0)) for one in sightings) < 2:
+        skipped = await _too_new(plan, nodes, list(overviews))
+    if not overviews:
+        raise all_failed_error(discovered.failures)
+    for failure in discovered.failures:
+        note(f"kvstore verify: {failure.address} does not answer: {failure.reason}")
+    if NEEDS_COPIES in plan.workloads and max(overview.replica_count for overview in overviews.values()) < 2:
         skipped[NEEDS_COPIES] = "each key has one replica here, which is always equal to itself"
-    return {str(one.overview.get("node", one.address)): one.address for one in sightings}, skipped
+    names = {address: overview.node for address, overview in overviews.items()}
+    return {names.get(address, address): address for address in nodes.endpoints}, skipped
 
 
 async def _too_new(plan: Plan, nodes: Nodes, addresses: Sequence[str]) -> dict[str, str]:

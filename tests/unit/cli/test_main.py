@@ -13,8 +13,8 @@ from click.testing import CliRunner
 
 from kvstore.backends.cluster.responses import error_of_fields
 from kvstore.cli import main as program
-from kvstore.cli.commands.dev import BASE_PORT_MAX, NODES_MAX
 from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of
+from kvstore.cli.common.local_ports import BASE_PORT_MAX, NODES_MAX
 from kvstore.cli.common.options import DURATION, option
 from kvstore.cli.main import COMMANDS
 from kvstore.errors import NoNodeReachable, OutcomeUnknown

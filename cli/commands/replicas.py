@@ -1,0 +1,40 @@
+"""The `replicas` command, which shows the nodes that store a key."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from kvstore.api.paths import PLACEMENT
+from kvstore.cli.common.connect import with_nodes
+from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.options import KEY, DashArgumentCommand, common_options
+from kvstore.cli.common.output import show_rows
+
+
+@click.command("replicas", cls=DashArgumentCommand)
+@click.argument("key", type=KEY)
+@common_options
+@click.pass_obj
+def replicas_command(options: CliOptions, *, key: str) -> None:
+    """Show which nodes store KEY.
+
+    Prints the key's partition and, for each replica, its role and the version of the key that it has.
+    """
+    query = {"key": key, "versions": "true"}
+    placement: Mapping[str, Any] = with_nodes(options, lambda nodes: nodes.look(PLACEMENT, query))
+    summary = {name: placement.get(name) for name in ("key", "partition", "epoch", "n", "primary")}
+    columns = ("partition", "name", "role", "zone", "state", "version")
+    rows = [
+        {
+            "partition": summary["partition"],
+            **replica,
+            # The responding node reports its own state as "self".
+            "state": "alive" if replica["state"] == "self" else replica["state"],
+            "role": "primary" if replica["name"] == summary["primary"] else "replica",
+        }
+        for replica in placement["replicas"]
+    ]
+    show_rows("replicas", rows, columns, options.output, **summary)

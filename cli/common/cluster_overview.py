@@ -1,0 +1,92 @@
+"""Types for the response to `GET /v1/cluster`, in which a node describes its view of the cluster.
+
+The types declare only the fields that commands act on. Fields that older releases do not send have defaults. The
+client's routing table (`backends/cluster/routing/table.py`) decodes other fields, and checks them strictly.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+
+class MemberOverview(msgspec.Struct, frozen=True):
+    """One member of the cluster, as the responding node sees it."""
+
+    name: str
+    node_id: int = msgspec.field(name="slot")
+    state: str
+    """One of "self" (the responding node), "alive", "suspect" and "down"."""
+    http: str | None = None
+    """The HOST:PORT of the member's HTTP API, or None if the member has not announced it yet."""
+    protocol: int | None = None
+    """The highest peer protocol version that the member supports, or None if that is unknown."""
+
+
+class CandidateOverview(msgspec.Struct, frozen=True):
+    """A node that was started with `--join` and is waiting to be admitted to the cluster."""
+
+    name: str
+    peer: str
+    """The HOST:PORT at which other nodes reach the candidate."""
+
+
+class ConvergenceOverview(msgspec.Struct, frozen=True):
+    """How far the data on the responding node is in sync with the other replicas."""
+
+    hints: int = 0
+    """The number of writes that the node keeps for unreachable replicas."""
+    displaced_writes: int = msgspec.field(default=0, name="kept_aside")
+    """The number of weak writes that are waiting to be proposed again."""
+    partitions_in_sync: int = 0
+    partitions_differing: int = 0
+    partitions_unchecked: int = 0
+    anti_entropy_age_s: float | None = None
+    """Seconds since the last anti-entropy round that reached all peers, or None before the first such round."""
+    quarantined: int = 0
+    """The number of corrupt records that the node has not repaired yet."""
+    purge_held_back_by: tuple[str, ...] = ()
+    """The reasons why the node cannot purge its old tombstones, as text for the operator."""
+
+
+class ClusterOverview(msgspec.Struct, frozen=True):
+    """One node's view of its cluster."""
+
+    node: str
+    """The name of the responding node."""
+    cluster_id: str
+    epoch: int
+    """The version of the membership. It is 0 on a node that has never been admitted to a cluster."""
+    replica_count: int = msgspec.field(name="n")
+    members: tuple[MemberOverview, ...]
+    raw: dict[str, Any]
+    """The complete JSON response. `--output json` prints from it, so that fields of newer releases are not lost."""
+    candidates: tuple[CandidateOverview, ...] = ()
+    authentication: bool = False
+    """Whether the node requires a token."""
+    restore_unfinished: bool = False
+    convergence: ConvergenceOverview | None = None
+
+    @classmethod
+    def from_json(cls, body: Any) -> ClusterOverview:
+        """Convert a decoded JSON response. Raises msgspec.ValidationError if the response is not from a node."""
+        return msgspec.convert({**body, "raw": body} if isinstance(body, dict) else body, cls)
+
+    @property
+    def supports_membership_changes(self) -> bool:
+        """Return False if the responding node runs an old release in which the membership is fixed."""
+        return "placement" in self.raw
+
+    @property
+    def is_member(self) -> bool:
+        """Return whether the responding node considers itself a member of the cluster."""
+        return self.is_member_according_to(self)
+
+    def is_member_according_to(self, other: ClusterOverview) -> bool:
+        """Return whether the node that sent this overview is listed as a member in `other`.
+
+        The node id must match as well as the name, because the name of a removed member can be used again.
+        """
+        own = {(member.name, member.node_id) for member in self.members if member.state == "self"}
+        return self.epoch > 0 and any((member.name, member.node_id) in own for member in other.members)
