@@ -95,4 +95,5 @@ def _invalid_address_message(scheme: str, text: str, error: ValueError) -> str:
             f"Invalid address. Use the form {scheme}://USER:PASSWORD@HOST:PORT, and percent-encode "
             "special characters in the password (for example %2C for a comma)."
         )
+    # The parser's message is written for kvstore nodes, so replace its scheme and drop its example address.
     return str(error).replace("http://", f"{scheme}://").partition(", such as")[0]

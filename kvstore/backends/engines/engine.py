@@ -16,7 +16,9 @@ class Cell(NamedTuple):
     """A key and its value, as stored in an engine."""
 
     key: bytes
+    """The key. Keys are arbitrary bytes, and are ordered byte by byte."""
     value: bytes
+    """The value of the key. It may be left empty in a scan that was made without values."""
     revision: int
     """The revision of the commit that last wrote the key.
 
@@ -44,6 +46,7 @@ class Write(NamedTuple):
     """A put or a delete of one key, as part of Engine.commit()."""
 
     key: bytes
+    """The key to put or delete."""
     value: bytes | None
     """The new value, or None to delete the key."""
     lease: int = 0
@@ -54,6 +57,7 @@ class Change(NamedTuple):
     """A change to one key, caused by a commit or by the end of a lease. Engine.changes() yields these."""
 
     key: bytes
+    """The key that changed."""
     value: bytes | None
     """The new value, or None if the key was deleted."""
     revision: int
@@ -114,8 +118,7 @@ class Engine(Protocol):
     writes_max: int
     """The number of writes that one commit normally accepts. The client splits batches to stay within this number."""
     bytes_max: int
-    """The total size of keys and values that one commit normally accepts. The client splits batches to stay within it.
-    """
+    """The bytes of keys and values that one commit normally accepts. The client splits larger batches."""
     replicas: int
     """The number of members that store each key. It must be set by the time that ready() returns.
 

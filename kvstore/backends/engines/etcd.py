@@ -16,7 +16,7 @@ import msgspec
 from kvstore import errors
 from kvstore.api import addresses
 from kvstore.api.connection_problems import PROTOCOL, combined_problem_fields
-from kvstore.backends.cluster.connections import Connections
+from kvstore.backends.cluster.connections import IF_NO_TLS, Connections
 from kvstore.backends.engines.address import Address
 from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, Lease, Write
 from kvstore.backends.engines.etcd_gateway import (
@@ -30,6 +30,7 @@ from kvstore.backends.engines.etcd_gateway import (
     response_revision,
 )
 from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
+from kvstore.backends.tls_errors import NO_TLS
 
 T = TypeVar("T")
 
@@ -51,8 +52,8 @@ SCANS_MAX = 1_024
 
 
 _ADVICE = {
-    "write http:// in place of https://": "write etcd+http://",
-    "the node with --tls-cert": "etcd with --cert-file",
+    IF_NO_TLS: "if etcd does not use TLS, use the scheme etcd+http://",
+    NO_TLS: "the server does not use TLS; use the scheme etcd+http://, or start etcd with --cert-file",
     "--tls-client-ca": "--trusted-ca-file",
 }
 """Replaces advice about kvstore nodes in a connection error with the equivalent advice for etcd."""
@@ -227,7 +228,7 @@ class Etcd:
                 decoder.finish()
         except MessageTooLarge as error:  # The watch can only continue by listing its keys again.
             raise Compacted(error.detail) from error
-        except errors.NotAllowed as refusal:
+        except errors.NotAllowed as denied:
             # Up to 3.4.21 and 3.5.5, etcd also says "permission denied" to a watch whose login has expired.
             # A range request after a new login needs the same permission, so it fails only if that is really missing.
             self._token = None if self._token == token else self._token
@@ -236,7 +237,7 @@ class Etcd:
                 await self._while_alive(member, self._range({**span, "keys_only": True}, 1, is_strong=True))
             except TimeoutError:
                 self._fail_over_from(member)
-            raise LoginEnded(refusal.detail) from None
+            raise LoginEnded(denied.detail) from None
 
     async def _next_chunk(self, member: str, response: aiohttp.ClientResponse) -> bytes | None:
         """Return the next bytes of a stream, b"" at its end, or None if the member is alive but has sent nothing."""
@@ -307,12 +308,12 @@ class Etcd:
         except LoginEnded:
             self._token = None if self._token == token else self._token
             raise
-        except errors.NotAllowed as refusal:
-            if token or not self._user_and_password()[0] or "user name is empty" not in refusal.detail:
+        except errors.NotAllowed as denied:
+            if token or not self._user_and_password()[0] or "user name is empty" not in denied.detail:
                 raise
             # The request was sent between two logins, or before authentication was enabled in etcd.
             self._token = self._token or None
-            raise LoginEnded(refusal.detail) from None
+            raise LoginEnded(denied.detail) from None
         except (errors.Unavailable, errors.OutcomeUnknown):
             self._fail_over_from(member)
             raise

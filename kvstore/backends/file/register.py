@@ -34,9 +34,7 @@ class FileLeaseTracker(LeaseTracker):
     _recorded: tuple[bytes, Mapping[GrantId, float]] = (b"", {})
 
     def learn(self, key: bytes, since_s: Mapping[GrantId, float]) -> None:
-        """Remember the lease start times that the file has for a lock. Call this just before reporting the lock's
-        state.
-        """
+        """Remember the lease start times that the file has for a lock. Call learn() just before observe()."""
         self._recorded = key, since_s
 
     def observe(self, key: bytes, state: LockState) -> None:

@@ -62,6 +62,15 @@ def test_what_is_no_address_is_told_without_its_password(text: str) -> None:
     assert "secret" not in str(fault.value)
 
 
+def test_connecting_with_tls_to_a_plain_etcd_suggests_the_etcd_scheme(etcd: EtcdCluster) -> None:
+    address = "etcds://" + etcd.address.partition("://")[2]
+    with (
+        Client(store_at(address, timeout_s=30, is_patient=False)) as client,
+        pytest.raises(kvstore.NoNodeReachable, match=r"etcd\+http://"),
+    ):
+        client.get("key")
+
+
 def test_the_layout_that_clients_of_all_versions_share(etcd: EtcdCluster, db: Client) -> None:
     db.vote("v", "me", 1)
     with db.lock("l #", owner="me") as lock:
