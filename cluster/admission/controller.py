@@ -1,23 +1,23 @@
-"""Admission: whether one more of a kind may begin, told from how long those before it took. Pure, on a clock of others.
+"""Decides whether a new request may start, based on the latency of recent requests. The caller supplies the time.
 
-A server that takes all that comes does its work for clients that have gone: once the wait is longer than their
-patience, goodput falls to nothing, and it stays there until the queue is empty. So the wait is kept short.
+A server that accepts everything ends up working for clients that have given up. Once the queueing delay exceeds the
+clients' timeout, goodput falls to zero and stays there until the queue is empty. So the controller keeps the delay
+short:
 
-    the wait    What those that ended lately took is what one that begins now will take, times how many more are under
-                way by now than when those began (Little's law: the wait is the number under way by the rate). Not the
-                number by the rate at once: those that hang on a dead peer are under way, too, and in nobody's way.
-                From there to the next window: expectation.py.
-    a burst     Many at once are no overload: a queue is good if it goes away again. So up to BURST may be under way
-                without a question; more, if they are quick. What stands against that is the shortest wait of the last
-                fifth of a second (CoDel; Nichols and Jacobson, "Controlling Queue Delay", 2012): above the target all
-                that time, it is a standing queue.
-    the limit   Then so many may be under way as make a wait of the target. It is looked at anew once that has had its
-                effect, moved by what was seen then, and given up when it has not been needed for a while.
+- Estimating the delay. The estimate is the latency of recently finished requests, scaled by how much the number of
+  requests in flight has grown since they started (Little's law). Dividing the number in flight by the throughput would
+  be wrong, because requests that hang on a dead peer are in flight but delay no other request. latency_estimator.py
+  extrapolates the estimate until the next window ends.
+- Bursts. A queue that drains again is not overload. Up to BURST requests may be in flight, and more if they are fast.
+  If even the shortest delay of the last 0.2 seconds is above the target, there is a standing queue (CoDel; Nichols and
+  Jacobson, "Controlling Queue Delay", 2012).
+- The limit. With a standing queue, the number of requests in flight is limited to what gives the target delay. The
+  limit is adjusted again once it has had time to take effect, and is lifted when it has not been needed for a while.
+- Timeouts. A request that timed out counts as queueing delay if other requests are slow too, or if none succeeds. If
+  the others are fast, the request hung on something that does not affect them.
 
-    the late    Who ran out of time has waited for his turn where others take long, too, or where nobody makes it any
-                more; where others are quick, he hung on something that is in nobody's way.
-
-Where nothing ends at all there is no evidence: that is a lost majority, or a paused peer, and has its own answers.
+If no request finishes at all, the controller has no evidence and does nothing. The cause is then a lost quorum or a
+paused peer, which other code handles.
 """
 
 from __future__ import annotations
@@ -29,41 +29,59 @@ from math import inf
 from kvstore.cluster.admission.latency_estimator import GROUP, LatencyEstimator
 
 WINDOW_S = 0.05
-"""Waits are averaged over so long; some hundred of them under load."""
+"""The length of the window over which latencies are averaged. Under load, a window has a few hundred samples."""
 STANDING_QUEUE_WINDOWS = 4
-"""All of so many windows above the target are a standing queue."""
+"""There is a standing queue if the delay is above the target in this many consecutive windows."""
 TARGET_S = 0.2
-"""The wait that is kept. 512 clients that each wait for their answer make 60 to 110 ms on a small machine and are all
-welcome. The shortest patience among common clients is a second, and a request waits at either end of it, too."""
+"""The delay that the controller aims for. On a small machine, 512 clients with one request each in flight cause 60 to
+110 ms, and should all be admitted. The shortest timeout of common clients is one second, and a request also spends time
+before and after the part that is measured here.
+"""
 BURST = 640
-"""So many may be under way at once while nothing stands against it; clients that start together are as many."""
+"""The number of requests that may be in flight while there is no sign of overload. It allows for a large group of
+clients that start at the same time.
+"""
 LONG_WAIT_S = 2.5
-"""Half of the time that a request tries, unless it names another. Who waits longer is likely to wait in vain."""
+"""Half of the default request timeout. A request that waits longer than this is likely to time out."""
 COUNT_MIN = 256
-"""So many may be under way whatever the target, if that makes no long wait: they are work for a tenth of a second, and
-a machine on which they are much more is not to refuse the few clients that it has."""
+"""The limit does not go below this many requests unless they would cause a delay of LONG_WAIT_S. They are normally a
+tenth of a second of work, and a much slower machine should not reject the few clients that it has.
+"""
 BYTES_MIN = 64 << 20
-"""The same of bytes: values large enough to take long by themselves. Some dozens of clients that each write a megabyte
-and wait for their answer are no overload."""
+"""The byte limit does not go below this size unless it would cause a delay of LONG_WAIT_S. Large values are slow by
+themselves, and a few dozen clients that each write a megabyte at a time are not overload.
+"""
 SHORT_QUEUE = 16
-"""So few under way are no queue: whose time was up among them hung on something else, on a peer that is paused, say."""
+"""Fewer requests in flight than this do not form a queue. If one of them times out, the cause is something else, such
+as a paused peer.
+"""
 SHORT_QUEUE_BYTES = 16 << 20
-"""The largest value there can be is let in, too."""
+"""The lowest possible byte limit. It still admits the largest allowed value."""
 SAFE_SHARE = 0.6
-"""Of its time, what the expected wait may be: it is an average, and half of them take longer."""
+"""The expected latency may be at most this fraction of a request's timeout. The estimate is an average, so about half
+of the requests take longer.
+"""
 NO_WAIT_S = 0.0015
-"""What took less did not wait for anything, and says nothing of those that do. (Clocks of loops stand still in a turn.)
+"""A request that was faster than this did not wait for anything, so it says nothing about the queue. The value allows
+for event loop clocks that do not advance within one iteration.
 """
 STALE_S = 2.0
-"""What was seen so long ago says nothing."""
+"""Latency samples that are older than this are ignored."""
 STALE_WAIT_FACTOR = 1.5
-"""Nor does what was seen so many times its own wait ago: until then nobody may have had the time to end."""
+"""A latency sample is kept at least until its age is this multiple of its own delay. Before that, no later request may
+have had time to finish.
+"""
 GROWTH = 1.1
+"""The factor by which the limits are raised at each adjustment, once the standing queue is gone."""
 ADJUST_INTERVAL_S_MIN = 0.1
+"""The minimum time between two increases of the limits."""
 
 
 class AdmissionController:
-    """The requests of one kind. Times are of one monotonic clock, in seconds."""
+    """Limits how many requests of one kind, such as reads or writes, are in flight.
+
+    All times are in seconds, and must come from the same monotonic clock.
+    """
 
     def __init__(
         self,
@@ -72,58 +90,74 @@ class AdmissionController:
         lag_s: Callable[[], float] = lambda: 0.0,
         bytes_in_flight: Callable[[], int] = lambda: 0,
     ) -> None:
-        """lag_s: how long a request lies unseen before it can begin. bytes_in_flight: of their bodies."""
+        """Create the controller.
+
+        Args:
+            target_s: The delay to aim for.
+            lag_s: Returns how long a request currently waits before the event loop notices it.
+            bytes_in_flight: Returns the total size of the bodies of the requests in flight.
+        """
         self._target_s = target_s
         self._lag_s = lag_s
         self._bytes_in_flight = bytes_in_flight
         self.in_flight = 0
         self.rejected = 0
-        """Counted by whoever refuses."""
+        """The number of rejected requests. The code that rejects a request increments this counter."""
         self.is_overloaded = False
-        """Whether there is a standing queue, or was one just now."""
+        """True if there is a standing queue, or if there was one recently and the limits are still in force."""
         self.limit = float(BURST)
-        """How many may be under way now."""
+        """The current maximum number of requests in flight."""
         self.bytes_limit = inf
-        """How many bytes of bodies may be."""
+        """The current maximum total size of the request bodies in flight."""
         self._window_ends_s = -inf
         self._count = 0
         self._quick = 0
         self._total_s = 0.0
         self._late = 0
         self._late_total_s = 0.0
-        """Of this window, those whose time was up."""
+        """The total latency of the requests that timed out in the current window."""
         self._in_time_s = 0.0
+        """The mean latency in the latest window in which requests succeeded."""
         self._seen_in_time_s = -inf
-        """What those took that were last in time, and when that was."""
+        """The end time of the latest window in which requests succeeded."""
         self._sampled_s = -inf
-        self._next_adjustment_s = self._needed_s = -inf
+        self._next_adjustment_s = -inf
+        self._needed_s = -inf
         self._history: deque[tuple[float, int]] = deque()
         self._delays: deque[float] = deque(maxlen=STANDING_QUEUE_WINDOWS)
         self._estimator = LatencyEstimator()
 
     def advance(self, now_s: float) -> None:
-        """To be called before each question: what was seen in the last window counts from its end on."""
+        """Update the limits and estimates if the current window has ended. Call this before reading any of them."""
         if now_s >= self._window_ends_s:
             self._close_window(now_s)
 
     def is_full(self, now_s: float) -> bool:
-        """Whether one more had better not begin."""
+        """Return True if the limit on requests in flight is reached, so that a new request should be rejected."""
         self.advance(now_s)
         return self.in_flight >= self.limit
 
     def begin(self, count: int = 1) -> None:
-        """One more is under way, or so many."""
+        """Record that `count` requests have started."""
         self.in_flight += count
 
     def begin_batch(self, count: int, now_s: float) -> None:
-        """So many at once: each has all of them beside it from its first moment on, whenever the next look is."""
+        """Record that `count` requests have started together.
+
+        The new number in flight is sampled immediately, so that the batch is not later mistaken for growth of the
+        queue.
+        """
         self.begin(count)
         self._history.append((now_s, self.in_flight))
 
     def end(self, took_s: float, is_done: bool, is_late: bool = False) -> None:
-        """One is over. is_done: as it should be; what failed may have waited for more than its turn.
+        """Record that a request has finished.
 
-        is_late: it failed because its time was up; see _late_ones().
+        Args:
+            took_s: The latency of the request.
+            is_done: True if the request succeeded. Other failures than timeouts are not sampled, because they may have
+                waited for something other than the queue.
+            is_late: True if the request timed out. See _take_timeouts().
         """
         self.in_flight -= 1
         if is_late and self.in_flight >= SHORT_QUEUE:
@@ -137,21 +171,26 @@ class AdmissionController:
                 self._quick += 1
 
     def expected_s(self) -> float:
-        """How long one that begins now will take; 0 where nothing is known."""
+        """Return the expected latency of a request that starts now, or 0 if there are no recent samples."""
         return self._estimator.low_estimate_s(self.in_flight)
 
     def can_finish_within(self, timeout_s: float) -> bool:
-        """Whether one that begins now is likely to end in that time. Behind few there is no queue to wait in: what took
-        long among them hung on something that may be over, and a refusal would be all that is left of it."""
+        """Return True if a request that starts now is likely to finish within `timeout_s`.
+
+        The result is always True with only a few requests in flight. Slow requests then hung on something other than a
+        queue, and that cause may already be gone.
+        """
         return self.in_flight < SHORT_QUEUE or self._estimator.high_estimate_s(self.in_flight) <= SAFE_SHARE * timeout_s
 
     def _close_window(self, now_s: float) -> None:
-        """The end of a window: what was seen in it."""
+        """End the current window, and update the latency estimate and the limits from its samples."""
         count = self._count
         total_s = self._total_s
         quick = self._quick
-        if now_s - self._window_ends_s > STALE_S:  # nobody came: those that ended in between say nothing of now
-            count = self._late = 0
+        if now_s - self._window_ends_s > STALE_S:
+            # No request has arrived for a while, so the samples are out of date.
+            count = 0
+            self._late = 0
         elapsed_s = now_s - self._window_ends_s + WINDOW_S
         self._window_ends_s = now_s + WINDOW_S
         self._count = 0
@@ -174,14 +213,15 @@ class AdmissionController:
             if now_s - self._sampled_s > max(STALE_S, STALE_WAIT_FACTOR * last_s):
                 self._forget()
             self._estimator.record_empty_window()
-            if quick and not self.is_overloaded:  # whatever the others hang on, it is no queue
+            if quick and not self.is_overloaded:  # Fast requests prove that the slow ones are not in a queue.
                 self.limit = max(self.limit, self.in_flight + BURST)
             return
         self._sampled_s = now_s
         took_s = total_s / count
         began_s = now_s - took_s
         group = GROUP
-        if took_s > self._target_s and self.in_flight <= COUNT_MIN:  # each takes long: few wait for one another, too
+        if took_s > self._target_s and self.in_flight <= COUNT_MIN:
+            # Each request is slow by itself, so even a small number of requests delay each other.
             began_s = began_s + WINDOW_S
             group = SHORT_QUEUE
         in_flight_at_start = max(self._in_flight_at(began_s), group)
@@ -190,11 +230,12 @@ class AdmissionController:
         self._adjust(now_s)
 
     def _take_timeouts(self, now_s: float) -> tuple[int, float]:
-        """How many ran out of time in this window, and what they count for together.
+        """Return and reset the number of timeouts in this window, and the total latency to count for them.
 
-        Were they left out, the others, who all made it, would always seem to show that there is time enough. But they
-        may have hung on a dead peer: where others make it, they count for no more than those do, or than the target,
-        and so make no standing queue of their own. Where nobody has made it for a while, they have waited for nothing.
+        Without the timeouts, the successful requests would always suggest that there is enough time. But a timed-out
+        request may have hung on a dead peer. So while other requests succeed, a timeout counts for no more than their
+        latency or the target, and cannot signal a standing queue by itself. If no request has succeeded for a while,
+        timeouts count in full.
         """
         late = self._late
         total_s = self._late_total_s
@@ -231,7 +272,10 @@ class AdmissionController:
             self.limit = max(BURST, self.in_flight * self._target_s / self.expected_s())
 
     def _lower_limits(self, standing_s: float) -> None:
-        """A share of what is under way makes a wait of the target; what is under way may be above the limit still."""
+        """Lower the limits in proportion to how far the delay of the standing queue exceeds the target.
+
+        The number of requests in flight may still be above the previous limit, so the smaller of the two is scaled.
+        """
         share = self._target_s / standing_s
         count_min, bytes_min = self._minimum_limits(standing_s)
         self.is_overloaded = True
@@ -239,7 +283,9 @@ class AdmissionController:
         self.bytes_limit = max(bytes_min, min(self._bytes_in_flight(), self.bytes_limit) * share)
 
     def _minimum_limits(self, wait_s: float) -> tuple[float, float]:
-        """How many, and how many bytes, may be under way in any case, where what is there now waits so long."""
+        """Return the lowest allowed limits for requests and for bytes, given that the current load causes `wait_s` of
+        delay.
+        """
         share = LONG_WAIT_S / wait_s
         return (
             min(COUNT_MIN, max(SHORT_QUEUE, self.in_flight * share)),

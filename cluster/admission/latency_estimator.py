@@ -1,42 +1,52 @@
-"""Expectation: how long a request that begins now will take. Pure.
+"""Predicts the latency of a request that starts now.
 
-What those that ended lately took, and for each that is under way beyond as many as were then, the time in which the
-server does one at its best. Fewer than then take less; how much less nobody knows, for the rest of the wait is made by
-others (refusals, peers, whoever else uses the processor), so it is taken to fall no faster than their number.
+The prediction starts from the latency of recently finished requests. Each additional request in flight since then adds
+the time that the server needs for one request at its best throughput. With fewer requests in flight, the prediction
+falls only in proportion to their number, because part of the delay has other causes, such as peers, rejected requests
+and other processes.
 
-Two views of the last windows: the shorter wait is what surely stands there, the longer one what a deadline has to allow
-for.
+The last two windows give two estimates. The low estimate is the delay that is certainly present, and the high estimate
+is the delay that a timeout must allow for.
 """
 
 from __future__ import annotations
 
 GROUP = 64
-"""About so many share a commit and a message under load, and so do not wait for one another."""
+"""Under load, about this many requests share one commit and one message, so they do not wait for each other."""
 IDLE_DECAY = 0.85
-"""What is left of an expectation after a window in which nothing was seen: perhaps because it kept everybody out."""
+"""The factor that is applied to the estimate after a window without samples. The estimate must decay, because it may be
+the reason why no request was admitted.
+"""
 IDLE_DECAY_S = 0.2
-"""A longer wait fades as much more slowly: in most of its windows nobody ends."""
+"""An estimate above this latency decays proportionally more slowly, because slow requests leave most windows without
+samples.
+"""
 SMOOTHING = 0.3
+"""The weight of the latest window in the moving average of the throughput."""
 BEST_RATE_DECAY = 0.99
-"""What is left of the best rate after a window: some seconds on, a machine that became slower is known as that."""
+"""The factor that is applied to the best throughput after each window, so that the estimator notices within a few
+seconds when the machine has become slower.
+"""
 
 
 class LatencyEstimator:
-    """Told once a window what was seen in it."""
+    """Estimates request latency from the measurements that the admission controller reports once per window."""
 
     __slots__ = ("_best_rate", "_newest_s", "_previous_s", "_rate", "_reference")
 
     def __init__(self) -> None:
-        self._rate = self._best_rate = 0.0
+        self._rate = 0.0
+        self._best_rate = 0.0
         self.forget()
 
     def forget(self) -> None:
-        """Nothing is known any more, but for how much the server can do at its best."""
-        self._newest_s = self._previous_s = 0.0
+        """Discard the latency samples, but keep the measured throughput."""
+        self._newest_s = 0.0
+        self._previous_s = 0.0
         self._reference = GROUP
 
     def record_window(self, took_s: float, in_flight: int, rate: float) -> None:
-        """So long it took, with so many under way now; so many ended per second."""
+        """Record a window's latency, the current number of requests in flight, and the requests finished per second."""
         self._previous_s = self._newest_s or took_s
         self._newest_s = took_s
         self._reference = max(in_flight, GROUP)
@@ -44,17 +54,17 @@ class LatencyEstimator:
         self._best_rate = max(self._best_rate * BEST_RATE_DECAY, self._rate)
 
     def record_empty_window(self) -> None:
-        """A window passed in which none ended."""
+        """Let the estimate decay after a window that had no latency samples."""
         factor = IDLE_DECAY ** min(1.0, IDLE_DECAY_S / max(self._newest_s, IDLE_DECAY_S))
         self._previous_s *= factor
         self._newest_s *= factor
 
     def low_estimate_s(self, in_flight: int) -> float:
-        """The wait that surely stands there; 0 where nothing is known."""
+        """Return the latency that a new request will at least have, or 0 if there are no samples."""
         return self._scaled(min(self._newest_s, self._previous_s), in_flight)
 
     def high_estimate_s(self, in_flight: int) -> float:
-        """The wait that a deadline has to allow for; 0 where nothing is known."""
+        """Return the latency that the timeout of a new request must allow for, or 0 if there are no samples."""
         return self._scaled(max(self._newest_s, self._previous_s), in_flight)
 
     def _scaled(self, wait_s: float, in_flight: int) -> float:

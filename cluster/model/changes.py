@@ -1,8 +1,9 @@
-"""Changes: the functions that CASPaxos applies to a key's record.
+"""The changes that a strong write can make to the record of a key.
 
-Rystsov, "CASPaxos: Replicated State Machines without logs" (2018), section 2.2: a client submits a function;
-the proposer applies it to the newest record of a majority and proposes what comes out. Ours travel between
-nodes, so each is a value with an `apply` that is a pure function of the record.
+In CASPaxos (Rystsov, "CASPaxos: Replicated State Machines without logs", 2018, section 2.2) a client submits a
+function. The proposer applies the function to the newest record that a majority of replicas reports, and proposes the
+result. Changes are sent between nodes, so each change is a struct with a pure method `apply(base, ballot)`, where
+`base` is the key's current record.
 """
 
 from __future__ import annotations
@@ -18,29 +19,34 @@ from kvstore.storage.record import Lineage, NonNegativeInt64, Record, is_intent
 from kvstore.storage.request_log import RequestId
 
 LOWEST_BALLOT = NONE + 1
-"""The lowest ballot that there is: every write's is above it."""
+"""The lowest valid ballot. Every real write has a higher one."""
 
 
 class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Write this value (None deletes) where the condition holds, and no higher fence was seen."""
+    """Writes or deletes a value, provided that the condition holds and the key has not seen a higher fencing token."""
 
     value: bytes | None
+    """The new value, or None to delete the key."""
     content_type: str
     condition: Condition = ALWAYS
     expires_at_ms: NonNegativeInt64 = 0
-    """When the value expires, in Unix milliseconds; 0 is never."""
+    """The expiry time of the value in Unix milliseconds, or 0 if the value never expires."""
     now_ms: NonNegativeInt64 = 0
-    """The coordinator's clock when it decided to write: what had expired by then is absent for this write."""
+    """The coordinator's time when the write started. The write treats a value that had expired by then as absent."""
     fence: FencingToken | None = None
     queue_ticket: NonNegativeInt64 = 0
-    """See WriteRequest."""
+    """The write's priority among competing conditional writes. See WriteRequest.queue_ticket."""
     keeps_value: bool = False
-    """True if the put stands for a run of touches (coordination/writing/coalescing.py)."""
+    """True if this put was coalesced from several touch operations, and so changes only the TTL."""
     request_id: RequestId | None = None
-    """Set if the write is safe to retry (retries.py)."""
+    """Identifies the write across retries, so that it is applied at most once (protocol/retries.py)."""
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """The record to propose under this ballot, or None when the condition does not hold or the fence is too low."""
+        """Return the record to propose under `ballot`, or None if the put cannot be applied to `base`.
+
+        The put cannot be applied if its condition is false or its fencing token is rejected. Only a plain put may
+        overwrite a transaction's intent.
+        """
         if not self.condition.holds(base) or (is_intent(base) and not is_plain_put(self)):
             return None
         fences = base.fences if base is not None else None
@@ -52,15 +58,18 @@ class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
         return record.derived_from(base, keeps_value=self.keeps_value) if self.condition.kind else record
 
     def highest_fence_seen(self, base: Record | None) -> int:
-        """The highest fence of this write's lock that the key has seen; 0 for none."""
+        """Return the highest fencing token that the key has seen for this write's lock, or 0 if there is none."""
         return 0 if self.fence is None else highest_fence_seen(base, self.fence)
 
     def exceeds_fence_limit(self, base: Record | None) -> bool:
-        """Whether the key would bear the fence of one lock more than it may."""
+        """Return True if this write would make the key store fencing tokens for more than FENCES_MAX locks."""
         return self.fence is not None and exceeds_fence_limit(base, self.fence)
 
     def conflict(self, committed: Record | None, replicas: tuple[str, ...]) -> Conflict:
-        """Why it was not applied to this record, which is on a majority, and so are its fences."""
+        """Return the Conflict that explains why the put was not applied to the `committed` record.
+
+        The record and its fencing tokens must already be stored on a majority of replicas.
+        """
         exists = committed is not None and committed.value is not None
         version = committed.version if committed is not None and exists else None
         seen = self.highest_fence_seen(committed)
@@ -71,14 +80,14 @@ class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Apply a weak write that a replica refused or displaced, unless a newer write supersedes it.
+    """Re-proposes a weak write that a replica refused or displaced, unless a newer write supersedes the weak write.
 
-    An edit that did not see the weak write has a newer origin, but does not always supersede it. A touch never does,
-    because that would bring back a replaced value. No edit supersedes a write whose client is still waiting: the two
-    are concurrent, so the weak write is ordered after the edit.
+    An atomic operation that did not see the weak write has a newer version, but does not always supersede it. A touch
+    never does, because that would bring back a replaced value. No atomic operation supersedes a write whose client is
+    still waiting: the two are concurrent, so the weak write is ordered after the operation.
 
-    Merging the same write twice changes nothing: once a write is in a key's history, the root origin and the value
-    origin of every later record are at least the origin of that write.
+    Merging the same write twice changes nothing: once a write is in a key's history, the root version and the value
+    version of every later record are at least the version of that write.
     """
 
     record: Record
@@ -105,26 +114,37 @@ class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 class ReadBack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """Leave the value as it is: the newest record on a majority, whatever it is; of an expired value the tombstone."""
+    """Commits the key's newest record on a majority of replicas without changing the value.
+
+    This is the identity function of CASPaxos, which a strong read falls back on. If the value has expired, its
+    tombstone is committed instead.
+    """
 
     force_accept: bool = False
-    """Propose the record again even where a majority agrees on it: brings a replica along that a promise, whose
-    proposer has died, keeps from taking a repair."""
+    """True to propose the record again even if a majority already holds it. This updates a replica that refuses repairs
+    because it made a promise to a proposer that has since died.
+    """
     now_ms: NonNegativeInt64 = 0
-    """The reader's clock, by which the value may have expired; 0 leaves it to the primary's."""
+    """The time on the reader's node, used to decide whether the value has expired. With 0, only the primary's clock is
+    used.
+    """
     fence: FencingToken | None = None
-    """That of a reader who holds a lock: the key is to remember it, so that no earlier holder writes from now on."""
+    """The fencing token of a reader that holds a lock. The key stores the token, so that earlier holders of the lock
+    can no longer write the key.
+    """
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """Always None: there is nothing to propose but what is there."""
+        """Return None, because a read-back never proposes a new value."""
         return None
 
     def with_reader_fence(self, base: Record | None, ballot: int, watermark: int) -> Record | None:
-        """What is there, bearing the fence; itself (`is`) where it does, has seen a higher one, or can take no more.
+        """Return `base` with the reader's fencing token added.
 
-        A key that holds nothing is given a tombstone, to bear it. That is no write of anybody's, so it is older than
-        all that are under way or kept aside, and they go over it. But it is as old as the floor: what was deleted for
-        good would else come back over it.
+        Return the same object if the key already has that token or a higher one, or has reached FENCES_MAX.
+
+        An absent key gets a tombstone to carry the token. The tombstone is not a client's write, so its version is
+        lower than that of every write that is in flight or displaced, and those writes replace it. But its version is
+        not below the GC `watermark`, because purged values could otherwise come back over it.
         """
         fence = self.fence
         if fence is None or highest_fence_seen(base, fence) >= fence.number or exceeds_fence_limit(base, fence):
@@ -134,11 +154,14 @@ class ReadBack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
         return base.with_fences({fence.lock: fence.number})
 
     def has_reader_fence(self, committed: Record | None) -> bool:
-        """Whether what was settled bears the reader's fence, and no higher one of that lock."""
+        """Return True if the reader's fencing token is the highest that the `committed` record has for that lock."""
         return self.fence is not None and highest_fence_seen(committed, self.fence) == self.fence.number
 
     def conflict(self, committed: Record | None, replicas: tuple[str, ...]) -> Conflict | None:
-        """Why the reader must not go by this record, which is on a majority, and so are its fences; None if it may."""
+        """Return the Conflict that rejects the fenced read, or None if the reader may use the `committed` record.
+
+        The record and its fencing tokens must already be stored on a majority of replicas.
+        """
         if self.fence is None or self.has_reader_fence(committed):
             return None
         version = committed.version if committed is not None and committed.value is not None else None
@@ -149,23 +172,27 @@ class ReadBack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
 
 
 class Compute:
-    """Write what a function makes of the value; None leaves it alone. Never travels: its proposer is this node.
+    """Replaces a value with the result of an arbitrary function. If the function returns None, the value is unchanged.
 
-    For registers (cluster/model/locks/register.py), whose functions are too many to be given names here.
+    Locks and votes use this change (locks/register.py), because they have too many kinds of update to define a struct
+    for each. A function cannot be sent to another node, so the local node is always the proposer.
     """
 
     __slots__ = ("_content_type", "_function", "_now_ms")
     now_ms = 0
 
     def __init__(self, function: Callable[[bytes | None, int], bytes | None], now_ms: int, content_type: str) -> None:
-        """now_ms: this node's clock. The function is told of the later of it and the ballot's time: a prepared ballot
-        may be a minute old."""
+        """Create the change. `now_ms` is this node's current time.
+
+        The function receives the later of `now_ms` and the ballot's time, because a prepared ballot can be a minute
+        old.
+        """
         self._function = function
         self._now_ms = now_ms
         self._content_type = content_type
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """The record to propose under this ballot, or None when the function leaves the value alone."""
+        """Return the record to propose under `ballot`, or None if the function leaves the value unchanged."""
         value = self._function(base.value if base is not None else None, max(self._now_ms, unix_ms_of(ballot)))
         if value is None:
             return None
@@ -173,33 +200,33 @@ class Compute:
 
 
 class ComputeResult(msgspec.Struct, frozen=True, gc=False):
-    """What a Compute left on a majority, and whether it put it there."""
+    """The record that is committed after a Compute change, and whether the change wrote that record."""
 
     record: Record | None
     is_new: bool
 
 
 def is_plain_put(change: object) -> bool:
-    """Whether it asks for nothing but to be written."""
+    """Return True for a put or a delete that has no condition, no fencing token and no request id."""
     return (
         type(change) is PutChange and change.condition == ALWAYS and change.fence is None and change.request_id is None
     )
 
 
 def is_unconditional_put(change: object) -> bool:
-    """Return True for a put or a delete that has no condition and no fence. It may have a request id."""
+    """Return True for a put or a delete that has no condition and no fencing token. The put may have a request id."""
     return type(change) is PutChange and not change.condition.kind and change.fence is None
 
 
 def highest_fence_seen(base: Record | None, fence: FencingToken) -> int:
-    """The highest fence of that lock that the key has seen; 0 for none."""
+    """Return the highest fencing token that the record has for the lock of `fence`, or 0 if there is none."""
     if base is None or base.fences is None:
         return 0
     return base.fences.get(fence.lock, 0)
 
 
 def exceeds_fence_limit(base: Record | None, fence: FencingToken) -> bool:
-    """Whether the key would bear the fence of one lock more than it may."""
+    """Return True if adding `fence` would make the key store fencing tokens for more than FENCES_MAX locks."""
     if base is None or base.fences is None:
         return False
     return fence.lock not in base.fences and len(base.fences) >= FENCES_MAX

@@ -1,7 +1,7 @@
-"""The three levels of consistency, and how many replicas each needs.
+"""The three consistency levels, and the number of replicas that each level needs.
 
-R + W > N alone makes no store linearizable; what each level promises is said in docs/protocol.md. This file
-only counts. N is the replication factor, or the number of members where that is smaller.
+This module only computes quorum sizes. R + W > N alone does not make a store linearizable; docs/protocol.md explains
+what each level guarantees. N is the replication factor, or the number of members if that is smaller.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from enum import StrEnum
 
 
 class Level(StrEnum):
-    """How much agreement a request pays for."""
+    """The consistency level of a request. A stronger level needs more agreement between replicas, and costs more."""
 
     STRONG = "strong"
     WEAK = "weak"
@@ -18,40 +18,48 @@ class Level(StrEnum):
 
 
 class QuorumTooSmall(ValueError):
-    """Fewer replicas were asked for than the level can honour."""
+    """The request's `r` or `w` is lower than its consistency level requires."""
 
 
 class QuorumTooLarge(ValueError):
-    """More replicas were asked for than hold the key."""
+    """The request's `r` or `w` is higher than the number of replicas of the key."""
 
 
 def majority(n: int) -> int:
-    """The smallest number of n replicas of which any two groups share a member."""
+    """Return the smallest group size for which any two groups out of `n` replicas overlap."""
     return n // 2 + 1
 
 
 def quorum_size(level: Level, n: int, requested: int | str | None) -> int:
-    """How many of n replicas must answer a read or acknowledge a write.
+    """Return how many of `n` replicas must reply to a read or acknowledge a write.
 
-    asked is the request's `r` or `w`: a number, "one", "quorum", "all", or None for the level's own count
-    (a majority when strong, else one). Raises QuorumTooSmall or QuorumTooLarge, whose texts a client may see.
+    Args:
+        level: The consistency level of the request.
+        n: The number of replicas of the key.
+        requested: The request's `r` or `w`: a number, "one", "quorum" or "all". None selects the default, which is a
+            majority at the strong level and one replica at the other levels.
+
+    Raises:
+        QuorumTooSmall, QuorumTooLarge: The number is not allowed. The message is shown to the client.
     """
     named = {"one": 1, "quorum": majority(n), "all": n}
     if requested is None:
         return majority(n) if level is Level.STRONG else 1
     count = named[requested] if isinstance(requested, str) else requested
     if count > n:
-        raise QuorumTooLarge(f"{count} replicas were asked for, but only {n} hold this key; ask for {n} or fewer")
+        raise QuorumTooLarge(
+            f"Quorum too large: r or w is {count}, but the replica count of this key is {n}. Use {n} or fewer"
+        )
     if count < 1:
-        raise QuorumTooSmall(f"{count} replicas were asked for; ask for at least 1")
+        raise QuorumTooSmall(f"Quorum too small: r or w is {count}. Use at least 1")
     if level is Level.STRONG and count < majority(n):
         raise QuorumTooSmall(
-            f"a strong request needs a majority of the {n} replicas; ask for {majority(n)} or more, "
+            f"Quorum too small: a strong request needs a majority of the {n} replicas. Use {majority(n)} or more, "
             "or choose consistency=weak"
         )
     return count
 
 
 def adjusted_quorum_size(level: Level, n: int, needed: int) -> int:
-    """What becomes of a quorum_size() where N has changed since it was worked out."""
+    """Adjust a result of quorum_size() to a replica count `n` that may have changed since the result was computed."""
     return min(n, max(needed, majority(n) if level is Level.STRONG else 1))

@@ -1,10 +1,12 @@
-"""Intents and decisions: the changes that a transaction is made of (transactions/transaction.py has their order). Pure.
+"""Intents, transaction records, and the four single-key changes that a transaction is built from.
 
-After Peng and Dabek, "Large-scale Incremental Processing Using Distributed Transactions and Notifications" (2010).
+The design follows Percolator (Peng and Dabek, "Large-scale Incremental Processing Using Distributed Transactions and
+Notifications", 2010). The cluster.transactions package runs the changes in order.
 
-An *intent* stands in the place of a key's value, under the same origin: it says what was there, what will be if its
-attempt commits, and in which register that is decided. To replicas it is a value like any other, so it is repaired and
-moved like one. Each of these changes may be proposed twice, and however late.
+A transaction locks a key by replacing its value with an *intent*, which keeps the version of the value. The intent
+holds the old value, the new value, and the key of the *transaction record*, which stores whether the transaction
+committed. Replicas treat an intent like any other value, so repair and rebalancing need no special case. Every change
+in this module is safe to propose twice, and after any delay.
 """
 
 from __future__ import annotations
@@ -25,45 +27,58 @@ from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import INTENT_TYPE, Record, is_intent
 
 COMMIT_MS_MAX = 180_000
-"""An attempt that is older can't commit: that it was aborted may be forgotten by then. Longer than any timeout."""
+"""A transaction attempt that is older than this cannot commit, because the record of its abort may have expired. The
+limit is longer than any request timeout.
+"""
 ABORT_RETENTION_MS = COMMIT_MS_MAX + 120_000
-"""The rest is for ballots that were promised a minute before their use, and for clocks that differ."""
+"""How long the abort of an attempt is stored. The two extra minutes allow for ballots that were prepared a minute
+before their use, and for clock skew.
+"""
 OUTCOME_RETENTION_MS = 600_000 + 70_000
-"""Ten minutes from the answer, however long that took."""
+"""How long a transaction's outcome is stored for retries: ten minutes after the response, plus a margin for the slowest
+possible request.
+"""
 TXN_RECORD_PREFIX = b"\0decision/"
-"""What the keys of their registers begin with."""
+"""The key prefix of transaction records."""
 TXN_RECORD_TYPE = "application/x-kvstore-decision"
 BUSY = NodeOverloaded(0.05)
-"""Another holds the key, or has come between: worth a new attempt at once."""
+"""The outcome when another transaction holds the key or another write interfered. The caller can retry almost at once.
+"""
 
 
 class TxnAttempt(Struct, frozen=True, array_like=True):
-    """One try of a transaction."""
+    """Identifies one attempt to run a transaction."""
 
     record_key: bytes
-    """The key at which it is decided: the same for all attempts of a request, and of its repetitions."""
+    """The key of the transaction record. All attempts and all retries of one request use the same key."""
     number: int
-    """Drawn by chance, but for its last bit."""
+    """A random attempt id. The lowest bit is set if the attempt has priority."""
     node_id: int
-    """Of its coordinator."""
+    """The id of the node that coordinates the attempt."""
     began_ms: int
-    """By that one's ballots."""
+    """The start time of the attempt in Unix milliseconds, by the coordinator's ballot clock."""
 
     @property
     def has_priority(self) -> bool:
-        """Whether it waits for all of its keys at once (transactions/precedence.py). Only speed rests on it."""
+        """Return True if the attempt holds the priority lock, and so waits for all its keys at once.
+
+        Priority affects only speed, never correctness.
+        """
         return bool(self.number & 1)
 
 
 class Intent(Struct, frozen=True, array_like=True):
-    """The value of a key that is locked."""
+    """The value that a key has while a transaction attempt holds it locked."""
 
     attempt: TxnAttempt
     version: int
-    """The ballot that first bore it, and the version of `after`. A lock that comes again, late, has another."""
+    """The ballot under which the intent was first proposed, which is also the version of `after`. A delayed duplicate
+    of the WriteIntent produces a different version.
+    """
     before: Record
+    """The key's record before the transaction."""
     after: Record | None
-    """None where the key is only read."""
+    """The key's record if the transaction commits, or None if the transaction only reads the key."""
 
 
 class _RecordOutline(Struct, array_like=True, gc=False):
@@ -84,59 +99,67 @@ class _IntentOutline(Struct, array_like=True, gc=False):
 
 
 class TxnApplied(Struct, frozen=True, array_like=True, tag=1):
-    """All edits are."""
+    """Reports that all operations of a transaction were applied, with the result of each."""
 
     results: list[OperationResult]
 
 
 class TxnOutcome(Struct, frozen=True, array_like=True):
-    """How a request has ended."""
+    """The final result of a transaction, as stored in its transaction record."""
 
     number: int
-    """Of the attempt that ended it."""
+    """The id of the attempt that decided the transaction."""
     versions: dict[bytes, int]
-    """Of the intents that are committed, by key."""
+    """The version of each committed intent, by key."""
     fingerprint: bytes
+    """The request's legacy fingerprint, which detects an idempotency key that is reused for another request."""
     result: TxnApplied | OperationFailed
-    """The request's legacy fingerprint and its result, for retries."""
+    """The result that is replayed when the request is retried."""
     versioned_fingerprint: bytes = b""
-    """Empty if an older release wrote or rewrote this verdict. Older releases ignore the field."""
+    """The fingerprint of what the caller sent. Older releases ignore the field, so it is empty if one of them wrote or
+    rewrote this outcome.
+    """
 
     def version_of(self, attempt: TxnAttempt, key: bytes) -> int:
-        """Which intent of that attempt is committed at the key; NONE for none."""
+        """Return the version of the intent that `attempt` committed at `key`, or NONE if it committed none."""
         return self.versions.get(key, NONE) if attempt.number == self.number else NONE
 
 
 class TxnRecord(Struct, frozen=True, array_like=True):
-    """The value of a register."""
+    """The transaction record: stores the outcome of a transaction, or the list of its attempts that were aborted."""
 
     outcome: TxnOutcome | None = None
     aborted: tuple[int, ...] = ()
-    """The numbers of attempts that must not give the verdict."""
+    """The ids of the attempts that were aborted and must never commit."""
     kept_until_ms: int = 0
     has_open_intents: bool = False
-    """Whether an intent that it commits may still stand. So long it does not expire."""
+    """True while a committed intent may still be unresolved. The transaction record does not expire during that time.
+    """
 
     def record(self, ballot: int) -> Record:
-        """As it is proposed."""
+        """Encode the transaction record as the Record to propose under `ballot`."""
         return Record(
             ballot, ballot, False, _encode(self), TXN_RECORD_TYPE, 0 if self.has_open_intents else self.kept_until_ms
         )
 
 
 class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
-    """Put an intent in the value's place, if there is none and all of the edits apply."""
+    """Locks a key by replacing its value with an intent, if the key has no intent and all the operations succeed."""
 
     attempt: TxnAttempt
     operations: tuple[AtomicOperation, ...]
     waits: bool = False
-    """For the end of another's intent."""
+    """True to wait until another transaction's intent on the key is resolved, instead of failing at once."""
     holds_other_keys: bool = False
-    """Then it goes before those that keep nobody waiting."""
+    """True if the attempt has already locked other keys. Such an attempt may be blocking others, so it is served first.
+    """
     now_ms: int = 0
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """base: where the key is absent a tombstone, as old as the floor."""
+        """Return the record that holds the intent, or None if the key is locked or an operation fails.
+
+        For an absent key, the caller passes a tombstone whose version is the GC watermark as `base`.
+        """
         assert base is not None
         if is_intent(base) or not isinstance(evaluated := evaluate(self.operations, base, ballot), Evaluated):
             return None
@@ -150,35 +173,43 @@ class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
 
 
 class ResolveIntent(Struct, frozen=True, array_like=True, tag=6):
-    """End this attempt's intent: with its value if it is the one that was committed, else with what was there."""
+    """Unlocks a key by replacing the attempt's intent with the new value if it was committed, or else the old value."""
 
     attempt: TxnAttempt
     committed: int = NONE
-    """See Verdict.version_of."""
+    """The version of the intent that was committed (TxnOutcome.version_of), or NONE to roll back."""
     now_ms = 0
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """None where it has ended already."""
+        """Return the record that replaces the intent, or None if the attempt has no intent on the key."""
         if base is None or (intent := intent_of(base)) is None or intent.attempt != self.attempt:
             return None
         record = intent.after if intent.after is not None and self.commits(intent) else intent.before
         return record.with_ballot(ballot, weak=False).with_fences(base.fences)
 
     def commits(self, intent: Intent) -> bool:
-        """Whether that is the very intent that the verdict names."""
+        """Return True if `intent` is exactly the intent that the transaction committed."""
         return intent.version == self.committed
 
 
 class CommitOrAbort(Struct, frozen=True, array_like=True, tag=7):
-    """Give this verdict, unless there is one or the attempt is aborted. Without one: abort it, unless it gave one."""
+    """Commits or aborts a transaction attempt by updating its transaction record.
+
+    With an `outcome`, the change stores it, unless the record already has an outcome or the attempt was aborted.
+    Without an `outcome`, the change aborts the attempt, unless the record already has an outcome.
+    """
 
     attempt: TxnAttempt
     outcome: TxnOutcome | None = None
     now_ms = 0
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """An attempt that has lost is remembered for as long as it could win where all is forgotten."""
-        if is_intent(base):  # a group's
+        """Return the updated transaction record, or None if nothing changes.
+
+        The record of an attempt that lost is kept until the attempt is too old to commit. If the record expired sooner,
+        the attempt could still win.
+        """
+        if is_intent(base):  # A batch of idempotent writes has locked this transaction record.
             return None
         current = txn_record_of(base)
         number = self.attempt.number
@@ -195,18 +226,22 @@ class CommitOrAbort(Struct, frozen=True, array_like=True, tag=7):
         return None if updated == current else updated.record(ballot)
 
     def is_too_late(self, ballot: int) -> bool:
-        """By the ballot, which is above all that the register has forgotten, however long its proposer was paused."""
+        """Return True if the attempt is too old to commit.
+
+        The age is measured by the ballot and not by a clock. The ballot is above every expired transaction record at
+        this key, even if the proposer was paused for a long time.
+        """
         return unix_ms_of(ballot) > self.attempt.began_ms + COMMIT_MS_MAX
 
 
 class AllowExpiry(Struct, frozen=True, array_like=True, tag=8):
-    """No intent is left that the verdict of the attempt with this number commits: it may expire."""
+    """Lets a transaction record expire, after all the intents that attempt `number` committed have been resolved."""
 
     number: int
     now_ms = 0
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """None where that is known."""
+        """Return the transaction record with an expiry time, or None if it has one or belongs to another attempt."""
         current = txn_record_of(base)
         if not current.has_open_intents or current.outcome is None or current.outcome.number != self.number:
             return None
@@ -222,7 +257,10 @@ _NIL = Raw(_encode(None))
 
 
 def blocks_other_writes(change: object) -> bool:
-    """Whether it is a step of who holds keys. To refuse it for overload would make that worse."""
+    """Return True if the change belongs to a transaction that holds keys locked.
+
+    Admission control never rejects such a change, because the keys would stay locked and make the overload worse.
+    """
     return (
         change.holds_other_keys
         if isinstance(change, WriteIntent)
@@ -231,7 +269,7 @@ def blocks_other_writes(change: object) -> bool:
 
 
 def intent_of(record: Record | None) -> Intent | None:
-    """Of a record that has come with its value."""
+    """Decode the intent in `record`, or return None if the record is not an intent. The record must include its value."""
     return _decode_intent(record.value or b"") if record is not None and is_intent(record) else None
 
 
@@ -241,11 +279,11 @@ def locks_absent_key(record: Record) -> bool:
 
 
 def txn_record_of(record: Record | None) -> TxnRecord:
-    """Of a register's record."""
+    """Decode the transaction record in `record`. Return an empty TxnRecord if the key is absent or holds an intent."""
     return _decode_txn_record(record.value) if record and record.value and not is_intent(record) else TxnRecord()
 
 
 def visible_record(record: Record | None) -> Record | None:
-    """What is shown to who does not wait for a transaction: in the place of an intent, what was there before."""
+    """Return the record as it was before any unresolved transaction: an intent is replaced by the key's old value."""
     intent = intent_of(record)
     return record if intent is None else intent.before

@@ -1,4 +1,4 @@
-"""The size limit of keys, and the keys that the cluster reserves for itself."""
+"""The size limit for keys, and the key prefix that the cluster reserves for its own data."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from typing import Annotated
 import msgspec
 
 KEY_BYTES_MAX = 1_024
-"""Applications and peers are held to it. A key stands in the request line, three characters a byte when escaped: two
-of them fit aiohttp's 8,190."""
+"""The maximum length of a key, for applications and peers alike. A key is sent in the URL, where an escaped byte takes
+three characters, so two keys of this length still fit aiohttp's limit of 8,190 bytes for the request line.
+"""
 Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 
 REGISTER_PREFIX = b"\0"
-"""What the key of a register begins with, and no application's."""
+"""The first byte of every internal key (a register), such as the key of a lock. Application keys cannot contain it."""
 TOKENS_KEY = REGISTER_PREFIX + b"tokens"
-"""That of the register which every node with authentication reads all the time."""
+"""The internal key that stores the access tokens. Every node that requires authentication polls this key."""

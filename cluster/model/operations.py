@@ -1,6 +1,7 @@
-"""Edits: what can be asked of one key in one step, alone or in a transaction, in a cluster or in a file. Pure.
+"""Atomic operations on one key: get, set, increment, append and touch, each with optional conditions.
 
-An edit is an action under conditions. What comes of it depends on the record alone, so whoever has that can tell.
+An operation runs alone or inside a transaction. Its result depends only on the key's record, so the cluster, the file
+backend and the etcd backend all evaluate operations with the pure functions of this module.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from kvstore.storage.record import NonNegativeInt64, Record, is_intent
 from kvstore.storage.request_log import RequestId
 
 DIGITS_MAX = 1_000
-"""Of a counter: reading a longer number takes time that grows with its square."""
+"""The maximum number of digits in a counter. The time to parse a number grows with the square of its length."""
 COUNTER_TYPE = "text/plain; charset=utf-8"
 LOGGED_VALUE_BYTES_MAX = 256
 """The largest previous value, with its content type, that a getset with a request id returns. The result stays in the
@@ -29,11 +30,11 @@ _ABSENT = Record(NONE, NONE, False, None)
 
 
 class GetAction(Struct, frozen=True, array_like=True, tag=1):
-    """Tell the value."""
+    """Returns the value of the key."""
 
 
 class SetAction(Struct, frozen=True, array_like=True, tag=2):
-    """Write this value; None deletes."""
+    """Writes a value, or deletes the key if the value is None."""
 
     value: bytes | None
     content_type: str = ""
@@ -42,16 +43,20 @@ class SetAction(Struct, frozen=True, array_like=True, tag=2):
 
 
 class AddAction(Struct, frozen=True, array_like=True, tag=3):
-    """Add to a value that is a decimal number, or to 0. Numbers are texts here: messages have none above 64 bits."""
+    """Increments a counter that is stored as a decimal number. An absent key counts as 0.
+
+    The numbers are strings, because msgpack has no integers above 64 bits.
+    """
 
     by: str = "1"
     minimum: str | None = None
+    """The operation is rejected if the sum would be below this number."""
     maximum: str | None = None
-    """A sum beyond one of these is refused."""
+    """The operation is rejected if the sum would be above this number."""
 
 
 class AppendAction(Struct, frozen=True, array_like=True, tag=4):
-    """Put bytes behind the value, which keeps its type, unless it would be longer than bytes_max then."""
+    """Appends bytes to the value, unless the result would exceed `bytes_max`. An existing value keeps its content type."""
 
     value: bytes
     content_type: str
@@ -59,71 +64,76 @@ class AppendAction(Struct, frozen=True, array_like=True, tag=4):
 
 
 class TouchAction(Struct, frozen=True, array_like=True, tag=5):
-    """Give the value a new time to live, or none."""
+    """Sets or removes the TTL of a key without changing its value."""
 
 
 class OperationResult(Struct, frozen=True, array_like=True, tag=7):
-    """What came of an edit."""
+    """The result of an atomic operation that succeeded."""
 
     version: int
-    """The version of what is there afterwards, a deletion's too."""
+    """The version of the key after the operation. A deletion has a version too."""
     size: int
+    """The length of the value after the operation, in bytes."""
     expires_at_ms: int
-    """These two of the value afterwards."""
+    """The expiry time of the value after the operation in Unix milliseconds, or 0 if the value never expires."""
     returned_value: Record | None = None
-    """The value that Get found, that Add made, or that a Set which tells it replaced."""
+    """The value that a get read, the new value of a counter, or the previous value that a getset replaced."""
     replicas: tuple[str, ...] = ()
 
 
 class InvalidValue(Struct, frozen=True, array_like=True, tag=8):
-    """The value is not one that the edit can do with."""
+    """Reports that an operation was rejected because of the key's current value, such as an increment of a non-number."""
 
     reason: Literal["not-found", "not-a-number", "out-of-range", "too-large", "value-mismatch"]
     version: int | None
     number: str | None = None
-    """What the counter stays at, where the sum was out of range."""
+    """The unchanged value of the counter, if the reason is "out-of-range"."""
     replicas: tuple[str, ...] = ()
 
 
 class AtomicOperation(Struct, frozen=True, array_like=True, tag=4):
-    """One action on a key, if all its conditions hold."""
+    """One action on a key, which is applied only if all the conditions of the operation hold."""
 
     action: GetAction | SetAction | AddAction | AppendAction | TouchAction | None
-    """None only compares."""
+    """The action to apply, or None if the operation only checks its conditions."""
     condition: Condition = ALWAYS
     equals: bytes | None = None
-    """The value that must be there."""
+    """If set, the key must currently have exactly this value."""
     fence: FencingToken | None = None
     ttl_ms: NonNegativeInt64 = 0
-    """0 is for ever. For Add, Append and a Set that keeps the old one, only where they make the key."""
+    """The TTL to set, or 0 for no expiry. An increment, an append and a set with `keeps_ttl` use this TTL only if they
+    create the key.
+    """
     queue_ticket: NonNegativeInt64 = 0
-    """See WriteRequest."""
+    """The operation's priority among competing conditional writes. See WriteRequest.queue_ticket."""
     now_ms: NonNegativeInt64 = 0
-    """The coordinator's clock."""
+    """The coordinator's time in Unix milliseconds. The TTL counts from this time."""
     request_id: RequestId | None = None
-    """Set if the edit runs alone and is safe to retry (retries.py)."""
+    """Identifies an operation outside a transaction across retries, so that it is applied at most once
+    (protocol/retries.py).
+    """
 
     @property
     def writes(self) -> bool:
-        """Whether the key has a new version afterwards."""
+        """Return True if the operation gives the key a new version."""
         return self.action is not None and type(self.action) is not GetAction
 
     @property
     def reads(self) -> bool:
-        """Whether the result or the new record depends on the value that is there."""
+        """Return True if the operation's result or the new record depends on the key's current value."""
         action = self.action
         is_blind = type(action) is SetAction and not (action.keeps_ttl or action.returns_old)
         return not is_blind or bool(self.condition.kind) or self.equals is not None
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """As a change by itself: the record to propose, or None."""
+        """Return the record to propose for this operation alone, or None if the operation cannot be applied to `base`."""
         evaluated = None if is_intent(base) else evaluate([self], base, ballot)
         return with_lineage(evaluated.record, base, [self]) if isinstance(evaluated, Evaluated) else None
 
     def outcome(
         self, base: Record | None, version: int, replicas: tuple[str, ...]
     ) -> OperationResult | Conflict | InvalidValue:
-        """What is told of it, once these replicas have settled what it makes of that record."""
+        """Return the outcome to report to the client, after `replicas` have committed this operation on top of `base`."""
         evaluated = evaluate([self], base, version)
         if isinstance(evaluated, Evaluated):
             return replace(evaluated.results[0], replicas=replicas)
@@ -133,22 +143,30 @@ class AtomicOperation(Struct, frozen=True, array_like=True, tag=4):
 
 
 class Evaluated(NamedTuple):
-    """All of some edits apply."""
+    """The result of evaluating a list of operations that all succeeded."""
 
     record: Record
-    """What they leave, with their fences. Where none of them writes, that is all that is new."""
+    """The key's record after the operations, including their fencing tokens. If no operation writes, only the fencing
+    tokens can have changed.
+    """
     results: list[OperationResult]
 
 
 class OperationFailed(Struct, frozen=True, array_like=True, tag=2):
-    """The edit at this place does not apply, and so none was."""
+    """Reports that the operation at `index` was rejected, so none of the operations in the list was applied."""
 
     index: int
     reason: Conflict | InvalidValue
 
 
 def evaluate(operations: Iterable[AtomicOperation], base: Record | None, version: int) -> Evaluated | OperationFailed:
-    """Each on what the one before has left. base: a tombstone, if it has expired. version: of what is written."""
+    """Apply the operations in order, each to the record that the previous one produced.
+
+    Args:
+        operations: The operations, all for the same key.
+        base: The key's current record. The caller must replace an expired value with a tombstone.
+        version: The version for every value that the operations write.
+    """
     record = base or _ABSENT
     results = []
     for index, operation in enumerate(operations):
@@ -161,19 +179,19 @@ def evaluate(operations: Iterable[AtomicOperation], base: Record | None, version
 
 
 def with_lineage(record: Record, base: Record | None, operations: Sequence[AtomicOperation]) -> Record:
-    """Return `record`, which the edits made of `base`, marked with the writes that it derives from."""
+    """Return `record`, which the operations produced from `base`, marked with the writes that it derives from."""
     if not any(operation.reads for operation in operations):
         return record
     return record.derived_from(base, keeps_value=is_touch_only(operations))
 
 
 def is_touch_only(operations: Iterable[AtomicOperation]) -> bool:
-    """Return True if none of the edits changes the value."""
+    """Return True if none of the operations changes the value."""
     return all(type(operation.action) is TouchAction for operation in operations if operation.writes)
 
 
 def fits_request_log(value: bytes | None, content_type: str) -> bool:
-    """Return True if this value is small enough to be logged as the result of a getset."""
+    """Return True if the value is small enough to be stored in the key's request log as the result of a getset."""
     return value is None or len(value) + len(content_type) <= LOGGED_VALUE_BYTES_MAX
 
 

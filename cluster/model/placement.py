@@ -1,11 +1,12 @@
-"""Which partition holds a key, and which nodes hold a partition.
+"""Decides which nodes hold the replicas of each partition.
 
-Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998): rendezvous hashing. Each node has
-a score for each partition; the highest N hold it, in that order. Zones are kept apart: a second replica in a zone is
-taken only when every zone has one.
+A new cluster uses rendezvous hashing (Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates", 1998).
+Each node has a score for each partition, and the N nodes with the highest scores hold the partition, in that order.
+Replicas are spread over zones: a zone gets a second replica only when every zone has one.
 
-That founds a cluster, for it needs no agreement; but it spreads only as evenly as dice do. A change is agreed on
-anyway, so it starts from what is where and counts: what has to move goes from the fullest to the emptiest.
+Rendezvous hashing needs no agreement between nodes, but it is only as even as a random assignment. A membership change
+needs agreement anyway, so it starts from the current placement and counts replicas: those that have to move go from the
+most loaded nodes to the least loaded ones.
 """
 
 from __future__ import annotations
@@ -17,10 +18,13 @@ from hashlib import blake2b
 from itertools import islice
 
 _CHOICES_MAX = 4
-"""Of so many equal choices the scores pick one: enough to mix the sets, and no dearer with a thousand nodes."""
+"""The number of equally good candidates from which the hash scores pick one. Four are enough to mix the replica sets,
+and the limit keeps the cost constant in a cluster of a thousand nodes.
+"""
 
 _ONE_REPLICA = 1 << 32
-"""One replica, in the integers that shares are counted in: every machine rounds those alike."""
+"""One replica in the fixed-point unit of shares. Shares are integers, so that every machine rounds them the same way.
+"""
 
 
 def _score(partition: int, name: str) -> bytes:
@@ -28,9 +32,9 @@ def _score(partition: int, name: str) -> bytes:
 
 
 def replica_set(partition: int, zones: Mapping[str, str], replicas: int) -> tuple[str, ...]:
-    """The names of the nodes that hold the partition, in order of preference.
+    """Return the names of the nodes that hold the partition in a new cluster, in order of preference.
 
-    zones: node name -> zone, for every member. Gives min(replicas, members) names.
+    `zones` maps the name of every member to its zone. The result has min(replicas, members) names.
     """
     by_score = sorted(zones, key=lambda name: (_score(partition, name), name), reverse=True)
     chosen: list[str] = []
@@ -52,11 +56,17 @@ def rebalance_replica_sets(
     joining: Collection[str] = (),
     balance: bool = False,
 ) -> list[tuple[str, ...]]:
-    """The replica set of each partition after a change, with as few replicas moved as the change allows.
+    """Return the replica set of each partition after a membership change, moving as few replicas as possible.
 
-    sets: today's, in order of preference; zones: name -> zone of every member after the change. Those who are joining
-    get their fair share, rounded down over all of them; with balance everybody does. A set that keeps its nodes keeps
-    its order; in the others the first place goes to who has it least often.
+    A set that keeps its nodes keeps its order. In a set that changes, the first position (the primary) goes to the node
+    that is first in the fewest sets.
+
+    Args:
+        sets: The current replica set of each partition, in order of preference.
+        zones: The zone of every member after the change, by node name.
+        replicas: The replication factor.
+        joining: The new members. They get their fair share of replicas, with the total rounded down.
+        balance: True to give every member its fair share, not only the new ones.
     """
     if not zones:
         return [() for _ in sets]
@@ -69,7 +79,10 @@ def rebalance_replica_sets(
 
 
 class _ZoneLimits:
-    """What replica_set() makes of zones, as bounds: each has `level` replicas of a set or one more, if it has nodes."""
+    """The minimum and maximum number of replicas that each zone may have in one replica set.
+
+    The limits match what replica_set() produces: each zone with enough nodes has `level` replicas or one more.
+    """
 
     def __init__(self, zones: Mapping[str, str], replicas: int) -> None:
         self.zones = zones
@@ -84,11 +97,11 @@ class _ZoneLimits:
         return Counter({zone: min(size, level) for zone, size in self._sizes.items()})
 
     def is_flexible(self, name: str) -> bool:
-        """Whether that node's zone may have more replicas of one set than of another."""
+        """Return True if the node's zone may have more replicas in one replica set than in another."""
         return self._minimum[self.zones[name]] < self._maximum[self.zones[name]]
 
     def allowed_additions(self, names: Collection[str], candidates: Iterable[str]) -> Iterator[str]:
-        """Those of the candidates who may be the next in a set that has these names."""
+        """Yield the candidates that can be added to the replica set `names` without exceeding a zone limit."""
         used: dict[str, int] = {}
         spare = self._spare
         for name in names:
@@ -100,14 +113,17 @@ class _ZoneLimits:
         return (name for name in candidates if used.get(zones[name], 0) < allowed[zones[name]] and name not in names)
 
     def allowed_subset(self, names: Iterable[str]) -> list[str]:
-        """As many of these as may be in one set, the earlier before the later."""
+        """Return as many of the nodes as the zone limits allow in one replica set, preferring earlier nodes."""
         kept: list[str] = []
         for name in names:
             kept.extend(self.allowed_additions(kept, (name,)))
         return kept
 
     def shares(self, partitions: int) -> dict[str, int]:
-        """Each node's fair share, in parts of _WHOLE: the same for all, as far as the bounds of their zones allow."""
+        """Return each node's fair share of replicas, in units where _ONE_REPLICA is one replica.
+
+        The shares are equal as far as the zone limits allow.
+        """
         all_partitions = partitions * _ONE_REPLICA
 
         def zone_share(zone: str, per_node: int) -> int:
@@ -124,14 +140,14 @@ class _ZoneLimits:
 
 
 class _Layout:
-    """Replica sets while they are rearranged, and how far each node is above its share."""
+    """Holds the replica sets during rebalancing, and tracks how far each node is above its fair share."""
 
     def __init__(self, sets: Sequence[Sequence[str]], limits: _ZoneLimits, joining: frozenset[str]) -> None:
         self.sets = [[name for name in dict.fromkeys(names) if name in limits.zones] for names in sets]
         self._limits = limits
         self._joining = joining
         self._held: dict[str, OrderedDict[int, None]] = {name: OrderedDict() for name in limits.zones}
-        # Each in an order of its own: nodes that joined together would else share all their partitions.
+        # Each node orders its partitions differently. Otherwise nodes that join together would get the same partitions.
         replicas = [(partition, name) for partition, names in enumerate(self.sets) for name in names]
         for partition, name in sorted(replicas, key=lambda replica: _score(*replica)):
             self._held[name][partition] = None
@@ -140,18 +156,18 @@ class _Layout:
         self._emptiest_first = sorted(sorted(limits.zones), key=self._excess.__getitem__)
 
     def repair_sets(self) -> None:
-        """Make whole the sets that are short, long, or crowded in a zone."""
+        """Fix the replica sets that have too few nodes, too many nodes, or too many nodes in one zone."""
         broken = {
             partition: names
             for partition, names in enumerate(self.sets)
             if not len(names) == len(self._limits.allowed_subset(names)) == self._limits.n
         }
-        # Twice: the first choices were made without knowing what the later sets would leave no choice about.
+        # The second pass revises the early choices, which were made before the forced choices of later sets were known.
         for partition, names in 2 * list(broken.items()):
             self._assign(partition, self._repaired_set(partition, names))
 
     def fill_joining_nodes(self) -> None:
-        """Give those who join their share."""
+        """Move replicas to the joining nodes until they have their fair share."""
         owed = -sum(self._excess[name] for name in self._joining) // _ONE_REPLICA
         receivers = set(self._joining)
         while owed > 0 and receivers:
@@ -159,7 +175,7 @@ class _Layout:
             owed -= donor is not None and donor not in self._joining
 
     def balance(self) -> None:
-        """Move replicas until no move brings two nodes closer to their shares."""
+        """Move replicas until no move brings two nodes closer to their fair shares."""
         has_moved = True
         while has_moved:
             has_moved = False
@@ -184,7 +200,11 @@ class _Layout:
         return kept
 
     def _move_one_replica(self, receivers: set[str]) -> str | None:
-        """Move a replica to the emptiest taker from the fullest who can give one, and say who; or strike it off."""
+        """Move a replica to the least loaded receiver from the most loaded node that can give one, and return that
+        donor.
+
+        If no node can give one, remove the receiver from `receivers` and return None.
+        """
         receiver = next(filter(receivers.__contains__, self._emptiest_first))
         for donor in reversed(self._emptiest_first):
             if self._excess[donor] - self._excess[receiver] <= _ONE_REPLICA:
@@ -197,7 +217,9 @@ class _Layout:
         return None
 
     def _movable_partitions(self, donor: str, receiver: str) -> Iterator[int]:
-        """The partitions in which the taker may have the giver's place. Each search goes on where the last ended."""
+        """Yield the partitions in which `receiver` may replace `donor`. Each search resumes where the previous one
+        stopped.
+        """
         limits = self._limits
         held = self._held[donor]
         is_within_zone = limits.zones[donor] == limits.zones[receiver]
@@ -228,7 +250,10 @@ class _Layout:
 
 
 def _order_by_preference(before: Sequence[Sequence[str]], after: Sequence[Sequence[str]]) -> list[tuple[str, ...]]:
-    """The new sets in the old order, newcomers last; in those that changed, first places are evened out."""
+    """Return the new replica sets in their previous order, with new nodes last.
+
+    In the sets that changed, the first position (the primary) is then spread evenly over the nodes.
+    """
     sets = [
         [name for name in dict.fromkeys([*old, *new]) if name in new] for old, new in zip(before, after, strict=True)
     ]

@@ -1,25 +1,24 @@
-"""What the layer above asks of the coordinator, and what it is told: requests and outcomes.
+"""The read, write and list requests that the coordinator accepts, and their outcomes.
 
-Outcomes are values, not exceptions: that a majority was lost is no accident but an answer. Each says by its
-type whether the write is applied, surely not applied, or unknown; nothing else may be concluded from it.
+Outcomes are return values and not exceptions, because a lost quorum is an expected result. The type of a write's
+outcome is the only evidence of whether the write was applied:
 
-    WriteOutcome            applied?
-    ├── Written             yes
-    ├── Conflict            no: the condition was false at a settled value, or the key has seen a higher fence
-    ├── InvalidFence            no: the lock never granted that fence
-    ├── Unavailable         no: too few replicas, known before anything was sent
-    ├── Overloaded          no: too many requests wait already
-    ├── NoDiskSpace              no: the disk of the node that was asked is full
-    └── Unknown             may be, now or later
+    WriteOutcome              Was the write applied?
+    ├── WriteOk               Yes.
+    ├── Conflict              No. The condition was false, or the key has seen a higher fencing token.
+    ├── InvalidFence          No. The lock never granted that fencing token.
+    ├── ReplicasUnavailable   No. Too few replicas were reachable, so nothing was sent.
+    ├── NodeOverloaded        No. Too many requests are already waiting.
+    ├── NoDiskSpace           No. The coordinator's disk is full.
+    └── Unknown               Possibly, now or later.
 
     ReadOutcome, ListOutcome
-    ├── Found / Listed
-    ├── Unavailable         too few replicas were reachable
-    ├── Overloaded
-    ├── TimedOut            they did not answer in time
-    │                       a read that bears a fence, besides:
-    ├── Conflict            the key has seen a higher one, or can take no more
-    └── InvalidFence            the lock never granted it
+    ├── ReadOk, ListOk
+    ├── ReplicasUnavailable   Too few replicas were reachable.
+    ├── NodeOverloaded        Too many requests are already waiting.
+    ├── TimedOut              The replicas did not reply in time.
+    ├── Conflict              Fenced reads only. The key has seen a higher token, or has too many tokens.
+    └── InvalidFence          Fenced reads only. The lock never granted that token.
 """
 
 from __future__ import annotations
@@ -36,23 +35,23 @@ from kvstore.storage.request_log import RequestId
 
 
 class ConditionKind(IntEnum):
-    """When a strong write may be applied."""
+    """The kinds of condition that a strong write can have."""
 
     ALWAYS = 0
     IF_VERSION = 1
-    """Only over the value with this very version."""
+    """The key must have a value with exactly the given version."""
     IF_EXISTS = 2
     IF_ABSENT = 3
 
 
 class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The condition of a write: checked and applied in one atomic step."""
+    """The condition of a write. The condition is checked and the write is applied in one atomic step."""
 
     kind: ConditionKind = ConditionKind.ALWAYS
     version: int = 0
 
     def holds(self, base: Record | None) -> bool:
-        """Whether the write may go over this record; a tombstone counts as absent."""
+        """Return True if the condition is met by the key's record `base`. A tombstone counts as an absent key."""
         present = base is not None and base.value is not None
         if self.kind == ConditionKind.ALWAYS:
             return True
@@ -64,61 +63,67 @@ class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
 ALWAYS = Condition()
 
 FENCES_MAX = 100
-"""Locks whose fences one key bears. They are with every promise, accept and row of the key: names of the longest kind
-make 26 KB of them. Where more than a few locks guard one key, their names are made up anew each time."""
+"""The maximum number of locks for which one key stores fencing tokens. The tokens are part of every promise, accept and
+database row of the key, and take 26 KB with the longest lock names. An application only reaches this limit if it
+generates a new lock name each time.
+"""
 
 
 class FencingToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a write or a read bears that is made under a lock: a key that has seen a higher number of it refuses it."""
+    """Identifies one grant of a lock. A key that has seen a higher number for the same lock rejects the read or write."""
 
     lock: str
     number: NonNegativeInt64
 
 
 class WriteRequest(msgspec.Struct, frozen=True, gc=False):
-    """One put or delete."""
+    """A request to put or delete one key."""
 
     key: bytes
     value: bytes | None
-    """None deletes."""
+    """The new value, or None to delete the key."""
     content_type: str
     level: Level
     needed: int
-    """Replicas that must have it on disk, from levels.quorum_size."""
+    """The number of replicas that must have the write on disk (consistency.quorum_size)."""
     timeout_s: float
     condition: Condition = ALWAYS
-    """Anything but ALWAYS at the strong level only."""
+    """The condition of the write. Only strong writes may have a condition other than ALWAYS."""
     ttl_ms: int = 0
-    """How long the value lasts, from when the coordinator begins; 0 is for ever."""
+    """The lifetime of the value, counted from when the coordinator starts the write. With 0, the value never expires.
+    """
     fence: FencingToken | None = None
-    """At the strong level only."""
+    """The fencing token of the lock that protects the write. Only strong writes may have one."""
     queue_ticket: NonNegativeInt64 = 0
-    """That of the Conflict which was the answer to the try before, if this is one more: who has tried for longest goes
-    first. See coordination/writing/contests.py."""
+    """The ticket from the Conflict of the previous attempt, if this write is a retry. Among competing conditional
+    writes, the client that has been retrying longest goes first.
+    """
     request_id: RequestId | None = None
-    """Makes a strong write safe to retry (protocol/retries.py)."""
+    """Identifies a strong write across retries, so that it is applied at most once (protocol/retries.py)."""
 
     def expires_at_ms(self, now_ms: int) -> int:
-        """When the value expires, in Unix milliseconds, if the request is begun now; 0 is never."""
+        """Return the value's expiry time in Unix milliseconds if the write starts at `now_ms`, or 0 for no expiry."""
         return now_ms + self.ttl_ms if self.ttl_ms and self.value is not None else 0
 
 
 class ReadRequest(msgspec.Struct, frozen=True, gc=False):
-    """One get."""
+    """A request to read one key."""
 
     key: bytes
     level: Level
     needed: int
-    """Replicas that must answer, from levels.quorum_size; under a fence: that must have it on disk."""
+    """The number of replicas that must reply (consistency.quorum_size). For a fenced read, the number of replicas that
+    must have the fencing token on disk.
+    """
     timeout_s: float
     fence: FencingToken | None = None
-    """The key is to remember it before the answer. At the strong level only."""
+    """A fencing token that the key must store before the read returns. Only strong reads may have one."""
     at_least: int = 0
-    """No older version is shown."""
+    """The minimum version that the read may return."""
 
 
 class ListRequest(msgspec.Struct, frozen=True, gc=False):
-    """One page of keys."""
+    """A request to list one page of the keys that have a given prefix."""
 
     prefix: bytes
     after: bytes | None
@@ -130,83 +135,94 @@ class ListRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class ReadOk(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A read's answer. record is None, or a tombstone, where there is no value."""
+    """The result of a successful read. If the key has no value, `record` is None or a tombstone."""
 
     record: Record | None
     acks: int
-    """Replicas that answered in time to stand behind this."""
+    """The number of replicas whose replies the result is based on."""
     replicas: tuple[str, ...]
-    """Their names."""
+    """The names of the replicas that replied."""
 
 
 class WriteOk(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """The write is applied, or a newer weak write has superseded it already."""
+    """Reports that the write was applied, or that a newer weak write has already superseded it."""
 
     version: int
     acks: int
-    """Replicas that had it on disk when the answer was sent; 1 where only the node that was asked has it, as a hint."""
+    """The number of replicas that had the write on disk when the response was sent. The count is 1 if only the
+    coordinator has the write, as a hint.
+    """
     replicas: tuple[str, ...]
     hinted: bool = False
-    """Whether the node that was asked keeps it on its disk for home replicas that are away, or to be merged back."""
+    """True if the coordinator stored the write on its own disk, as a hint for unreachable replicas or to re-propose
+    later.
+    """
 
 
 class Conflict(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """The condition did not hold, or the key has seen a higher fence, which is told first.
+    """Reports that a request was rejected because its condition was false or its fencing token was not accepted.
 
-    What was seen is on a majority.
+    A stale fencing token is reported in preference to a false condition. The record that caused the rejection is
+    committed on a majority of replicas.
     """
 
     version: int | None
-    """None where there is no value."""
+    """The key's current version, or None if the key has no value."""
     acks: int
     replicas: tuple[str, ...]
     fence: int | None = None
-    """The highest fence of that lock that the key has seen, where that was the reason."""
+    """The highest fencing token that the key has seen for the lock. Set only if the request's token was stale."""
     too_many_fences: bool = False
-    """Whether the key bears the fences of FENCES_MAX other locks, and that was the reason."""
+    """True if the request was rejected because the key already stores fencing tokens for FENCES_MAX other locks."""
     queue_ticket: NonNegativeInt64 = 0
-    """For the next try, where another wrote first; 0 where that would change nothing."""
+    """A ticket that gives the retry priority, after another client wrote first. The value is 0 if a ticket would not
+    help.
+    """
 
 
 class InvalidFence(msgspec.Struct, frozen=True, gc=False):
-    """The lock never granted that fence; surely not applied, for nothing was sent."""
+    """Reports that the lock never granted the request's fencing token. The request was not applied."""
 
     highest: int
-    """The highest that it granted; 0 where it never granted any."""
+    """The highest fencing token that the lock has granted, or 0 if the lock was never acquired."""
     is_before_restore: bool = False
+    """True if the fencing token dates from before this cluster was restored from a backup."""
 
 
 class ReplicasUnavailable(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """Too few replicas; surely not applied."""
+    """Reports that too few replicas were available. The request was not applied."""
 
     needed: int
     got: int
     replicas: tuple[str, ...]
     reason: str = ""
-    """In words, where it is the node that was asked that can't do it now: what is wrong, and what to do."""
+    """If the problem is on the node that received the request: a message that says what is wrong and what to do."""
 
 
 class VersionMissing(ReplicasUnavailable, frozen=True, gc=False):
     """The cluster does not have the version that a read requires. This outcome is never sent to another node."""
 
     is_before_restore: bool = False
-    """Whether the version is older than the restore of this cluster from a backup."""
+    """True if the version dates from before this cluster was restored from a backup."""
 
 
 class NodeOverloaded(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """Too much waits already; surely not applied. Worth trying again after retry_after_s."""
+    """Reports that too many requests are waiting. The request was not applied; retry it after `retry_after_s`."""
 
     retry_after_s: float
 
 
 class NoDiskSpace(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The disk of the node that was asked is full, and it says so in words; surely not applied."""
+    """Reports that the coordinator's disk is full. The write was not applied. `reason` is the message for the client."""
 
     reason: str
 
 
 class Unknown(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """The write may be applied, now or later, under `version` if one was given to it."""
+    """Reports that the outcome of a write is unknown: it may have been applied, or may still be applied later.
+
+    `version` is the version that the write would have, if one was assigned.
+    """
 
     needed: int
     got: int
@@ -217,7 +233,7 @@ class Unknown(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
 
 
 class TimedOut(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A read that got too few answers in time."""
+    """Reports that too few replicas replied to a read before the timeout."""
 
     needed: int
     got: int
@@ -225,18 +241,18 @@ class TimedOut(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ListOk(msgspec.Struct, frozen=True, gc=False):
-    """One page: live keys in byte order, each with its version, size and type (and value if asked for)."""
+    """One page of existing keys in byte order, each with its version, size, content type and, if requested, value."""
 
     entries: list[ScanEntry]
     next_after: bytes | None
-    """What `after` takes for the page that follows; None on the last."""
+    """The `after` argument that fetches the next page, or None if this is the last page."""
     acks: int
     replicas: tuple[str, ...]
 
 
 WriteOutcome = WriteOk | Conflict | InvalidFence | ReplicasUnavailable | NodeOverloaded | NoDiskSpace | Unknown
 WriteOutcomes = Sequence[tuple[int, WriteOutcome]]
-"""What became of some of several writes, by their places among them."""
+"""The outcomes of some of the writes in a batch, as (index in the batch, outcome) pairs."""
 ReadOutcome = ReadOk | ReplicasUnavailable | NodeOverloaded | TimedOut
 FencedReadOutcome = ReadOutcome | Conflict | InvalidFence
 ListOutcome = ListOk | ReplicasUnavailable | NodeOverloaded | TimedOut

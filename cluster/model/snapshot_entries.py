@@ -1,4 +1,4 @@
-"""What a snapshot says of one key, and what a cluster remembers of a restore. Both are kept on disks."""
+"""The entry that a snapshot has for each key, and the marker of a restore. Both formats are stored on disk."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ RESTORE_KEY = REGISTER_PREFIX + b"restore"
 
 
 class SnapshotEntry(Struct, frozen=True, array_like=True, gc=False):
-    """A key of an application, or one of the cluster's own registers. See Record."""
+    """One application key or internal key in a snapshot. The fields have the same meaning as in Record."""
 
     key: Key
     version: Ballot = 0
@@ -23,34 +23,36 @@ class SnapshotEntry(Struct, frozen=True, array_like=True, gc=False):
 
     @classmethod
     def from_record(cls, key: bytes, record: Record) -> SnapshotEntry:
-        """Without what differs between replicas."""
+        """Create the entry for a record, leaving out the fields that can differ between replicas."""
         return cls(key, record.version, record.value, record.content_type, record.expires_at_ms, record.fences)
 
     def to_record(self, ballot: int) -> Record:
-        """As a write of that version."""
+        """Convert the entry to a record whose ballot and version are both `ballot`."""
         return Record(ballot, ballot, False, self.value, self.content_type, self.expires_at_ms, self.fences)
 
     @property
     def is_empty(self) -> bool:
-        """Whether it says no more than an absence."""
+        """Return True if the entry has neither a value nor fencing tokens, and so is equivalent to an absent key."""
         return self.value is None and not self.fences
 
     @property
     def is_user_value(self) -> bool:
-        """Whether an application finds something there."""
+        """Return True if the entry is an application key that has a value."""
         return self.value is not None and not self.key.startswith(REGISTER_PREFIX)
 
 
 class RestoreMarker(Struct, frozen=True):
-    """The value of RESTORE_KEY: the last restore that was begun."""
+    """Describes the most recent restore from a backup that was started. It is stored under RESTORE_KEY."""
 
     backup: str = ""
     fence: int = 0
-    """Lower ones are from before it."""
+    """Fencing tokens below this number were granted before the restore."""
     began_ms: int = 0
     is_done: bool = True
 
     @classmethod
     def decode(cls, value: bytes | None) -> RestoreMarker:
-        """None: there was no restore."""
+        """Decode the stored marker. If `value` is None, return the default marker, which means that there was no
+        restore.
+        """
         return cls() if value is None else msgpack.decode(value, type=cls)

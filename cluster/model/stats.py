@@ -1,4 +1,8 @@
-"""The statistics of one node."""
+"""The recent performance statistics of one node.
+
+These structs are encoded with their field names, both between nodes and in `GET /v1/stats`, so the names must not
+change.
+"""
 
 from __future__ import annotations
 
@@ -6,40 +10,41 @@ import msgspec
 
 
 class LatencyStats(msgspec.Struct, frozen=True):
-    """How long something has taken."""
+    """The latency percentiles of one activity, such as disk commits."""
 
     p50_ms: float
     p99_ms: float
     now_ms: float
-    """The median of the last few seconds alone."""
+    """The median latency over only the last few seconds."""
 
 
 class TrafficStats(msgspec.Struct, frozen=True):
-    """The requests of one operation and level that a node has answered."""
+    """The count, rate and latency of the requests that a node served for one operation and consistency level."""
 
     operation: str
     level: str
     count: int
     per_s: float
     errors: int
-    """Those with a status of 500 or more."""
+    """The number of responses with an HTTP status of 500 or higher."""
     p50_ms: float | None
     p99_ms: float | None
 
 
 class StatsSample(msgspec.Struct, frozen=True):
-    """One member's. Times are None where nothing was timed."""
+    """The statistics of one node over a recent time window. A latency is None if nothing was measured."""
 
     window_s: float
     total: TrafficStats
     requests: list[TrafficStats]
     round_trips: dict[str, LatencyStats]
-    """Of heartbeats, by the peer's name."""
+    """The round-trip time of heartbeats to each peer, by peer name."""
     commit: LatencyStats | None
     loop_lag: LatencyStats | None
     stalled: float
-    """The share of the last few seconds in which the process was due to run, and did not."""
+    """The fraction of the last few seconds in which the process was due to run but did not."""
     cpu: float
-    """Cores used."""
+    """The CPU usage of the process, in cores."""
     disk_free_bytes: int
     unfit: list[str]
+    """The reasons why the node is unhealthy. The list is empty for a healthy node."""

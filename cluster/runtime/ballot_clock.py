@@ -1,14 +1,16 @@
-"""The hybrid logical clock that gives out ballots.
+"""The hybrid logical clock that generates ballots.
 
-Kulkarni et al., "Logical Physical Clocks" (2014): the larger of the physical time and one more than anything seen.
-Here the low bits are a counter and the node's slot (storage/ballot.py), so ballots of all nodes differ.
+As in Kulkarni et al., "Logical Physical Clocks" (2014), the next ballot is the larger of the physical time and one more
+than any ballot seen so far. The low bits are a counter and the node id (storage/ballot.py), so no two nodes generate
+the same ballot.
 
-Two promises:
+The clock gives two guarantees:
 
-* Ballots of one folder only grow, over restarts too: before a ballot leaves the node, a ceiling above it is on disk
-  (`when_durable`), and a node starts from its ceiling. No second ballot is ever the same.
-* The physical part follows the monotonic clock. The wall clock is looked at now and then (`follow_wall`), and a
-  step of it beyond the allowed offset is followed only once a majority of the members' wall clocks agree with it.
+- The ballots of one data directory only increase, even across restarts. Before a ballot leaves the node, an upper bound
+  for it (the *ceiling*) is on disk (`when_durable`), and a restarted node continues from that ceiling.
+- The physical time advances with the monotonic clock, and is periodically synchronised with the wall clock. If the wall
+  clock jumps by more than the allowed offset, the jump is followed only once the wall clocks of a majority of members
+  agree with it.
 """
 
 from __future__ import annotations
@@ -22,105 +24,113 @@ from kvstore.storage.ballot import COUNTER_BITS, COUNTERS_MAX, EPOCH_MS, NODE_ID
 BALLOT_MS_SHIFT = COUNTER_BITS + NODE_ID_BITS
 
 CLOSED_MS = 1 << 62
-"""Stands for a ceiling that will never be asked for again."""
+"""The value of the requested ceiling after close(). It is so high that no further ceiling is ever requested."""
 AHEAD_MS_MAX = 366 * 86_400_000
-"""Ballots further ahead than a year are no clock's: they are refused, so that they can't use up the numbers."""
+"""Ballots more than a year in the future are rejected, so that a wrong clock cannot use up the range of ballots."""
 RESERVE_MS = 3_000
-"""How far ahead the ceiling is put. A node that was killed starts this much ahead of time at most; a disk write
-each half of it, and only while ballots are given out."""
+"""How far ahead of the latest ballot the ceiling is set. After a crash, a node's ballots are at most this far in the
+future. While ballots are being generated, the ceiling is written to disk twice per this interval.
+"""
 
 
 def ballot_below(ballot: int, steps: int) -> int:
-    """So many steps below a ballot, of the room that was left there."""
+    """Return the ballot that is `steps` below `ballot`, out of those that next_ballot(reserved=...) set aside."""
     return ballot - (steps << NODE_ID_BITS)
 
 
 class BallotClock:
-    """Gives out ballots; not for several threads."""
+    """Generates unique, increasing ballots for one node. The class is not thread-safe."""
 
     def __init__(
         self, clock: Clock, node_id: int, ceiling_ms: int, reserve: Callable[[int, Callable[[], None]], None]
     ) -> None:
-        """ceiling_ms: the one found on disk, 0 for a new folder.
+        """Create the clock.
 
-        reserve(ceiling_ms, done) puts a new ceiling on disk and then calls done.
+        Args:
+            clock: The source of wall time and monotonic time.
+            node_id: The id of this node, which becomes the low bits of every ballot.
+            ceiling_ms: The ceiling that is stored on disk, or 0 for a new data directory.
+            reserve: A function `reserve(ceiling_ms, done)` that writes a new ceiling to disk and then calls `done`.
         """
         self._clock = clock
         self._node_id = node_id
         self._reserve = reserve
         self._offset_ms = clock.wall_ms() - int(clock.monotonic_s() * 1000)
-        self._ceiling_ms = self._requested_ms = ceiling_ms
+        self._ceiling_ms = ceiling_ms
+        self._requested_ms = ceiling_ms
         self._last = max(ceiling_ms - EPOCH_MS, 0) * COUNTERS_MAX
         self._waiting: list[Callable[[], None]] = []
         self.credible_max = self._credible_limit()
-        """No clock can have given out this ballot by now, or one above; kept up by follow_wall."""
+        """Ballots at or above this one are too far in the future to be valid. sync_with_wall_clock() updates it."""
 
     def now_ms(self) -> int:
-        """Physical Unix time in milliseconds, as this clock sees it."""
+        """Return the physical time of this clock in Unix milliseconds."""
         return self._offset_ms + int(self._clock.monotonic_s() * 1000)
 
     def ballot_at_age(self, ms: int) -> int:
-        """Ballots that were given out less than so long ago are above this one."""
+        """Return the highest ballot whose timestamp is at least `ms` milliseconds old."""
         return ((self.now_ms() - ms + 1 - EPOCH_MS) << BALLOT_MS_SHIFT) - 1
 
     def _credible_limit(self) -> int:
         return (self.now_ms() + AHEAD_MS_MAX - EPOCH_MS) << BALLOT_MS_SHIFT
 
     def next_ballot(self, above: int = NONE, reserved: int = 0) -> int:
-        """A new ballot, above `above` and above every ballot given out or absorbed before.
+        """Return a new ballot that is higher than `above` and than every ballot generated or absorbed so far.
 
-        room: how many below it are left to whoever asks, above all those, too: ballot_below() gives them.
+        `reserved` sets aside that many additional new ballots directly below the returned one. The caller gets them
+        with ballot_below().
         """
         physical = (self.now_ms() - EPOCH_MS) << COUNTER_BITS
         self._last = max(physical, self._last + 1, (above >> NODE_ID_BITS) + 1) + reserved
         return (self._last << NODE_ID_BITS) | self._node_id
 
     def next_ballots(self, count: int) -> range:
-        """So many new ballots, above every one that was given out or absorbed before; the lowest first."""
+        """Return `count` new ballots in ascending order, all higher than every ballot generated or absorbed so far."""
         last = self.next_ballot(reserved=count - 1)
         return range(ballot_below(last, count - 1), last + 1, 1 << NODE_ID_BITS)
 
     @property
     def highest(self) -> int:
-        """No ballot that was given out or absorbed is above this one."""
+        """Return an upper bound for all ballots that this clock has generated or absorbed."""
         return (self._last << NODE_ID_BITS) | (NODE_IDS_MAX - 1)
 
     def latest_ms(self) -> int:
-        """The time that the next ballot will bear."""
+        """Return the timestamp that the next ballot will have, in Unix milliseconds."""
         return max(self.now_ms(), unix_ms_of(self.highest))
 
     def absorb(self, ballot: int) -> None:
-        """From now on ballots are above this one, which another node gave out.
+        """Advance the clock past a ballot from another node, so that all later ballots are higher.
 
-        Unless it is no clock's: that one must not use up the numbers.
+        A ballot that is implausibly far in the future is ignored, because it would use up the range of ballots.
         """
         if ballot < self.credible_max:
             self._last = max(self._last, ballot >> NODE_ID_BITS)
 
     def horizon(self, ballot: int, allowed_offset_s: float) -> int:
-        """No write that is under way now, beside the one of this ballot, has an origin above this one.
-
-        Unless the clock of its node is further ahead than is allowed.
-        """
+        """Return the highest version that a write concurrent with `ballot` can have, given the allowed clock offset."""
         latest_ms = max(self.now_ms(), unix_ms_of(ballot)) + int(allowed_offset_s * 1000) + 1
         return (latest_ms - EPOCH_MS) << BALLOT_MS_SHIFT
 
     def check_durable(self) -> bool:
-        """Whether a ceiling above every ballot given out is on disk; asks for the next one in good time."""
+        """Return True if the ceiling on disk is above every ballot generated so far.
+
+        Also start to write the next ceiling if the current one is about to be reached.
+        """
         last_ms = (self._last >> COUNTER_BITS) + EPOCH_MS
         if last_ms + RESERVE_MS // 2 >= self._requested_ms:
             self._request_ceiling(last_ms)
         return last_ms < self._ceiling_ms
 
     def when_durable(self, callback: Callable[[], None]) -> None:
-        """Calls back once every ballot given out so far may leave the node."""
+        """Call `callback` once the ceiling on disk covers all ballots generated so far, so that they may be sent."""
         if self.check_durable():
             callback()
         else:
             self._waiting.append(callback)
 
     def _request_ceiling(self, last_ms: int) -> None:
-        ceiling_ms = self._requested_ms = last_ms + RESERVE_MS
+        ceiling_ms = last_ms + RESERVE_MS
+        self._requested_ms = ceiling_ms
         self._reserve(ceiling_ms, lambda: self._on_ceiling_durable(ceiling_ms))
 
     def _on_ceiling_durable(self, ceiling_ms: int) -> None:
@@ -133,9 +143,11 @@ class BallotClock:
             call_safely(self.when_durable, callback)
 
     def close(self) -> int:
-        """At a graceful stop: the lowest ceiling that covers what was given out, for the disk.
+        """Stop the clock for a graceful shutdown, and return the lowest ceiling that covers all ballots generated so
+        far.
 
-        No ballot above it is durable from now on, so whatever still runs stays silent.
+        The caller writes that ceiling to disk. No higher ballot becomes durable afterwards, so tasks that are still
+        running cannot send one.
         """
         ceiling_ms = (self._last >> COUNTER_BITS) + EPOCH_MS + 1
         self._ceiling_ms = min(self._ceiling_ms, ceiling_ms)
@@ -143,9 +155,10 @@ class BallotClock:
         return ceiling_ms
 
     def sync_with_wall_clock(self, allowed_offset_s: float, *, is_shared: bool = False) -> float:
-        """Sets the physical part by the wall clock, unless that stepped too far. Gives the step in seconds.
+        """Set the physical time to the wall clock, unless the wall clock has jumped by more than `allowed_offset_s`.
 
-        is_shared: whether a majority of the members' wall clocks agree with ours; then any step is followed.
+        Return the difference between the two in seconds. Pass `is_shared` if the wall clocks of a majority of members
+        agree with this node's wall clock; a jump of any size is then followed.
         """
         step_ms = self._clock.wall_ms() - self.now_ms()
         if is_shared or abs(step_ms) <= allowed_offset_s * 1000:

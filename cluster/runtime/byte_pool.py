@@ -1,4 +1,4 @@
-"""Limits how much memory concurrent operations use together: a semaphore that counts bytes, and chunks of keys."""
+"""Limits the memory that concurrent operations use, with a semaphore that counts bytes and a way to chunk keys."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import suppress
 
 
 class Reservation:
-    """Bytes that were taken from a pool."""
+    """A number of bytes that are reserved in a BytePool until release() is called."""
 
     __slots__ = ("_pool", "size")
 
@@ -25,7 +25,10 @@ class Reservation:
 
 
 class BytePool:
-    """Serves waiters in order of arrival. A request for more than the capacity takes the whole pool, and runs alone."""
+    """A semaphore that counts bytes and serves waiters in order of arrival.
+
+    A request for more than the capacity reserves the whole pool, and so runs alone.
+    """
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
@@ -75,7 +78,10 @@ class BytePool:
 def in_chunks(
     keys: Iterable[bytes], sizes: Mapping[bytes, int], bytes_max: int, count_max: int | None = None
 ) -> Iterator[list[bytes]]:
-    """Split the keys, in order, into chunks whose sizes add up to bytes_max at most. A larger key gets its own."""
+    """Split the keys, in order, into chunks of at most `bytes_max` bytes and `count_max` keys.
+
+    A key whose size exceeds `bytes_max` gets a chunk of its own.
+    """
     chunk: list[bytes] = []
     total = 0
     for key in keys:

@@ -1,4 +1,4 @@
-"""Clock: the one place that reads time. Injected, so that a simulator can own it."""
+"""The interface through which code reads the time. The clock is injected, so that the simulator can control time."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """Wall time may jump; monotonic time never goes back and says nothing about the date."""
+    """A source of wall time, which can jump, and monotonic time, which never goes back but is unrelated to the date."""
 
     def wall_ms(self) -> int:
-        """Unix time in milliseconds."""
+        """Return the Unix time in milliseconds."""
         ...
 
     def monotonic_s(self) -> float:
-        """Seconds since some fixed moment of this process."""
+        """Return the seconds since an arbitrary moment that is fixed for the life of the process."""
         ...
 
 
 class SystemClock:
-    """The machine's clocks."""
+    """The Clock that reads the operating system's clocks."""
 
     def wall_ms(self) -> int:
-        """Unix time in milliseconds."""
+        """Return the Unix time in milliseconds."""
         return time.time_ns() // 1_000_000
 
     monotonic_s = staticmethod(time.monotonic)

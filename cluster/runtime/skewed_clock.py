@@ -1,4 +1,4 @@
-"""A clock with an adjustable error, for fault tests."""
+"""A clock with an adjustable error, for tests that inject clock skew into real node processes."""
 
 from __future__ import annotations
 
@@ -10,33 +10,33 @@ import structlog
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 
 TEST_CLOCK = "KVSTORE_TEST_CLOCK"
-"""The environment variable that names the file of a SkewedClock."""
+"""The environment variable that holds the path of a SkewedClock's offset file."""
 RELOAD_INTERVAL_S = 0.02
-"""How often a SkewedClock reads its file."""
+"""How often a SkewedClock rereads its offset file."""
 _OFFSET = re.compile(r"[+-]?[0-9]{1,15}", re.ASCII)
 log = structlog.get_logger()
 
 
 class SkewedClock:
-    """A clock whose wall time is off by what a file says: for tests on real processes, and for nothing else.
+    """A clock for fault tests that adds an offset, read from a file, to the wall time.
 
-    The file holds milliseconds, with a sign if need be, and is read again while the node runs. A missing, empty or
-    unreadable file is no offset; one with anything else in it leaves the offset as it was. Write it by renaming a new
-    one over it, or a moment without an offset may be seen. The monotonic clock is left alone, as it is by whatever
-    sets a real machine's wall clock.
+    The file holds a number of milliseconds with an optional sign, and is reread while the node runs. A missing, empty
+    or unreadable file means no offset. Any other content leaves the offset unchanged. Replace the file by renaming a
+    new one over it, or the node may briefly see an empty file. The monotonic clock is not affected, just as when the
+    wall clock of a real machine is set.
     """
 
     def __init__(self, file: Path, base: Clock | None = None) -> None:
-        """straight: the clock to bend; the machine's unless given."""
+        """Create the clock. The offset is added to `base`, which defaults to the system clock."""
         self._file = file
         self._base = base or SystemClock()
         self._loaded_s = float("-inf")
         self._offset_ms = 0
         self._invalid_text = ""
-        log.warning("the wall clock is bent for a test; never run a real cluster like this", file=str(file))
+        log.warning("clock skew is being injected for a test; unset KVSTORE_TEST_CLOCK in production", file=str(file))
 
     def wall_ms(self) -> int:
-        """Unix time in milliseconds, plus what the file says."""
+        """Return the Unix time in milliseconds, plus the offset from the file."""
         now_s = self._base.monotonic_s()
         if now_s - self._loaded_s >= RELOAD_INTERVAL_S:
             self._loaded_s = now_s
@@ -44,7 +44,7 @@ class SkewedClock:
         return self._base.wall_ms() + self._offset_ms
 
     def monotonic_s(self) -> float:
-        """Seconds since some fixed moment."""
+        """Return the monotonic time of the base clock, without any offset."""
         return self._base.monotonic_s()
 
     def _reload(self) -> None:
@@ -54,11 +54,11 @@ class SkewedClock:
             text = ""
         if text and not _OFFSET.fullmatch(text):
             if text != self._invalid_text:
-                log.error("the file of the bent clock holds no milliseconds; the offset stays", text=text[:40])
+                log.error("invalid test clock file: expected milliseconds; the offset is unchanged", text=text[:40])
             self._invalid_text = text
             return
         self._invalid_text = ""
         offset_ms = int(text or "0")
         if offset_ms != self._offset_ms:
-            log.warning("the wall clock is bent anew", offset_ms=offset_ms, before_ms=self._offset_ms)
+            log.warning("test clock offset changed", offset_ms=offset_ms, before_ms=self._offset_ms)
             self._offset_ms = offset_ms

@@ -1,6 +1,7 @@
-"""Tasks: every background task has an owner that keeps it, hears of its failure and ends it.
+"""Helpers for asyncio tasks, futures and callbacks.
 
-The event loop holds only weak references to tasks, and a task nobody awaits dies in silence.
+The event loop holds only weak references to tasks, and a task that is never awaited fails silently. So every background
+task is started through a Tasks object, which keeps a reference, logs a failure and cancels the task at shutdown.
 """
 
 from __future__ import annotations
@@ -12,13 +13,13 @@ from typing import Any, TypeVar
 import structlog
 
 CANCEL_AGAIN_S = 0.5
-"""Longer than a task of ours takes to end."""
+"""How long to wait before a task is cancelled again. A task normally stops well within this time."""
 Result = TypeVar("Result")
 log = structlog.get_logger()
 
 
 def call_safely(callback: Callable[..., object], *arguments: object) -> None:
-    """Calls back somebody whose fault must not become the caller's: what it raises is logged and goes no further."""
+    """Call `callback`, and log any exception that it raises instead of passing the exception to the caller."""
     try:
         callback(*arguments)
     except Exception:
@@ -26,15 +27,15 @@ def call_safely(callback: Callable[..., object], *arguments: object) -> None:
 
 
 def set_result_once(future: asyncio.Future[Result], result: Result) -> None:
-    """Gives the future its result, unless it has one, or whoever awaited it was cancelled."""
+    """Set the result of the future, unless the future is already done or cancelled."""
     if not future.done():
         future.set_result(result)
 
 
 async def await_with_timer(future: asyncio.Future[Result], first_s: float, on_timer: Callable[[], float]) -> Result:
-    """Await the future, and call `look` after `first_s` seconds while it is pending.
+    """Await the future, and call `on_timer` after `first_s` seconds if the future is still pending.
 
-    `look` may resolve the future, and returns the seconds until its next call. This costs less than asyncio.wait().
+    `on_timer` may resolve the future, and returns the seconds until its next call. This costs less than asyncio.wait().
     """
     repeating = _RepeatingTimer(future, first_s, on_timer)
     try:
@@ -57,7 +58,10 @@ class _RepeatingTimer:
 
 
 async def poll_until(condition: Callable[[], bool], timeout_s: float, interval_s: float = 0.02) -> None:
-    """Returns when it is true, or the time is up: for rare waits, where an event would cost each request something."""
+    """Poll `condition` until it is true or the timeout expires. No error is raised on timeout.
+
+    Use this for rare waits, where signalling an event would add a cost to every request.
+    """
     now_s = asyncio.get_running_loop().time
     deadline_s = now_s() + timeout_s
     while not condition() and now_s() < deadline_s:  # noqa: ASYNC110
@@ -65,13 +69,13 @@ async def poll_until(condition: Callable[[], bool], timeout_s: float, interval_s
 
 
 class Tasks:
-    """The tasks of one node."""
+    """Owns the background tasks of one node: keeps them alive, logs their failures and cancels them at shutdown."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
-        """Starts the work; if it fails, that is logged under its name."""
+        """Start `work` as a background task. If the task fails, the error is logged with `name`."""
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
@@ -80,7 +84,7 @@ class Tasks:
     def keep_running(
         self, task: asyncio.Task[Any] | None, work: Callable[[], Coroutine[Any, Any, Any]], name: str
     ) -> asyncio.Task[Any]:
-        """The task, if it still runs; else the work begins anew."""
+        """Return `task` if it is still running. Otherwise start `work` as a new task and return that task."""
         return self.spawn(work(), name) if task is None or task.done() else task
 
     def _on_done(self, task: asyncio.Task[Any]) -> None:
@@ -89,9 +93,10 @@ class Tasks:
             log.error("a background task failed", task=task.get_name(), exc_info=error)
 
     async def cancel_all(self) -> None:
-        """Cancels what still runs and waits for its end.
+        """Cancel all running tasks and wait until they have finished.
 
-        More than once if need be: wait_for() of Python 3.11 swallows it where what it waits for comes just then.
+        Cancellation is repeated if necessary, because asyncio.wait_for() in Python 3.11 swallows a cancellation that
+        coincides with the result.
         """
         while self._tasks:
             for task in self._tasks:

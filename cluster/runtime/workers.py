@@ -1,4 +1,4 @@
-"""Works on many things, a few at a time."""
+"""Runs an async function over many items with limited concurrency."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ Item = TypeVar("Item")
 async def for_each_concurrently(
     items: Iterable[Item], work: Callable[[Item], Awaitable[None]], concurrency: int
 ) -> None:
-    """Calls `work` for every item, `concurrency` at a time. The first error stops all and is raised as it is."""
+    """Call `work` for every item, with at most `concurrency` calls running at a time.
+
+    The first exception cancels the other calls and is raised directly, not in an ExceptionGroup.
+    """
     remaining = iter(items)
 
     async def worker() -> None:

@@ -1,10 +1,12 @@
-"""The lease watch: when a grant may be taken over.
+"""Decides when the lease of a lock has expired, so that another client may take the lock.
 
-No clock is compared across machines, and none that people can set is looked at. A contender may take a grant over
-only after it has itself seen the same grant, unrenewed, for the whole lease, by its own monotonic clock; and it does
-so by a change that applies to exactly that grant. The holder counts its lease from before it asked for it, the watcher
-from after it saw it, so the holder's ends first, however long messages take. (Gray and Cheriton, "Leases", 1989,
-section 2, without the clock error that they have to add, for only rates of clocks matter here.)
+Clocks of different machines are never compared, and wall clocks are not used. A process may take over a grant only
+after it has itself seen that grant unrenewed for a whole lease, by its own monotonic clock. The takeover is a
+conditional change that applies to exactly that grant.
+
+The holder counts its lease from before it sent its request, and the tracker counts from after it saw the grant. So the
+lease ends for the holder first, however long messages take. This follows Gray and Cheriton, "Leases" (1989), section 2,
+but needs no allowance for clock offset, because only the rates of the clocks matter.
 """
 
 from __future__ import annotations
@@ -15,29 +17,35 @@ from kvstore.cluster.model.locks.state import GrantId, LockGrant, LockState
 from kvstore.cluster.runtime.clock import Clock
 
 RATE_MARGIN = 1.01
-"""Two monotonic clocks run at rates that differ by some hundred millionths; one per cent is far beyond."""
+"""The factor by which the tracker extends each lease to allow for clock drift. Monotonic clocks drift by a few hundred
+parts per million, so one percent is ample.
+"""
 LOCKS_MAX = 100_000
-"""Locks whose grants are remembered; one that falls out is watched anew from when it is seen again."""
+"""The maximum number of locks whose grants are tracked. If a lock is evicted, its leases count from the start when the
+lock is next seen.
+"""
 LAST_FENCES_MAX = 10_000
-"""Locks whose last fence is remembered, for those who read the register a moment before."""
+"""The maximum number of locks whose latest fencing token is remembered. The token lets the tracker recognise a grant
+that has ended, when a caller read the lock's state just before the release.
+"""
 
 
 class LeaseTracker:
-    """Since when this process has seen each grant as it stands."""
+    """Records when this process first saw each lock grant or renewal, in order to tell when its lease has expired."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._seen: OrderedDict[bytes, dict[GrantId, tuple[float, LockGrant]]] = OrderedDict()
         self._fences: OrderedDict[bytes, int] = OrderedDict()
-        """The last fence of each lock: a grant up to it that is not in _seen has ended."""
+        """The latest fencing token of each lock. A grant up to that token has ended unless it is in `_seen`."""
 
     @property
     def now_s(self) -> float:
-        """By the clock that leases are watched with."""
+        """Return the current time of the monotonic clock that measures leases."""
         return self._clock.monotonic_s()
 
     def observe(self, key: bytes, state: LockState) -> None:
-        """The register of this lock was read or changed, and held this state."""
+        """Record the state that this process has just read from, or written to, the lock's register."""
         before = self._seen.pop(key, {})
         self._fences.pop(key, None)
         self._fences[key] = state.fence
@@ -51,23 +59,25 @@ class LeaseTracker:
             self._seen.popitem(last=False)
 
     def observe_reported(self, key: bytes, state: LockState) -> None:
-        """Somebody else has seen this state, a while ago: what this process has seen itself is worth more."""
+        """Record a lock state that another node read earlier, unless this process has its own, more reliable,
+        observation.
+        """
         if key not in self._seen and state.fence > self._fences.get(key, -1):
             self.observe(key, state)
 
     def expired_grants(self, key: bytes) -> frozenset[GrantId]:
-        """The grants whose whole lease has passed, unrenewed, as far as was seen."""
+        """Return the ids of the lock's grants that this process has seen unrenewed for their whole lease."""
         now_s = self._clock.monotonic_s()
         seen = self._seen.get(key, {})
         return frozenset(identity for identity, (since_s, grant) in seen.items() if now_s >= _expiry_s(since_s, grant))
 
     def next_expiry_s(self, key: bytes) -> float | None:
-        """Seconds until the first of the lock's grants may be taken over; None if none is known."""
+        """Return the seconds until the first of the lock's leases expires, or None if no grant is known."""
         expiries = [_expiry_s(since_s, grant) for since_s, grant in self._seen.get(key, {}).values()]
         return max(0.0, min(expiries) - self._clock.monotonic_s()) if expiries else None
 
     def remaining_s(self, key: bytes, grant: LockGrant) -> float:
-        """How long this grant will still stand if nobody renews it; 0 if it is known to have ended."""
+        """Return the seconds until the grant's lease expires if it is not renewed, or 0 if the grant has ended."""
         full_lease_s = _expiry_s(0.0, grant)
         for (fence, renewals), (since_s, latest) in self._seen.get(key, {}).items():
             if fence == grant.fence:

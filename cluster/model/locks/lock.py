@@ -1,11 +1,11 @@
-"""The lock: mutual exclusion over a register. One step at a time; who waits, and for how long, is its caller's.
+"""Mutual exclusion on top of a linearizable register.
 
-    messages         keeper.py: the primary of the lock's key keeps a queue of those who wait
-    shared memory    kvstore/embedded: each process tries again and again
+Each method makes one attempt. Waiting for a busy lock is the caller's job: in a cluster, the lock manager on the
+primary of the lock's key keeps a queue of waiters, and with the file backend each process polls.
 
-At most one holder: a grant is made by a change of the register that applies only where there is a permit left, or to
-grants that the watch (lease_watch.py) knows to be over. Herlihy, "Wait-Free Synchronization" (1991): a register with
-such a change is as strong as any object there is.
+A lock never has too many holders, because a grant is an atomic change of the register. The change applies only if a
+permit is free, or if it replaces a grant whose lease has expired (lease_tracker.py). Herlihy, "Wait-Free
+Synchronization" (1991), shows that such a read-modify-write register can implement any shared object.
 """
 
 from __future__ import annotations
@@ -29,14 +29,15 @@ from kvstore.cluster.model.locks.state import (
 )
 
 RETRY_DELAY_S = 0.02
-"""Between two tries of a step, after one of which nobody knows what became."""
+"""The delay before a change of the register is retried after an unknown outcome."""
 ATTEMPT_S_MIN = 0.001
+"""The minimum timeout for one attempt, so that the register never receives a timeout of zero or less."""
 
 StateTransition = Callable[[LockState, int], LockState | None]
 
 
 class _ReleasedGrant:
-    """The grant that a token gives back, as the last look found it; a try in doubt may have given it back already."""
+    """Remembers which grant a release removed, even if an earlier attempt with an unknown outcome removed it."""
 
     def __init__(self, token: bytes, only: GrantId | None) -> None:
         self._token = token
@@ -49,7 +50,7 @@ class _ReleasedGrant:
         self._latest = grant if grant is not None and self._only in (None, grant.identity) else None
 
     def note_unknown_outcome(self) -> None:
-        """Nobody knows what became of the try that looked last."""
+        """Keep the grant that the latest attempt saw, because that attempt may have released it."""
         self._before = self._latest or self._before
 
     @property
@@ -58,34 +59,40 @@ class _ReleasedGrant:
 
 
 class RegisterLock:
-    """One lock, as one process sees it."""
+    """Acquires, renews and releases one lock whose state is stored in a register."""
 
     def __init__(self, key: bytes, register: Register, leases: LeaseTracker) -> None:
-        """key: what the watch knows the lock by."""
+        """Create the lock. `key` identifies the lock in the lease tracker."""
         self.key = key
         self._register = register
         self._leases = leases
         self.state: LockState | None = None
-        """As it was when it was last read or changed here; None before the first time."""
+        """The state that this object last read or wrote, or None before the first access."""
 
     async def acquire(self, request: LockRequest, timeout_s: float) -> LockGrant | None:
-        """Takes the lock if it is free, or over; None while others hold it. Raises RegisterError.
+        """Acquire the lock if it is free or its lease has expired. Return the grant, or None if others hold the lock.
 
-        After MayBeChanged the wish may be granted, now or later: acquire() again, or release().
+        Raises:
+            NotChanged: The register was unavailable.
+            MayBeChanged: The request may be granted now or later. Call acquire() again, or call release().
         """
         expired = self._leases.expired_grants(self.key)
         state = await self._apply(lambda state, now_ms: after_acquire(state, request, expired, now_ms), timeout_s)
         return state.grant_for_token(request.token)
 
     async def renew(self, token: bytes, timeout_s: float) -> LockGrant | None:
-        """Begins the token's lease anew; None if it holds nothing any more. Raises RegisterError."""
+        """Restart the lease of the holder with this token, and return its grant.
+
+        Return None if the token does not hold the lock. Raise RegisterError if the register fails.
+        """
         state = await self._apply(lambda state, _: after_renew(state, token), timeout_s)
         return state.grant_for_token(token)
 
     async def release(self, token: bytes, timeout_s: float, only: GrantId | None = None) -> LockGrant | None:
-        """Gives the token's grant back, and tells which it was; None if it held nothing any more.
+        """Release the grant that the token holds and return that grant, or None if the token does not hold the lock.
 
-        only: this very grant, not renewed since, or none. Raises RegisterError.
+        If `only` is given, release the grant only if it has exactly that id, so not if it was renewed since. Raise
+        RegisterError if the register fails.
         """
         released, _ = await self.release_to_next(token, None, timeout_s, only)
         return released
@@ -93,9 +100,10 @@ class RegisterLock:
     async def release_to_next(
         self, token: bytes, next_waiter: LockRequest | None, timeout_s: float, only: GrantId | None = None
     ) -> tuple[LockGrant | None, LockGrant | None]:
-        """Releases and grants to who is next in one change: what the token gave back, and what the heir was granted.
+        """Release the lock and grant it to the next waiter in one atomic change.
 
-        heir: None where nobody is next. only: as in release(). Raises RegisterError.
+        Return the released grant and the waiter's new grant; either can be None. Pass None as `next_waiter` if the
+        queue is empty. `only` works as in release(). Raise RegisterError if the register fails.
         """
         expired = self._leases.expired_grants(self.key)
         released = _ReleasedGrant(token, only)
@@ -113,18 +121,22 @@ class RegisterLock:
         return released.grant, None if next_waiter is None else state.grant_for_token(next_waiter.token)
 
     async def expire(self, timeout_s: float) -> LockState:
-        """Takes away the grants that are over, if there are any; the state then. Raises RegisterError."""
+        """Remove the grants whose leases have expired, and return the new state. Raise RegisterError on failure."""
         expired = self._leases.expired_grants(self.key)
         return await self._apply(lambda state, _: after_expiry(state, expired), timeout_s)
 
     async def read_state(self, timeout_s: float) -> LockState:
-        """The state now. Raises NotChanged."""
+        """Read the lock's current state from the register. Raise NotChanged if the register is unavailable."""
         return self._observe(decode(await self._register.read(timeout_s)))
 
     async def _apply(
         self, transition: StateTransition, timeout_s: float, on_unknown: Callable[[], None] | None = None
     ) -> LockState:
-        """The state after the step. Each of them may be tried again when nobody knows whether it was done: on_doubt."""
+        """Apply a state transition to the register and return the resulting state.
+
+        Every transition is safe to repeat, so an unknown outcome is retried until the timeout. `on_unknown` is called
+        before each retry.
+        """
 
         def function(value: bytes | None, now_ms: int) -> bytes | None:
             before = decode(value)

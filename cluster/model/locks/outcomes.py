@@ -1,13 +1,14 @@
-"""What the layer above is told of locks and votes. Failures are those of keys: see cluster/model/requests.py.
+"""The outcomes of lock requests. Lock requests fail in the same ways as writes (cluster/model/requests.py).
 
-LockOutcome                     changed?
-├── LockGranted                 yes: taken, or renewed
-├── LockReleased                yes
-├── LockBusy                    no: others hold it, and the wait is over
-├── LockNotHeld                    no: the token holds nothing any more
-├── Unavailable, Overloaded,
-│   NoDiskSpace                      no
-└── Unknown                     may be, now or later; a grant that nobody was told of is given back
+Outcome               Did the lock change?
+LockGranted           Yes. The lock was acquired or renewed.
+LockReleased          Yes.
+LockBusy              No. Others hold the lock, and the wait timed out.
+LockNotHeld           No. The token does not hold the lock.
+ReplicasUnavailable   No.
+NodeOverloaded        No.
+NoDiskSpace           No.
+Unknown               Possibly, now or later. A grant that no client was told about is released.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from kvstore.cluster.model.requests import NodeOverloaded, NoDiskSpace, Replicas
 
 
 class LockGranted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
-    """The token holds the lock, for ttl_ms from when it was asked for."""
+    """Reports that the token holds the lock. The lease lasts `ttl_ms` from when the request was sent."""
 
     owner: str
     fence: int
@@ -30,86 +31,86 @@ class LockGranted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11
 
 
 class LockReleased(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
-    """The token held the lock until now."""
+    """Reports that the token held the lock and has released it."""
 
     fence: int
-    """Of the grant that was given back; 0 where the node that did it could not tell."""
+    """The fencing token of the released grant, or 0 if the node that released the grant could not determine it."""
 
 
 class LockBusy(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
-    """Others hold the lock."""
+    """Reports that the lock was not acquired because other clients hold it."""
 
     owner: str
-    """One of them."""
+    """The owner name of one of the current holders."""
     retry_after_s: float
-    """When the first of their leases may be over, if nobody renews it."""
+    """The seconds until the first of the current leases expires, unless it is renewed."""
     permits: int
-    """How many may hold it, as those who hold it now have it."""
+    """The maximum number of simultaneous holders, as set by the current holders."""
 
 
 class LockNotHeld(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
-    """The token holds nothing: it never did, was released, or its lease ran out and somebody noticed."""
+    """Reports that the token does not hold the lock: it never did, it was released, or its expired lease was removed."""
 
 
 class LockQueued(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
-    """It waits in the line of the lock's primary. Between nodes only."""
+    """Reports that the request is waiting in the lock manager's queue. Clients never see this outcome."""
 
     ticket: int
-    """Its place: whoever has a lower one is before it, with this primary and with the next."""
+    """The waiter's queue ticket. Lower tickets are served first, also after another node becomes the lock manager."""
 
 
 class HolderStatus(msgspec.Struct, frozen=True, gc=False):
-    """One holder, without its token."""
+    """Describes one holder of a lock, without revealing its secret token."""
 
     owner: str
     fence: int
     ttl_ms: int
     left_s: float | None
-    """How long it stands if nobody renews it, as the node knows it that watches; None where that was not heard."""
+    """The seconds left on the lease according to the lock manager, or None if the lock manager did not report them."""
     renewals: int = 0
 
 
 class WaiterStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Somebody in the line."""
+    """Describes one client that is waiting for a lock."""
 
     owner: str
     node: str
-    """Where he is connected."""
+    """The name of the node that the client is connected to."""
     since_ms: int
-    """Unix time."""
+    """When the client started to wait, in Unix milliseconds."""
 
 
 class LockStatus(msgspec.Struct, frozen=True, gc=False):
-    """A lock as it stands."""
+    """The current holders and waiters of a lock."""
 
     name: str
     fence: int
-    """The highest that was ever granted."""
+    """The highest fencing token that the lock has ever granted."""
     permits: int
     holders: tuple[HolderStatus, ...]
-    """Empty where nobody holds it."""
+    """The current holders. The tuple is empty if the lock is free."""
     waiters: int
     waiting: tuple[WaiterStatus, ...] = ()
-    """The first of them, in their order, as far as the keeper has named them."""
+    """The first waiters in queue order. The lock manager may report fewer than `waiters`."""
 
 
 class LockList(msgspec.Struct, frozen=True, gc=False):
-    """The locks that are held, by name in byte order."""
+    """One page of the locks that are currently held, sorted by name in byte order."""
 
     locks: list[LockStatus]
     next_after: str | None
-    """What `after` takes for those that follow; None when these are all."""
+    """The `after` argument that fetches the next page, or None if this is the last page."""
 
 
 class WaiterConnection(Protocol):
-    """Whoever waits for a lock at the other end of a connection."""
+    """The connection of a client that is waiting for a lock."""
 
     @property
     def is_connected(self) -> bool:
-        """Whether the connection lives, as far as this node can tell."""
+        """Return True if the connection is still open, as far as this node can tell."""
 
     def on_disconnect(self, callback: Callable[[], None]) -> None:
-        """Calls back once when the connection ends; at once if it has."""
+        """Call `callback` once when the connection closes, or immediately if it is already closed."""
 
 
 LockFailure = ReplicasUnavailable | NodeOverloaded | NoDiskSpace | Unknown

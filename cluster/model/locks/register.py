@@ -1,10 +1,11 @@
-"""Register: the one thing that locks and votes need of the world, whatever it is made of.
+"""The register interface: one linearizable value, which is all the storage that a lock or a vote needs.
 
-Attiya, Bar-Noy, Dolev, "Sharing Memory Robustly in Message-Passing Systems" (1995): what can be done with shared
-registers can be done with messages. So the lock (lock.py) and the vote (vote.py) know this interface and nothing else.
+Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in Message-Passing Systems" (1995), show that an algorithm for
+shared registers also works over messages. So lock.py and vote.py depend only on this interface, which has two
+implementations:
 
-    message passing    replicated_register.py: a key of the cluster, at the strong level
-    shared memory      kvstore/embedded: a row of an SQLite file that several processes of a host have open
+- In a cluster, a register is a key that is read and written at the strong level (the cluster.locks package).
+- In the file backend, a register is a row of a SQLite file that several processes on one host share.
 """
 
 from __future__ import annotations
@@ -15,46 +16,46 @@ from typing import Protocol
 import msgspec
 
 RegisterFunction = Callable[[bytes | None, int], bytes | None]
-"""(value or None where there is none yet, the moment of this change in Unix milliseconds) -> the new value, or None to
-leave the register as it is. Pure: it may be called more than once, on different values, for one change."""
+"""Computes a register's new value from its current value (None if unset) and the time in Unix milliseconds. Returning
+None leaves the register unchanged. The function must be pure, because one change can call it several times with
+different values.
+"""
 
 
 class RegisterResult(msgspec.Struct, frozen=True, gc=False):
-    """How a change ended."""
+    """The result of changing a register."""
 
     value: bytes | None
-    """What the register holds from then on. It is settled: no later read finds an older one."""
+    """The register's value after the change. The value is committed, so no later read returns an older one."""
     is_new: bool
-    """Whether the function's value was put there; False where the function left the register alone."""
+    """True if the function wrote a new value, and False if it left the register unchanged."""
 
 
 class RegisterError(Exception):
-    """The root of what can go wrong.
-
-    RegisterError
-    ├── NotChanged      surely not changed, now or later
-    └── MayBeChanged    the change may have been made, or may be yet
-    """
+    """The base class for failures of a register. The subclass says whether the register may have changed."""
 
     def __init__(self, reason: object) -> None:
         super().__init__(str(reason))
         self.reason = reason
-        """What the medium says of it: for the replicated register an outcome of cluster/model/requests.py."""
+        """The underlying failure. For a register in a cluster, this is an outcome from cluster/model/requests.py."""
 
 
 class NotChanged(RegisterError):
-    """The register could not be had; the change surely was not made, and never will be. `why` says more."""
+    """The register was unavailable. The change was not applied and never will be. `reason` has the details."""
 
 
 class MayBeChanged(RegisterError):
-    """Nobody knows whether the change was made, or will be yet. `why` says more."""
+    """The outcome is unknown: the change may have been applied, or may be applied later. `reason` has the details."""
 
 
 class Register(Protocol):
-    """One linearizable cell of bytes."""
+    """One linearizable value of bytes that supports atomic read-modify-write."""
 
     async def read(self, timeout_s: float) -> bytes | None:
-        """The value, settled; None where there is none. Raises NotChanged when it can't be had in time."""
+        """Return the register's committed value, or None if it is unset. Raise NotChanged if it is unavailable."""
 
     async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
-        """Reads, applies the function and writes, as one atomic step. Raises NotChanged and MayBeChanged."""
+        """Read the value, apply `function` and write the result as one atomic step.
+
+        Raise NotChanged or MayBeChanged on failure.
+        """

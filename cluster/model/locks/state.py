@@ -1,14 +1,14 @@
-"""What a lock's register holds, and the steps that change it: pure functions of that state.
+"""The state that a lock stores in its register, and the pure functions that compute the next state.
 
-A grant is one holder's right, from when it was given until it is released, or taken over because nobody renewed it.
-Its identity is (fence, renewals): whoever has seen the same identity for a whole lease knows that the lease is over.
-
-    fence       grows with each grant, for ever: at least the previous one plus one, and at least the milliseconds of
-                the moment it was given. It stays in the register when the lock is released, and should the register
-                be lost with its disk, time has gone on. Hochstein/Kleppmann's fencing token: a store that has seen a
-                higher fence refuses what comes under a lower one, so a paused holder can't write.
-    token       a secret that proves the holder. Here is only its digest: who reads the disk can't take the lock.
-    permits     how many may hold it at once: 1 is a lock, more a semaphore (Dijkstra, 1965).
+- A *grant* is one holder's right to the lock. It lasts until it is released, or is taken over after its lease expired.
+  Its id is (fence, renewals), so a process that has seen the same id for a whole lease knows that the lease has
+  expired.
+- The *fencing token* (`fence`) increases with every grant. A store that has seen a higher token rejects writes with a
+  lower one, so a holder that was paused cannot write. The token stays in the register when the lock is released. It is
+  also at least the current time in milliseconds, so it still increases if the register is lost with its disk.
+- The *token* is a secret that identifies the holder. Only its digest is stored, so reading the disk does not let anyone
+  act as the holder.
+- *Permits* is the maximum number of simultaneous holders: 1 for a lock, more for a semaphore (Dijkstra, 1965).
 """
 
 from __future__ import annotations
@@ -24,36 +24,41 @@ from kvstore.storage.record import NonNegativeInt64
 NAME_BYTES_MAX = 256
 OWNER_BYTES_MAX = 256
 TTL_S_MIN = 1.0
+"""The shortest lease. A shorter one could expire during an ordinary pause of the holder's process."""
 TTL_S_MAX = 3_600.0
-"""A shorter lease would end in an ordinary pause of a process; a longer one keeps a dead holder's lock too long."""
+"""The longest lease. A longer one would keep the lock unavailable for too long after its holder dies."""
 WAIT_S_MAX = 600.0
 PERMITS_MAX = 100
-"""All holders stand in one register, which is written with each of their steps."""
+"""The maximum number of holders of a semaphore. All holders are stored in one register, which is rewritten on every
+acquire, renewal and release.
+"""
 TOKEN_DIGEST_BYTES = 16
 RECENT_MAX = 32
-"""Fences that a lock remembers one by one: 9 bytes each, in a register that is written with each step."""
+"""The number of recent fencing tokens that a lock stores. Each adds 9 bytes to every write of the lock's register."""
 
 _KEY_PREFIX = b"\0lock/"
-"""A key of applications has no NUL, so none of theirs is one of these, and all of these stand before theirs."""
+"""The key prefix of lock registers. Application keys cannot contain NUL, so they never collide with these keys and
+always sort after them.
+"""
 
 GrantId = tuple[int, int]
-"""(fence, renewals) of a grant."""
+"""Identifies a grant and its latest renewal, as (fencing token, number of renewals)."""
 
 
 class LockRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What somebody asks for."""
+    """A client's request to acquire a lock."""
 
     owner: str
-    """Who it is, for people."""
+    """A human-readable name for the client."""
     token: bytes
-    """The digest of the secret that will prove the holder; see token_digest()."""
+    """The digest of the secret that will identify the holder. See token_digest()."""
     ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=int(TTL_S_MAX * 1000))]
-    """The lease: how long the grant holds without a renewal."""
+    """The length of the lease: how long the grant lasts without a renewal."""
     permits: Annotated[int, msgspec.Meta(ge=1, le=PERMITS_MAX)] = 1
 
 
 class LockGrant(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One holder's right."""
+    """One holder's right to a lock, with its fencing token and lease."""
 
     owner: str
     token: bytes
@@ -63,32 +68,34 @@ class LockGrant(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def identity(self) -> GrantId:
-        """What changes with every grant and every renewal."""
+        """Return the id of the grant, which changes with every renewal."""
         return self.fence, self.renewals
 
 
 class LockState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What the register holds."""
+    """The state of a lock, as stored in its register."""
 
     fence: NonNegativeInt64 = 0
-    """The highest that was ever granted."""
+    """The highest fencing token that the lock has ever granted."""
     permits: int = 1
-    """How many may hold it, as the first of those that hold it now has asked for."""
+    """The maximum number of simultaneous holders. The client that acquires a free lock sets this number."""
     grants: tuple[LockGrant, ...] = ()
     recent: tuple[NonNegativeInt64, ...] = ()
-    """The fences granted last, the oldest first: RECENT_MAX of them, or all."""
+    """The most recently granted fencing tokens, oldest first, up to RECENT_MAX of them."""
 
     def grant_for_token(self, token: bytes) -> LockGrant | None:
-        """The grant that this token proves."""
+        """Return the grant that belongs to this token digest, or None if the token does not hold the lock."""
         return next((grant for grant in self.grants if grant.token == token), None)
 
     @property
     def is_free(self) -> bool:
-        """Whether nobody holds it."""
+        """Return True if the lock has no holder."""
         return not self.grants
 
     def may_have_granted(self, fence: int) -> bool:
-        """Whether it granted this fence; of one from before those that it remembers nobody can say that it did not."""
+        """Return True if the lock granted this fencing token, or if the token is too old to be checked against
+        `recent`.
+        """
         if len(self.recent) == RECENT_MAX and fence < self.recent[0]:
             return True
         return fence in self.recent
@@ -99,38 +106,41 @@ _decoder = msgspec.msgpack.Decoder(LockState)
 
 
 def lock_key(name: str) -> bytes:
-    """The key of the register of the lock of that name."""
+    """Return the internal key under which the named lock is stored."""
     return _KEY_PREFIX + name.encode()
 
 
 def lock_name_of(key: bytes) -> str:
-    """The name of the lock whose register has this key."""
+    """Return the name of the lock that is stored under the internal `key`."""
     return key[len(_KEY_PREFIX) :].decode()
 
 
 def token_digest(token: str) -> bytes:
-    """What is kept of a token."""
+    """Return the digest that is stored in place of a lock holder's secret token."""
     return blake2b(token.encode("utf-8", "surrogateescape"), digest_size=TOKEN_DIGEST_BYTES).digest()
 
 
 def decode(value: bytes | None) -> LockState:
-    """The state in a register's value; a free lock where there is none."""
+    """Decode a lock's state from the value of its register. An unset register is a free lock."""
     return LockState() if value is None else _decoder.decode(value)
 
 
 def encode(state: LockState) -> bytes:
-    """The register's value for this state."""
+    """Encode a lock's state as the value of its register."""
     return _encoder.encode(state)
 
 
 def after_acquire(
     state: LockState, request: LockRequest, expired: Collection[GrantId], now_ms: int
 ) -> LockState | None:
-    """The state once the wish is granted; None while others hold all there is, or hold it with other permits.
+    """Return the lock's state after granting `request`, or None if the request cannot be granted.
 
-    over: the grants whose lease is known to be over; those of them that still stand are taken away, the wish's own too.
-    A wish that was granted before, and not lost since, keeps its grant: asking twice takes no second permit. Its lease
-    begins anew, for whoever asks again counts from then, and others may have watched the grant for a while.
+    A request cannot be granted if all permits are taken, or if the holders use a different number of permits. The
+    grants in `expired` are removed first, including the requester's own.
+
+    If the token already holds an unexpired grant, it keeps that grant, so a retry does not take a second permit. The
+    lease is renewed, because the client counts it from the retry, while other processes may have been timing the grant
+    for longer.
     """
     own = state.grant_for_token(request.token)
     if own is not None and own.identity not in expired:
@@ -145,7 +155,7 @@ def after_acquire(
 
 
 def after_renew(state: LockState, token: bytes) -> LockState | None:
-    """The state once the token's grant is renewed; None if it holds nothing."""
+    """Return the lock's state after renewing the token's grant, or None if the token does not hold the lock."""
     grant = state.grant_for_token(token)
     if grant is None:
         return None
@@ -154,9 +164,10 @@ def after_renew(state: LockState, token: bytes) -> LockState | None:
 
 
 def after_release(state: LockState, token: bytes, only: GrantId | None = None) -> LockState | None:
-    """The state once the token's grant is given back; None if it holds nothing. The fence stays.
+    """Return the lock's state after releasing the token's grant, or None if the token does not hold the lock.
 
-    only: give it back if it is this very grant, not renewed since.
+    If `only` is given, release the grant only if it has exactly that id, so not if it was renewed since. The lock keeps
+    its highest fencing token.
     """
     grant = state.grant_for_token(token)
     if grant is None or only not in (None, grant.identity):
@@ -165,7 +176,7 @@ def after_release(state: LockState, token: bytes, only: GrantId | None = None) -
 
 
 def after_expiry(state: LockState, expired: Collection[GrantId]) -> LockState | None:
-    """The state without those of its grants whose lease is known to be over; None if it has none of them."""
+    """Return the lock's state without the grants in `expired`, or None if the state has none of those grants."""
     grants = tuple(grant for grant in state.grants if grant.identity not in expired)
     return _with_grants(state, grants) if len(grants) < len(state.grants) else None
 

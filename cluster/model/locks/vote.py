@@ -1,7 +1,7 @@
-"""The vote: of several proposals one wins, once and for ever, and all are told the same. Consensus over a register.
+"""One-time consensus on top of a register: the first proposal wins permanently, and every caller sees that winner.
 
-Of several candidates at most one has a majority: the register's change is accepted by a majority of replicas, any two
-majorities share one, and the function leaves a register alone that holds a winner already.
+At most one proposal can win. A change of the register needs a majority of replicas, any two majorities overlap, and a
+register that already holds a winner is never changed.
 """
 
 from __future__ import annotations
@@ -11,32 +11,32 @@ import msgspec
 from kvstore.cluster.model.locks.register import Register
 
 VALUE_BYTES_MAX = 64 * 1024
-"""Of a proposal's value as JSON: a vote decides, it does not store."""
+"""The maximum size of a proposal's value as JSON. The limit is small because votes are not meant to store data."""
 _KEY_PREFIX = b"\0vote/"
 
 
 class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a candidate proposes."""
+    """A candidate's name and the value that the candidate proposes in a vote."""
 
     candidate: str
     value: bytes
-    """JSON."""
+    """The proposed value, encoded as JSON."""
 
 
 class VoteDecision(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What was decided."""
+    """The winning proposal of a vote and the time of the decision."""
 
     winner: Proposal
     decided_ms: int
-    """When, in Unix milliseconds, by the clock of the node that carried the change through."""
+    """The time of the decision in Unix milliseconds, by the clock of the node that proposed the change."""
 
 
 class VoteOutcome(msgspec.Struct, frozen=True, gc=False):
-    """The answer to a proposal."""
+    """The result of submitting a proposal to a vote."""
 
     decision: VoteDecision
     is_new: bool
-    """Whether this very proposal decided the vote; False where it was decided before."""
+    """True if this proposal decided the vote, and False if the vote had already been decided."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -44,27 +44,30 @@ _decoder = msgspec.msgpack.Decoder(VoteDecision)
 
 
 def vote_key(name: str) -> bytes:
-    """The key of the register of the vote of that name."""
+    """Return the internal key under which the named vote is stored."""
     return _KEY_PREFIX + name.encode()
 
 
 class Vote:
-    """One vote."""
+    """Submits proposals to one vote, and reads its decision from the vote's register."""
 
     def __init__(self, register: Register) -> None:
         self._register = register
 
     async def propose(self, proposal: Proposal, timeout_s: float) -> VoteOutcome:
-        """Decides the vote, if nobody has. Raises RegisterError; proposing again after MayBeChanged does no harm."""
+        """Make `proposal` the winner unless the vote is already decided, and return the decision.
+
+        Raise RegisterError if the register fails. After MayBeChanged it is safe to propose again.
+        """
 
         def decide(value: bytes | None, now_ms: int) -> bytes | None:
             return _encoder.encode(VoteDecision(proposal, now_ms)) if value is None else None
 
         changed = await self._register.change(decide, timeout_s)
-        assert changed.value is not None, "a register that was left alone held a decision"
+        assert changed.value is not None, "the register is left unchanged only if it already holds a decision"
         return VoteOutcome(_decoder.decode(changed.value), changed.is_new)
 
     async def decision(self, timeout_s: float) -> VoteDecision | None:
-        """What was decided; None while nothing is. Raises NotChanged."""
+        """Return the vote's decision, or None if it is undecided. Raise NotChanged if the register is unavailable."""
         value = await self._register.read(timeout_s)
         return None if value is None else _decoder.decode(value)
