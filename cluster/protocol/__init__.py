@@ -1,1 +1,5 @@
-"""The protocol's pure core: no I/O, no clock, no chance. Read acceptor.py, quorum.py, proposer.py in this order."""
+"""The replication protocol (CASPaxos per key) and the messages between nodes.
+
+The code here does no I/O, reads no clock and uses no randomness, so the simulator can run it deterministically. Read
+acceptor.py, quorum.py and proposer.py in that order. messages.py lists everything that nodes send to each other.
+"""

@@ -1,48 +1,38 @@
-"""The acceptor: the one rule by which anything ever changes a replica.
+"""The Paxos acceptor: the only rule by which the state of a replica changes.
 
-Lamport, "Paxos Made Simple" (2001), section 2.2, in its own words: an acceptor can accept a proposal numbered n
-iff it has not responded to a prepare request having a number greater than n. Here, per key:
+Lamport, "Paxos Made Simple" (2001), section 2.2: an acceptor can accept a proposal numbered n if and only if it has not
+responded to a prepare request with a number greater than n. For each key:
 
-    prepare(ballot)         is granted when ballot > promised and ballot > accepted; sets promised
-    accept(ballot, record)  is granted when ballot > accepted and ballot >= promised
+    prepare(ballot)         is granted if ballot > promised and ballot > accepted, and sets promised
+    accept(ballot, record)  is granted if ballot > accepted and ballot >= promised
 
-A client's write, a read's write-back, read repair, a hint, a streamed partition: all are the same accept. There
-is no other door, because each door that copied a record past a promise has lost somebody's acknowledged write.
+Client writes, write-backs, read repair, hinted handoff and rebalancing all use the same accept. Any path that stored a
+record without checking the promise could lose an acknowledged write.
 
-Three additions to the textbook:
+This acceptor adds six rules to the textbook:
 
-1. The next ballot. An accept may ask for the promise of the proposer's next ballot, so that its next write can
-   skip prepare (CASPaxos section 2.2.1). An accept that is here already, from a relay or a duplicate, is granted
-   again, and says truthfully whether that promise was given: a replica may have promised more to another since.
-2. What is pushed out. A weak record that gives way to anything but a newer weak record is returned as `displaced`
-   and kept aside on disk: what pushed it out may itself fail, and the weak write was acknowledged.
-3. Yielding. While a promise is outstanding (promised > accepted) a strong proposer is at work on the key or has
-   just been. A weak write that says `yielding` is then refused although its ballot would do, and goes through that
-   proposer instead. To refuse is always safe; to accept would turn the strong write under way into an unknown.
-   A weak write that finds no proposer comes again without `yielding`.
+1. Next ballot. An accept can also request the promise of the proposer's next ballot, so that the next write skips the
+   prepare (CASPaxos, section 2.2.1). A duplicate or relayed accept is granted again, and the reply says whether that
+   promise still holds, because the replica may have promised a higher ballot since.
+2. Displaced writes. A weak record that is replaced by anything other than a newer weak record is returned as
+   `displaced` and stored on disk. The weak write was acknowledged, and the proposal that replaced it may still fail.
+3. Yielding. While a promise is outstanding (promised > accepted), a strong proposer is or was recently working on the
+   key. A weak write with `yielding` is then refused even if its ballot is high enough, and goes through that proposer
+   instead. Refusing is always safe, but accepting would give the strong write an unknown outcome. A weak write that
+   finds no proposer is sent again without `yielding`.
+4. GC watermark. If tombstones were purged up to a ballot (the cluster.repair.tombstone_gc package), an absent key has
+   that ballot as its promise and its version. Proposals up to that ballot are refused, and weak writes up to it count
+   as superseded. The watermark is not a record, and never wins over one.
+5. Fencing tokens only increase. They belong to the key and not to one record (storage/fences.py), so every accept
+   merges the stored tokens with the incoming ones. This includes weak writes, which carry no tokens, and duplicates,
+   which may come from a replica that knows more tokens. A promise reports the tokens with the record, so every majority
+   reports a token that one majority has stored. If the sender of an accept did not know all the tokens, the reply does
+   not confirm its next ballot, because the sender would check its next write against too few tokens.
+6. Request logs (retries.py). A record that was proposed without a prepare inherits the request ids of the record that
+   it replaces, without their results. So every majority remembers a request that one majority accepted. As in rule 5,
+   the next ballot is not confirmed to a sender that did not know all the request ids.
 
-And one about keys that are not here:
-
-4. The floor. Where a key was deleted for good up to a ballot (cluster/repair/tombstone_gc/) its absence has that ballot
-as
-   promise and as origin: what is as old is refused, and a weak write that is as old is superseded. A floor is no
-   record: it never wins over one.
-
-And one about fences (storage/fences.py), which are the key's and not the record's:
-
-5. They only grow. Whatever is accepted here bears what was held before, joined with what came; also a weak write, which
-   knows of none, and also the ballot that is here already, which may come back from a replica that was told more.
-   A promise tells them with the record. So a fence that a majority took is told by every majority, whatever was
-   written since, and by whom. An accept that knew of fewer is not told that its next ballot is promised: its
-   proposer would hold the next write against those alone.
-
-And one about request logs (retries.py):
-
-6. A record that was proposed without a prepare inherits the requests of the record that it replaces, as unknown. So
-   every majority remembers a request that a majority accepted. As with fences, an accept that knew of fewer is not
-   told that its next ballot is promised.
-
-Rules of this file: no I/O, no clock, no chance, and nothing is changed: states go in, states come out.
+The functions here are pure: they take a state and return a new one.
 """
 
 from __future__ import annotations
@@ -55,13 +45,13 @@ from kvstore.storage.record import Record, ReplicaState
 
 
 class AcceptorDecision(msgspec.Struct, frozen=True, gc=False):
-    """What the acceptor decided: the reply may be sent once `state` (and `displaced`) are on disk."""
+    """The acceptor's new state and reply. The reply may be sent only after `state` and `displaced` are on disk."""
 
     state: ReplicaState
-    """Identical (`is`) to the state that went in when nothing changed."""
+    """The new state of the key. If nothing changed, this is the same object that was passed in."""
     reply: PeerReply
     displaced: Record | None = None
-    """A weak record that was pushed out and must be kept aside."""
+    """A weak write that the accepted record replaced. The caller must store it, so that it can be re-proposed."""
 
 
 PROMISED_NEXT = Accepted(True)
@@ -69,22 +59,25 @@ NOT_PROMISED_NEXT = Accepted(False)
 
 
 class Acceptor:
-    """Decides; remembers nothing. Small methods, so that a test can break one rule at a time."""
+    """Decides how a replica responds to a prepare or an accept. The acceptor itself has no state.
+
+    Each rule is a small method, so that a test can break one rule at a time.
+    """
 
     def prepare(self, state: ReplicaState, message: Prepare) -> AcceptorDecision:
-        """Grants the promise when the ballot is above everything promised and accepted."""
+        """Promise the ballot if it is higher than every ballot that the replica has promised or accepted for the key."""
         if message.ballot > state.promised and message.ballot > state.ballot:
             promised = ReplicaState(message.ballot, state.record, state.watermark)
             return AcceptorDecision(promised, Promised(state.record, state.watermark))
         return AcceptorDecision(state, self.refusal(state))
 
     def accept(self, state: ReplicaState, message: Accept) -> AcceptorDecision:
-        """Grants the record when it is newer than what is here and no promise stands in its way."""
+        """Accept the record if its ballot is above the stored record's ballot and not below the promised ballot."""
         record = message.record
         held = state.record
         if not self.is_well_formed(record):
             return AcceptorDecision(
-                state, Unhealthy("a record has no ballot, or one below its origin; the sender is at fault")
+                state, Unhealthy("invalid record from a peer: its version is missing or above its ballot")
             )
         if held is not None and record.ballot == held.ballot:
             return self.accept_again(state, message)
@@ -94,9 +87,10 @@ class Acceptor:
         displaced = held if self.displaces(held, record) else None
         if held is not None and (held.fences is not None or held.requests is not None):
             record = self.with_requests_of(self.with_fences_of(record, held), held)
-            displaced = displaced and displaced.without_fences()  # they stay here
+            displaced = displaced and displaced.without_fences()  # The fencing tokens stay with the key.
         if record.requests is not None and not message.next_ballot:
-            # A tombstone is purged when the floor passes its promise, which must not happen before it passes these ids.
+            # A tombstone is purged when the GC watermark passes its promise. Raise the promise, so that the purge waits
+            # until the watermark has also passed the request ids in the log.
             newest_ms = max((entry.id.created_ms for entry in record.requests.entries), default=0)
             if (record.value is None or record.expires_at_ms) and newest_ms > unix_ms_of(promised):
                 promised = ballot_of(newest_ms, 0, 0)
@@ -105,11 +99,13 @@ class Acceptor:
         return AcceptorDecision(ReplicaState(promised, record), reply, displaced)
 
     def accept_again(self, state: ReplicaState, message: Accept) -> AcceptorDecision:
-        """The record is here already; the promise that rides along still counts, and so do its fences."""
+        """Grant an accept whose ballot the replica already holds, and apply its next ballot, fencing tokens and request
+        log.
+        """
         assert state.record is not None, "a ballot that is here bears a record"
         if state.version != message.record.version:
             return AcceptorDecision(
-                state, Unhealthy("one ballot came with two different writes; the sender is at fault")
+                state, Unhealthy("invalid record from a peer: two different writes have the same ballot")
             )
         promised = max(state.promised, message.next_ballot)
         record = self.with_requests_of(self.with_fences_of(state.record, message.record), message.record)
@@ -120,10 +116,11 @@ class Acceptor:
         )
 
     def restore(self, state: ReplicaState, record: Record | None, promised: int) -> AcceptorDecision:
-        """What a round settled that left this replica out takes the place of what it forgot.
+        """Install a record that recovery committed on the other replicas, in place of the state that this replica lost.
 
-        Not a door past the rule: until this is on disk the replica takes part in nothing for the key, and what it may
-        have promised before lies below `promised`. A record of its own under a higher ballot is true, and stays.
+        This does not bypass the acceptor's rule. The replica takes no part in the key's protocol until the result is on
+        disk, and `promised` is above every promise that the replica may have lost. If the replica holds a record with a
+        higher ballot, that record is valid and is kept.
         """
         held = state.record
         if record is None or (held is not None and held.ballot >= record.ballot):
@@ -144,7 +141,7 @@ class Acceptor:
         )
 
     def refuse_below_barrier(self, state: ReplicaState, message: Accept, barrier: int) -> AcceptorDecision | None:
-        """The refusal of what is new and at or below a seal (cluster/replica/barriers.py); None for all else."""
+        """Refuse a new record whose ballot is at or below a committed GC barrier. Return None for any other accept."""
         if message.record.ballot > barrier or message.record.ballot == state.ballot:
             return None
         return AcceptorDecision(
@@ -152,7 +149,7 @@ class Acceptor:
         )
 
     def may_accept(self, state: ReplicaState, message: Accept) -> bool:
-        """The rule, and the courtesy of a weak write to a strong proposer."""
+        """Return True if the Paxos rule allows the accept, and the accept does not have to yield to a strong proposer."""
         ballot = message.record.ballot
         accepted = state.record.ballot if state.record is not None else NONE
         if message.yielding and state.promised > accepted:
@@ -160,33 +157,35 @@ class Acceptor:
         return ballot > accepted and ballot >= state.promised
 
     def is_well_formed(self, record: Record) -> bool:
-        """Whether the record can have come from a proposer that keeps the rules (proposer.py)."""
+        """Return True if the record has a version that is not above its ballot, as every correct proposer ensures."""
         return NONE < record.version <= record.ballot
 
     def with_fences_of(self, record: Record, other: Record) -> Record:
-        """The record with the other's fences joined to its own; itself (`is`) where they add nothing."""
+        """Return `record` with the fencing tokens of `other` merged in, or the same object if they add nothing."""
         return record.with_fences(other.fences)
 
     def with_requests_of(self, record: Record, earlier: Record) -> Record:
-        """Return the record with the logged requests that its proposer could not know (rule 6)."""
+        """Return `record` with the request ids from the log of `earlier` that its proposer could not know (rule 6)."""
         return record.with_inherited_requests(earlier)
 
     def sender_knew_fences_and_requests(self, message: Accept, record: Record) -> bool:
-        """Return True if the sender knew all fences and all logged requests of the record that is here now."""
+        """Return True if the accept contained all the fencing tokens and logged requests of the stored `record`."""
         if record.requests is not message.record.requests and record.requests != message.record.requests:
             return False
         return record.fences is None or self.with_fences_of(message.record, record) is message.record
 
     def displaces(self, held: Record | None, record: Record) -> bool:
-        """Whether accepting `record` pushes out a weak write that nothing newer and weak replaces."""
+        """Return True if `held` is a weak write and `record`, which replaces it, is not a newer weak write."""
         return held is not None and held.weak and (not record.weak or held.version > record.version)
 
     def refusal(self, state: ReplicaState) -> Refused:
-        """What the proposer must be above, and whether a weak write is superseded here."""
+        """Build the Refused reply, which reports the ballot to exceed and lets a weak write see whether it is
+        superseded.
+        """
         weak = state.record.weak if state.record is not None else state.watermark > NONE
         return Refused(state.promised, state.ballot, state.version, weak)
 
 
 def newest(records: list[Record | None]) -> Record | None:
-    """The record with the highest ballot; None where nobody has one."""
+    """Return the record with the highest ballot, or None if there is no record."""
     return max(records, key=lambda record: record.ballot if record is not None else NONE, default=None)

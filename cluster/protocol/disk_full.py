@@ -1,8 +1,8 @@
-"""What a node still takes whose disk is full: what gives room back, and what needs next to none. Pure.
+"""Decides which writes a node still accepts when its disk is full.
 
-A deletion is the way out, so it must go through. So must all that keeps a lock, gives it back or passes it on: else a
-full disk would leave every critical section to a second holder, and who cleans up may need a lock for that. Registers
-of locks and votes are small, and written over.
+Deletes must succeed, because they are how an operator frees space. Lock operations must succeed too. Otherwise a full
+disk would let leases expire under their holders, and a cleanup job may itself need a lock. The internal keys of locks
+and votes are small and are overwritten in place, so they need almost no space.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from kvstore.cluster.protocol.messages import Change
 from kvstore.storage.record import Record, is_intent
 
 REGISTER_BYTES_MAX = 4_096
-"""A larger one is written over by one that is no larger."""
+"""On a full disk, an internal key may grow up to this size. A larger one may be overwritten, but may not grow."""
 
 
 def needs_disk_space(key: bytes, record: Record, held: Record | None) -> bool:
-    """Whether a replica that holds this of the key needs room to take the record."""
+    """Return True if a replica needs free disk space to replace its record `held` with `record`."""
     if record.value is None or is_intent(held) or (held is not None and held.version == record.version):
         return False
     before = len(held.value) if held is not None and held.value is not None else 0
@@ -27,7 +27,7 @@ def needs_disk_space(key: bytes, record: Record, held: Record | None) -> bool:
 
 
 def change_needs_disk_space(key: bytes, change: Change | Compute) -> bool:
-    """Whether replicas with a full disk will refuse what it makes of the key."""
+    """Return True if a replica with a full disk would refuse the record that this change produces."""
     if key.startswith(REGISTER_PREFIX):
         return False
     if isinstance(change, Merge):

@@ -1,7 +1,8 @@
-"""Spreading: more copies of a settled record than the majority that settled it.
+"""Copies a committed record to more replicas than the majority that committed it.
 
-A request with `w` above a majority waits for them, but its key does not: the write is decided, and the next one may
-begin. A replica that holds something newer counts, for that was chosen after this record and replaced it.
+A request with `w` above a majority waits for the extra copies, but the key's next write does not, because the record is
+already committed. A replica that holds a newer record counts as a copy, since that record was chosen later and replaced
+this one.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from kvstore.storage.record import Record
 
 
 class ExtraReplication:
-    """Brings one settled record to `needed` replicas. `slots` may be looked at from outside at any moment."""
+    """Copies one committed record until `needed` replicas have it. The caller may read `node_ids` at any time."""
 
     def __init__(self, key: bytes, record: Record, *, needed: int, majority: int, votes: VoteCounter = len) -> None:
         self.key = key
@@ -26,10 +27,10 @@ class ExtraReplication:
         self.majority = majority
         self._votes = votes
         self.node_ids: tuple[int, ...] = ()
-        """The replicas known to hold the record or a later one."""
+        """The replicas that are known to hold the record or a later one."""
 
     def run(self) -> Generator[Step, Replies, tuple[int, ...]]:
-        """Ends when enough have it; until then it tries for ever."""
+        """Send the record until enough replicas have it, and return their ids. The caller must enforce the timeout."""
         attempt = 0
         while True:
             accept = Accept(self.key, self.record, NONE, yielding=self.record.weak)
@@ -37,11 +38,12 @@ class ExtraReplication:
             self.node_ids = tuple(node_id for node_id, reply in replies if self.has_record(reply))
             if self._votes(self.node_ids) >= self.needed:
                 return self.node_ids
-            if attempt:  # not late, then, but kept away by a promise: a round of its own brings it past that
+            if attempt:
+                # A second failure suggests that a promise blocks the replica. A new Paxos round overrides the promise.
                 yield Propose(FORCED_READ_BACK, self.majority)
             attempt += 1
             yield Backoff(attempt)
 
     def has_record(self, reply: PeerResult) -> bool:
-        """Whether the replica has the record on disk, or one accepted after it."""
+        """Return True if the reply shows that the replica has the record on disk, or a record with a higher ballot."""
         return type(reply) is Accepted or (type(reply) is Refused and reply.ballot > self.record.ballot)

@@ -1,4 +1,7 @@
-"""The heartbeat and its reply."""
+"""The heartbeat that nodes exchange periodically, and its reply.
+
+Heartbeats detect failed peers, clock skew, and nodes that have lost their stored state.
+"""
 
 from __future__ import annotations
 
@@ -11,54 +14,56 @@ from kvstore.storage.ballot import NONE, Ballot
 
 
 class RememberedState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What one member remembers of another: enough to notice that it has lost its memory."""
+    """What one member remembers about another member, which lets that member detect that it has lost stored state."""
 
     incarnation: str
-    """Of the folder that it last worked on as a full member."""
+    """The id of the data directory that the member last used as a full member."""
     commit_sequence: int
-    """The highest that was heard from it before the run of its process that asks."""
+    """The highest commit sequence number that the member reported before its current process started."""
     is_superseded: bool = False
-    """Another run of its process came after the one that asks: two work on copies of one folder."""
+    """True if another process has started as this member since, so two processes use copies of one data directory."""
     was_recovering: bool = False
-    """Another run of its process had lost its memory, and was heard last while it learned it anew."""
+    """True if another process of this member was recovering from state loss when it was last heard from."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=29):
-    """The reply to a heartbeat."""
+    """The reply to a heartbeat, with the replying node's health and what it remembers about the sender."""
 
     wall_ms: int
     commit_sequence: int
     health_flags: int = 0
-    """What this node can do just now: the bits of membership/fitness.py."""
+    """The replying node's current health problems, as HealthFlag bits (membership/health.py)."""
     remembered: RememberedState | None = None
-    """What this node remembers of the one that beats; None when it never heard of it."""
+    """What the replying node remembers about the heartbeat's sender, or None if it has never heard from the sender."""
     ballot: Ballot = NONE
-    """No ballot that this node gave out or was told of so far is above this one."""
+    """An upper bound for all ballots that the replying node has generated or seen."""
     is_history_durable: bool = True
-    """Whether this node has on its disk whose folder the one that beats works on, or worked on before. Until then it
-    may forget that it was asked, and its word that it remembers nothing is no answer yet."""
+    """True if the replying node has stored on disk which data directory the sender uses or used. Until then the node
+    could forget this heartbeat, so its claim to remember nothing about the sender does not count.
+    """
     history_quality: int = 0
-    """How well this node remembers it: Recall, of repair/amnesia/verification.py."""
+    """How reliable the replying node's memory of the sender is. The values are defined in recovery/startup_check.py."""
     protocol: int = STATIC_MEMBERSHIP_PROTOCOL
-    """The highest that this node speaks."""
+    """The highest protocol version that the replying node supports."""
     restore_state: int = 0
-    """See snapshots/restore_status.py. Older nodes ignore it."""
+    """What the replying node knows about a restore from a backup (snapshots/restore_status.py). Older nodes ignore it.
+    """
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """I am here."""
+    """Tells a peer that the sender is alive, and reports the sender's time, health and identity."""
 
     reply_type: ClassVar[type] = HeartbeatReply
     wall_ms: int
     commit_sequence: int
     health_flags: int = 0
-    """As in Alive."""
+    """The sender's current health problems, as HealthFlag bits (membership/health.py)."""
     node_id: int = -1
-    """Of the node that beats."""
+    """The id of the sender."""
     incarnation: str = ""
-    """Of the folder that it works on."""
+    """The id of the sender's data directory."""
     boot_id: int = 0
-    """Drawn anew at each start: tells one run of its process from another (membership/peer_memory.py)."""
+    """A random number that the sender picks at each start, so that peers can detect a restart."""
     protocol: int = STATIC_MEMBERSHIP_PROTOCOL
     restore_state: int = 0
-    """As in Alive."""
+    """What the sender knows about a restore from a backup (snapshots/restore_status.py)."""

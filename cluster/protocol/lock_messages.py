@@ -1,10 +1,10 @@
-"""What nodes say to one another about locks. Part of messages.py.
+"""The messages between nodes for locks.
 
-Two nodes have a part in each wait (cluster/locks/): the desk, on the node that the client is connected to, and the
-keeper, on the primary of the lock's key.
+Two nodes take part when a client waits for a lock (the cluster.locks package). The *lock proxy* runs on the node that
+the client is connected to. The *lock manager* runs on the primary of the lock's key.
 
-    desk to keeper      LockAcquire, LockStep, RegisterWaiters, LockWithdraw, InspectLocks
-    keeper to desk      LockConfirm, LockOffer, CollectWaiters
+    proxy to manager    LockAcquire, LockStep, RegisterWaiters, LockWithdraw, InspectLocks
+    manager to proxy    LockConfirm, LockOffer, CollectWaiters
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ LockStepOutcome = (
 
 
 class WaiterEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Somebody who waits."""
+    """Describes a client that waits for a lock, as exchanged between the lock proxy and the lock manager."""
 
     key: LockKey
     node_id: int
-    """Of the node that the client is connected to."""
+    """The id of the node that the client is connected to."""
     number: int
-    """By which that node knows it."""
+    """The id of the waiter on the node that the client is connected to."""
     ticket: int
-    """Its place in the line; 0 where no keeper has given it one yet."""
+    """The waiter's queue ticket, or 0 if no lock manager has assigned one yet. Lower tickets are served first."""
     request: LockRequest
 
     @property
     def sort_key(self) -> tuple[int, int, int]:
-        """What the line is sorted by."""
+        """Return the key by which the lock's queue of waiters is sorted."""
         return self.ticket, self.node_id, self.number
 
 
@@ -52,55 +52,60 @@ class WaiterEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class LockStepReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
-    """What became of a step."""
+    """The lock manager's reply to an acquire, a renewal or a release."""
 
     outcome: LockStepOutcome
 
 
 class LockQueueReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
-    """Those who wait stand in the line, at these places."""
+    """The lock manager's confirmation that it has updated its queue of waiters."""
 
     tickets: list[tuple[int, int]]
-    """(number, stamp)"""
+    """The queue ticket of each registered waiter, as (waiter number, ticket) pairs."""
 
 
 class LockWaiterReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=43):
-    """Whether the client still waits, or was told."""
+    """The lock proxy's reply about one waiter."""
 
     yes: bool | None
-    """None: nobody can say whether it was told, for an earlier run of this node knew it, or it was long ago."""
+    """For LockConfirm, whether the client is still waiting. For LockOffer, whether the client received the grant. None
+    means that the proxy cannot tell, because its node has restarted or the wait ended long ago.
+    """
 
 
 class CollectWaitersReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=44):
-    """All who wait here for the locks of a partition."""
+    """The reply to CollectWaiters: all clients on the replying node that wait for locks in the partition."""
 
     waiting: list[WaiterEntry]
 
 
 class InspectLocksReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=45):
-    """In the order in which they were asked for: how many wait, and how long each grant still stands."""
+    """The reply to InspectLocks: the waiters and the remaining leases of each lock, in the order of the request."""
 
     queues: list[tuple[int, list[tuple[int, float]]]]
-    """(waiters, [(fence, seconds left)])"""
+    """For each lock, the number of waiters and a (fencing token, seconds left on the lease) pair for each grant."""
     first_waiters: list[list[WaiterStatus]] = []
-    """Who stands first in each line; older nodes don't say."""
+    """For each lock, the waiters at the front of its queue. Older nodes send an empty list."""
 
 
 # -- requests --------------------------------------------------------------------------------------------------
 
 
 class LockAcquire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
-    """Grant the wish; if others hold the lock, put it in the line if it waits, and say so at once."""
+    """Asks the lock manager to grant a lock.
+
+    If the lock is busy and `waits` is set, the manager queues the request and replies immediately with LockQueued.
+    """
 
     reply_type: ClassVar[type] = LockStepReply
     waiting: WaiterEntry
     waits: bool
     budget_ms: int
-    """Milliseconds left when it was sent, for the attempt, not for the wait."""
+    """The time that was left for this attempt when the request was sent. It does not limit the wait in the queue."""
 
 
 class LockStep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
-    """Renew what this token holds, or give it back."""
+    """Asks the lock manager to renew or release the grant that belongs to a token."""
 
     reply_type: ClassVar[type] = LockStepReply
     key: LockKey
@@ -110,14 +115,14 @@ class LockStep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
 
 
 class RegisterWaiters(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=43):
-    """These wait here for locks that you keep."""
+    """Tells the lock manager which clients on the sending node are waiting for its locks."""
 
     reply_type: ClassVar[type] = LockQueueReply
     waiting: list[WaiterEntry]
 
 
 class LockWithdraw(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=44):
-    """This one waits no longer."""
+    """Tells the lock manager that a client has stopped waiting for a lock."""
 
     reply_type: ClassVar[type] = LockQueueReply
     key: LockKey
@@ -126,21 +131,24 @@ class LockWithdraw(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4
 
 
 class InspectLocks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=45):
-    """How long are the lines, and the leases? With the value of each lock's register, as it was just read."""
+    """Asks the lock manager for the queue length and the remaining leases of some locks.
+
+    Each lock's key comes with the value that the sender has just read from the lock's register.
+    """
 
     reply_type: ClassVar[type] = InspectLocksReply
     locks: list[tuple[LockKey, bytes]]
 
 
 class LockConfirm(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=46):
-    """Does it still wait? Its turn may have come."""
+    """Asks the lock proxy whether a client is still waiting, before the lock is granted to that client."""
 
     reply_type: ClassVar[type] = LockWaiterReply
     number: int
 
 
 class LockOffer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=47):
-    """Its wish is granted: tell its client."""
+    """Tells the lock proxy that a waiter has been granted the lock, so that the proxy can respond to the client."""
 
     reply_type: ClassVar[type] = LockWaiterReply
     number: int
@@ -148,7 +156,9 @@ class LockOffer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=47):
 
 
 class CollectWaiters(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=48):
-    """I keep the locks of this partition from now on: who waits for them with you?"""
+    """Asks a node for its clients that wait for locks in a partition. A new lock manager sends this to rebuild its
+    queues.
+    """
 
     reply_type: ClassVar[type] = CollectWaitersReply
     partition: int

@@ -1,7 +1,11 @@
-"""What nodes say to one another. Each request names the reply that grants it.
+"""The messages between nodes for reads and writes, and the unions of all request and reply types.
 
-Encoded as msgpack arrays (msgspec), many to a frame (cluster/link/frames.py). The epoch of the topology that
-the sender acts under stands once in each frame and holds for every message in it but an UnderEpoch.
+The `reply_type` of a request is the reply that means success. The messages of other features are in the *_messages.py
+modules.
+
+Messages are encoded as msgpack arrays, so tags and field order must not change. One frame carries many messages
+(cluster/link/frames.py). The frame states the sender's topology epoch once, and that epoch applies to every message in
+the frame except an UnderEpoch.
 """
 
 from __future__ import annotations
@@ -30,63 +34,69 @@ from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
 
 UNKNOWN_BALLOT = -1
-"""In place of a ballot: it is not known."""
+"""Takes the place of a ballot that the replica could not determine."""
 
 # -- replies ---------------------------------------------------------------------------------------------------
 
 
 class RecordReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
-    """A replica's record (without the value where only its ballots were asked for); None if it has none."""
+    """The reply to ReadRecord: the replica's record of the key, or None if the replica has no record."""
 
     record: Record | None
     digest: bool
-    """The value was left out."""
+    """True if the value was left out of the record."""
 
 
 class DigestReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=30):
-    """Under which ballots the keys' records are on this replica's disk, in the order asked."""
+    """The reply to DigestRead: the ballot of each key's record on the replica's disk, in the order of the request."""
 
     ballots: list[int]
-    """NONE for no record; UNSEEN where it could not be said at once: ask for that key alone."""
+    """One ballot per key: NONE if there is no record, or UNKNOWN_BALLOT if the replica could not reply without waiting.
+    The sender then reads that key separately.
+    """
     entries: tuple[ScanEntry, ...] = ()
-    """The response to `wants_sizes`: the records of the keys, without their values."""
+    """The records of the keys with the sizes of their values, but without the values. Set only for `wants_sizes`."""
 
 
 class Promised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
-    """The ballot is promised; this is the record accepted so far."""
+    """The reply to a successful Prepare, with the record that the replica has accepted so far."""
 
     record: Record | None
     watermark: Ballot = NONE
-    """Where there is no record: nothing as old as this may come back."""
+    """The GC watermark, if the replica has no record. No write up to this ballot may be committed again."""
 
 
 class Accepted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
-    """The record is on this replica's disk. Says whether the next ballot was promised with it."""
+    """The reply to a successful Accept: the record is on the replica's disk."""
 
     promised_next: bool
+    """True if the replica also promised the proposer's next ballot."""
 
 
 class AcceptedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=39):
-    """What became of an AcceptMany: all of its records are on this replica's disk, but for those left out."""
+    """The reply to AcceptMany: all the records are on the replica's disk, except those listed in `skipped`."""
 
     skipped: list[int]
-    """Places of the accepts that this replica did not grant at once. Nothing is said of why: ask again, one by one."""
+    """The indexes of the accepts that the replica did not grant immediately. The sender must repeat each one
+    separately.
+    """
     unpromised: list[int]
-    """Places of those that it granted without the promise of the next ballot."""
+    """The indexes of the accepts that the replica granted without promising the next ballot."""
 
 
 class PromisedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
-    """What became of a PrepareMany: all of its ballots are promised, but for those left out."""
+    """The reply to PrepareMany: the replica has promised all the ballots, except those listed in `skipped`."""
 
     skipped: list[int]
-    """Places of the keys that this replica did not promise, or of which it holds what bears fences. Nothing is said of
-    why: ask again, one by one."""
+    """The indexes of the prepares that the replica did not grant, or whose keys have fencing tokens. The sender must
+    repeat each one separately.
+    """
     summaries: list[RecordSummary] | None = None
-    """The response to `wants_summaries`, one for each prepare. Older nodes send None."""
+    """One record summary per prepare, if the request had `wants_summaries`. Older nodes send None."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
-    """A prepare or accept was below what the replica has promised or accepted."""
+    """The reply to a prepare or an accept that conflicts with what the replica has already promised or accepted."""
 
     promised: Ballot
     ballot: Ballot
@@ -95,34 +105,36 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
 
     @property
     def highest(self) -> int:
-        """The ballot that the next attempt has to be above."""
+        """Return the ballot that the proposer's next attempt must exceed."""
         return max(self.promised, self.ballot)
 
 
 class Unhealthy(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
-    """The replica can't take part for this key now, and says why; it changed nothing."""
+    """The reply of a replica that cannot serve the request now, with the reason. The replica changed nothing."""
 
     reason: str
 
 
 class WrongEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25):
-    """The message came under another epoch; here is the newer topology. Nothing was changed."""
+    """The reply to a request that was sent under a different epoch, with the replying node's topology. Nothing was
+    changed.
+    """
 
     epoch: int
     topology: bytes
 
 
 class NoReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=26):
-    """No reply will come. Made on the asking side, never sent.
-
-    sent tells whether the request may have reached the other node; if not, it surely had no effect.
+    """Tells the sender of a request that no reply will arrive. The local transport creates this result; it is never
+    sent.
     """
 
     sent: bool
+    """True if the request may have reached the peer. If False, the request certainly had no effect."""
 
 
 class ReadBackResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
-    """What a Settle, or a Merge that found something newer, left on a majority."""
+    """The key's committed record after a ReadBack, or after a Merge whose weak write was already superseded."""
 
     record: Record | None
     replicas: tuple[str, ...]
@@ -142,27 +154,27 @@ ChangeOutcome = (
 
 
 class TxnRunningReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
-    """Whether the attempt is."""
+    """The reply to IsTxnRunning: says whether the transaction attempt is still running."""
 
     is_running: bool
 
 
 class ForwardReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=27):
-    """How a change ended that was handed to the primary."""
+    """The reply to Forward: the outcome of the change that was forwarded to the primary."""
 
     outcome: ChangeOutcome
 
 
 class ForwardManyReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
-    """How some of the puts of a ForwardMany ended, by their places in it."""
+    """A reply to ForwardMany: the outcomes of some of the puts, each with its index in the request."""
 
     outcomes: list[tuple[int, ChangeOutcome]]
     is_last: bool
-    """All have ended: no more of these follow."""
+    """True if all the puts have finished, so that no further reply follows."""
 
 
 class ScanReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=28):
-    """A replica's keys in byte order; `complete` is False when it has more behind the last."""
+    """The reply to Scan: a page of the replica's keys in byte order. `complete` is False if more keys follow."""
 
     entries: list[ScanEntry]
     complete: bool
@@ -172,7 +184,7 @@ class ScanReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=28):
 
 
 class ReadRecord(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Tell your record of this key, with its value or only its ballots."""
+    """Asks a replica for its record of a key. If `value` is False, the replica leaves the value out."""
 
     reply_type: ClassVar[type] = RecordReply
     key: Key
@@ -180,7 +192,7 @@ class ReadRecord(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class DigestRead(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
-    """Tell the ballots of your records of these keys, as far as that takes no waiting."""
+    """Asks a replica for the ballots of several keys' records, as far as the replica can reply without waiting."""
 
     reply_type: ClassVar[type] = DigestReply
     keys: list[Key]
@@ -189,7 +201,7 @@ class DigestRead(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Promise to accept nothing below this ballot."""
+    """Asks a replica to promise that it will accept no lower ballot for the key (phase 1 of Paxos)."""
 
     reply_type: ClassVar[type] = Promised
     key: Key
@@ -197,7 +209,7 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 class PrepareMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
-    """Prepares of different keys. Each is decided on its own, and the reply contains no values."""
+    """Carries prepares for several keys. The replica decides each one separately, and its reply contains no values."""
 
     reply_type: ClassVar[type] = PromisedMany
     prepares: list[Prepare]
@@ -206,39 +218,43 @@ class PrepareMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9)
 
 
 class Accept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """Take this record, and promise next_ballot with it if that is not NONE."""
+    """Asks a replica to store a record (phase 2 of Paxos), and to promise `next_ballot` unless that is NONE."""
 
     reply_type: ClassVar[type] = Accepted
     key: Key
     record: Record
     next_ballot: Ballot
     yielding: bool = False
-    """A weak write that steps back where a strong proposer is at work: see acceptor.py."""
+    """True for a weak write that the replica should refuse while a strong write is in progress (rule 3 in acceptor.py).
+    """
 
 
 class AcceptMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """Accepts of different keys, each to be decided for itself."""
+    """Carries accepts for several keys. The replica decides each one separately."""
 
     reply_type: ClassVar[type] = AcceptedMany
     accepts: list[Accept]
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
-    """Be the proposer of this change. Dropped when it arrives with its time used up."""
+    """Asks the key's primary to propose a change. The primary drops the request if it arrives after its deadline."""
 
     reply_type: ClassVar[type] = ForwardReply
     key: Key
     change: Change
     needed: int
     budget_ms: int
-    """Milliseconds left when it was sent."""
+    """The time that was left until the deadline when the request was sent."""
     hops: int = 0
-    """How often former primaries have passed it on. Older nodes skip it."""
+    """How many former primaries have forwarded the request onwards. Older nodes ignore the field."""
 
 
 class ForwardMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
-    """Be the proposer of these puts: those of one batch that have this primary. Each is a change for itself, and told
-    of as soon as it has ended: so this is the one request with several replies (has_more)."""
+    """Asks a primary to propose the puts of one batch that belong to that primary.
+
+    Each put is an independent change, and its outcome is reported as soon as it is known. So this is the only request
+    that can have several replies (see has_more).
+    """
 
     reply_type: ClassVar[type] = ForwardManyReply
     puts: list[tuple[Key, PutChange]]
@@ -247,7 +263,7 @@ class ForwardMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8)
 
 
 class Scan(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
-    """Tell your keys from here on, tombstones included."""
+    """Asks a replica for a page of its keys that have `prefix` and sort after `after`, including tombstones."""
 
     reply_type: ClassVar[type] = ScanReply
     prefix: bytes
@@ -257,14 +273,14 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
 
 
 class IsTxnRunning(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
-    """Is your attempt of a transaction with this number still under way?"""
+    """Asks the coordinator of a transaction whether the attempt with this id is still running."""
 
     reply_type: ClassVar[type] = TxnRunningReply
     number: int
 
 
 class UnderEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
-    """A request of a conversation that runs under this epoch, whichever its node has entered since."""
+    """Wraps a request from a protocol run that started under `epoch`, when the sender has since entered a newer epoch."""
 
     reply_type: ClassVar[type] = object
     epoch: int
@@ -272,7 +288,7 @@ class UnderEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50)
 
 
 class TopologyRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=51):
-    """A request to the register of the topology (cluster/rebalancing/topology_register.py); its key is the epoch."""
+    """Wraps a Paxos request for the register in which the members choose the next topology. The key is the epoch."""
 
     reply_type: ClassVar[type] = object
     request: ReadRecord | Prepare | Accept
@@ -326,26 +342,32 @@ PeerReply = (
     | RebalancingReply
 )
 PeerResult = PeerReply | NoReply
-"""What the asking side gets: a reply, or the news that none will come."""
+"""The result of sending a request to a peer: a reply, or NoReply if none will arrive."""
 ReplicaRequest = ReadRecord | Prepare | Accept
 Respond = Callable[[int, PeerReply], None]
-"""Called with the token that a request came with and the reply: once, unless that says that it has more."""
+"""A callback that receives a request's token and its reply. It is called once per request, unless has_more() is true
+for the reply.
+"""
 
 
 def has_more(reply: PeerReply) -> bool:
-    """Whether others follow to the same request."""
+    """Return True if further replies to the same request will follow this reply."""
     return type(reply) is ForwardManyReply and not reply.is_last
 
 
 def allows_previous_epoch(request: PeerRequest) -> bool:
-    """Whether it is granted to a node that is one epoch behind: not where its answer is taken to be of that epoch."""
+    """Return True if the request may be served for a sender that is one epoch behind.
+
+    Requests whose reply is only valid for the sender's own epoch may not.
+    """
     return not isinstance(request, Heartbeat | RaisePromise | Inventory | TopologyRequest | RebalancingRequest)
 
 
 def is_safe_with_bad_clock(request: PeerRequest) -> bool:
-    """Whether the request may be granted to a node whose clock is off: it brings no ballot, and no write, of that one.
+    """Return True if the request may be served for a sender whose clock is wrong.
 
-    Without heartbeats nobody would learn that the clock is right again.
+    Such requests contain no ballot and no write from the sender. Heartbeats are included, because they are how peers
+    learn that the clock is correct again.
     """
     kind = type(request.request if type(request) is UnderEpoch else request)
     if kind is Forward:

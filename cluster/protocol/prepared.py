@@ -1,14 +1,16 @@
-"""Prepared ballots: promises given with the last accept, so that the next write needs one round trip.
+"""Caches the ballots that replicas promised with a key's last accept, so that the next write can skip the prepare.
 
-CASPaxos section 2.2.1 calls it the one-round-trip optimisation. It is safe under three conditions, all kept here
-or by the caller: a prepared ballot is taken out before it is used, so it is used once; it is put in only by an
-accept whose next ballot a majority promised, or by a prepare whose ballot no accept has borne; and one proposer works
-on a key at a time (coordination/writing/primary.py).
+This is the one-round-trip optimisation of CASPaxos (section 2.2.1). It is safe under three conditions, which this
+module and its callers ensure:
 
-It is worth using only while this node's own replica still shows that promise and that record. A replica that moved
-on says that somebody else was here: an accept would be refused, and with it the outcome would become unknown. Nor
-while it shows other fences: those came from a replica that was told more (acceptor.py, 5), past all promises, so that
-whoever was promised a ballot before may not have been told of them. Only a round of its own makes that sure.
+- A prepared ballot is removed from the cache before it is used, so it is used only once.
+- A ballot is cached only if a majority has promised it and no accept has used it.
+- Only one proposer on this node works on a key at a time (coordination/writing/primary.py).
+
+A prepared ballot is used only while this node's own replica still has the same promise and record. Otherwise another
+proposer has been active, so the accept would be refused and the write's outcome would be unknown. The fencing tokens
+must also be the same. A replica can learn tokens regardless of its promises (rule 5 in acceptor.py), so a proposer with
+an earlier promise may not know them, and only a new prepare finds them all.
 """
 
 from __future__ import annotations
@@ -23,29 +25,34 @@ from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.request_log import RequestLog, request_log_digest
 
 PREPARED_MS_MAX = 60_000
-"""How old a prepared ballot may be used: a version's time, which people and weak writes see, is its ballot's."""
+"""The maximum age of a prepared ballot. A ballot's timestamp becomes the timestamp of the version, which users see and
+which weak writes are ordered by.
+"""
 PREPARED_MAX = 131_072
-"""Keys with a prepared ballot: as many as the cache holds small records of. About 250 bytes each, so 32 MB; a key that
-falls out pays one more round trip."""
+"""The maximum number of keys with a prepared ballot, which matches the number of small records in the record cache.
+Each takes about 250 bytes, or 32 MB in total. The next write of an evicted key needs one more round trip.
+"""
 EVICTION_BATCH = 1_024
-"""So many fall out together."""
+"""The number of prepared ballots that are evicted together. Evicting one at a time is slow, because a dict has to skip
+over all deleted entries to find its oldest one.
+"""
 
 
 class PreparedBallot(NamedTuple):
-    """The ballot, and the record that a majority held when they promised it."""
+    """A ballot that a majority has promised, and the record that those replicas held at the time."""
 
     ballot: int
     base: Record | None
     watermark: int = NONE
-    """If there is no record: the ballot up to which the key may have been deleted and purged."""
+    """The GC watermark, if there is no record. The key may have been deleted and purged up to this ballot."""
 
 
 RecordSummary = tuple[int, int, int]
-"""Identifies the record that a replica held when it promised: its ballot, the digest of its request log, the floor."""
+"""Identifies the record that a replica held when it promised, as (ballot, digest of the request log, GC watermark)."""
 
 
 def summary_of(record: Record | None, watermark: int) -> RecordSummary:
-    """Return the summary of a record that has no fences."""
+    """Return the summary that a replica sends in place of its record. The record must have no fencing tokens."""
     return (NONE, 0, watermark) if record is None else (record.ballot, request_log_digest(record.requests), NONE)
 
 
@@ -66,25 +73,28 @@ def prepared_from(ballot: int, own: ReplicaState | None, summaries: Iterable[Rec
 
 
 class PreparedBallots:
-    """Key -> Prepared, bounded; the oldest falls out first."""
+    """A bounded cache of the prepared ballot of each key. The oldest entries are evicted first."""
 
     def __init__(
         self, own_state: Callable[[bytes], ReplicaState | None], expired_up_to: Callable[[], int] = lambda: NONE
     ) -> None:
-        """own_state(key): what this node's replica holds, as far as it is in memory.
+        """Create the cache.
 
-        expired_up_to(): the time of a ballot up to this one is no longer near enough to now to be a version's.
+        Args:
+            own_state: Returns the state of a key on this node's replica, or None if the state is not in memory.
+            expired_up_to: Returns the highest ballot that is too old to be used as a version.
         """
         self.own_state = own_state
         self.expired_up_to = expired_up_to
         self._ballots: dict[bytes, tuple[int, int, int, RequestLog | None]] = {}
-        """For each key: the prepared ballot, and the ballot, the digest of the fences and the request log of its base.
-        A key without a record has its floor in place of the digest."""
+        """For each key: the prepared ballot, then the ballot, the digest of the fencing tokens and the request log of
+        its base record. A key without a record has its GC watermark in place of the digest.
+        """
 
     def put(self, key: bytes, ballot: int, base: Record | None, watermark: int = NONE) -> None:
-        """Remembers that a majority has `base` and promised `ballot`."""
+        """Record that a majority of the key's replicas holds `base` and has promised `ballot`."""
         if len(self._ballots) >= PREPARED_MAX:
-            for oldest in list(islice(self._ballots, EVICTION_BATCH)):  # one by one, the search for it grows each time
+            for oldest in list(islice(self._ballots, EVICTION_BATCH)):
                 del self._ballots[oldest]
         if base is None:
             self._ballots[key] = (ballot, NONE, watermark, None)
@@ -92,9 +102,10 @@ class PreparedBallots:
             self._ballots[key] = (ballot, base.ballot, fences_digest(base.fences), base.requests)
 
     def take(self, key: bytes, expired_up_to: int | None = None) -> PreparedBallot | None:
-        """The prepared ballot, gone from here; None if there is none or it is not worth trying.
+        """Remove and return the key's prepared ballot. Return None if there is none, or if it is expired or out of
+        date.
 
-        expired_up_to: what that has just said, from those who take many.
+        A caller that takes many ballots can call expired_up_to() once and pass the result.
         """
         entry = self._ballots.pop(key, None)
         if entry is None or entry[0] <= (self.expired_up_to() if expired_up_to is None else expired_up_to):
@@ -109,5 +120,5 @@ class PreparedBallots:
         return PreparedBallot(entry[0], record)
 
     def clear(self) -> None:
-        """Forgets all, as a change of epoch demands."""
+        """Discard all prepared ballots. This is required whenever the topology epoch changes."""
         self._ballots.clear()

@@ -1,42 +1,43 @@
-"""The proposer: CASPaxos on one key, as a conversation.
+"""The CASPaxos proposer, which applies one change to one key.
 
-Rystsov, "CASPaxos" (2018), section 2.2. `run()` is a generator: it yields what to ask of the replicas and is sent
-the answers; it never waits, sends or looks at a clock itself (cluster/coordination/driver.py does).
+See Rystsov, "CASPaxos" (2018), section 2.2. `run()` is a generator that yields requests and receives the replies. The
+driver (cluster/coordination/driver.py) does all the sending and waiting.
 
-    prepare   a ballot to all; a majority promises and tells its records
-    choose    the newest record goes through the change
-    accept    the result to all; a majority has it: it is chosen
+1. Prepare: send a ballot to all replicas. A majority promises the ballot and reports its records.
+2. Apply the change to the newest of those records.
+3. Accept: send the result to all replicas. Once a majority has accepted the record, it is chosen.
 
-What must not be lost between these lines, each found the hard way by somebody:
+Correctness depends on these invariants:
 
-* A ballot is spent once an accept bears it. The next attempt takes another, whatever became of this one.
-* Once an accept was sent, refusals and silence prove nothing: a copy may have been accepted, relayed and
-  overwritten. The retry that meets its own origin proposes it again. The retry that meets another's write under a
-  newer ballot than its own accept is Uncertain: that write may have replaced ours. But a majority that promised and
-  holds nothing as new as our accept never took it, and never will: the retry goes on, under the same origin, for a
-  replica outside that majority may have it and hand it to somebody else.
-* A condition that fails is reported only when what it saw is on a majority.
-* A ballot is above the origin it carries, so an origin only grows along the history of a key. (A weak write that is
-  merged under an older ballot would let the next strong write have an older origin than the one it replaces, and
-  the weak write, kept aside elsewhere too, would come back over it.)
-* Where a key was deleted for good, its absence has the floor as its origin: a weak write as old is superseded by it,
-  and a retry whose accept was as old is Uncertain, for it may have been chosen, deleted and forgotten.
-* An expired value is absent, and before anybody is told so its tombstone is on a majority: a clock that is behind would
-  show the value again. The tombstone keeps the origin of the value, for it is what became of that write: under an
-  origin of its own it would supersede weak writes that are newer than the value, and that nobody deleted.
-* Fences are the key's, and any replica of the majority may be the one that was told of the highest: what is proposed
-  bears those of all that promised, whichever of them has the newest record. Ballots alone don't say that replicas
-  agree on them: before a write is refused for what was seen, the fences are on a majority, too. Nor does it suffice
-  that a majority shows them: a replica takes fences under a ballot that it holds past any promise, and who was promised
-  before was not told. So they count where all that promise tell them, or where an accept of ours bore them.
-* A reader's fence (Settle.fence) is no write: the record is proposed once more, with the fence, under its own origin.
-  What comes of it is known by its ballot alone, and an attempt that fails has only closed the door to earlier holders.
-* What an edit writes follows from what was there, and one origin must not name two values: a retry that meets anything
-  but its own write, or what that was made of, is Uncertain. The steps of a transaction need none of this care, for
-  twice is once to them: nothing is said of one that has not ended.
-* A write with a request id is recognised by the key's log, not by its origin, so it is simply tried again (retries.py).
-* A prepared ballot (promised with the last accept) is used only while this node's own replica still shows that
-  promise and that record; see prepared.py.
+- A ballot is used for only one accept. The next attempt takes a new ballot, whatever happened to the previous one.
+- After an accept was sent, refusals and timeouts prove nothing, because a copy may have been accepted, relayed and
+  overwritten. A retry that finds its own version proposes that record again. A retry that finds another write with a
+  higher ballot than its own accept is Uncertain, because that write may have replaced it. If the promising majority
+  holds nothing as new as the earlier accept, that accept can never be chosen and the retry continues. The retry keeps
+  the same version, because a replica outside the majority may have the record and pass it on.
+- A failed condition is reported only after the record that it was checked against is on a majority.
+- A record's ballot is never below its version, so versions only increase along the history of a key. If a weak write
+  were merged under a lower ballot, the next strong write could get a lower version, and another displaced copy of the
+  weak write would overwrite that strong write.
+- A purged key has the GC watermark as its version. A weak write up to the watermark is superseded. A retry whose accept
+  was at or below the watermark is Uncertain, because its write may have been chosen, deleted and purged.
+- An expired value counts as absent, but its tombstone must be on a majority before a client is told so. Otherwise a
+  node with a slow clock would show the value again. The tombstone keeps the version of the value, because a new version
+  would supersede newer weak writes that no client deleted.
+- Fencing tokens belong to the key, and any replica of the majority may have the highest one, so a proposal carries the
+  tokens of all the replicas that promised. Before a write is refused because of a token, the token must be on a
+  majority too. Equal ballots do not prove that. A plain read of a majority does not either, because a replica can learn
+  tokens after it has promised a ballot to a proposer that does not know them. So tokens count as committed only if all
+  the promising replicas report them, or if this node's own accept carried them.
+- Storing a reader's fencing token (ReadBack.fence) is not a write: the record is proposed again with the token and
+  keeps its version. Only the ballot identifies that proposal, and a failed attempt merely blocks earlier lock holders
+  sooner.
+- The result of an atomic operation depends on the previous value, and one version must never name two values. So a
+  retry is Uncertain unless it finds its own write or the record that the write was computed from. The steps of a
+  transaction are idempotent and need no such check; they are retried until they finish.
+- A write with a request id is recognised by the key's request log and not by its version, so it is simply retried
+  (retries.py).
+- A prepared ballot is used only while this node's own replica still has the same promise and record (prepared.py).
 """
 
 from __future__ import annotations
@@ -69,24 +70,27 @@ from kvstore.storage.record import Record, is_intent
 
 
 class Chosen(msgspec.Struct, frozen=True, gc=False):
-    """The change's record is on a majority."""
+    """Reports that a majority of replicas has accepted the record that the change produced."""
 
     record: Record
     node_ids: tuple[int, ...]
-    """The replicas known to have it on disk."""
+    """The replicas that are known to have the record on disk."""
     base: Record | None = None
-    """What the change was applied to, where it had a conversation of its own."""
+    """The record that the change was applied to. Set only if the change went through a full protocol run."""
 
 
 class ChangeRejected(msgspec.Struct, frozen=True, gc=False):
-    """The change does not apply to this record, which is on a majority; of an expired value to its tombstone."""
+    """Reports that the change does not apply to `record`, which is committed on a majority of replicas.
+
+    If the key's value has expired, `record` is its tombstone.
+    """
 
     record: Record | None
     node_ids: tuple[int, ...]
 
 
 class Uncertain(msgspec.Struct, frozen=True, gc=False):
-    """The change may be applied, now or later, under this origin."""
+    """Reports an unknown outcome: the change may have been applied with this version, or may be applied later."""
 
     version: int
     node_ids: tuple[int, ...]
@@ -103,7 +107,10 @@ def _no_clock() -> int:
 
 
 class Proposer:
-    """Carries one change through; used once. `sent` may be looked at from outside at any moment."""
+    """Runs CASPaxos for one change to one key. Each instance is used once.
+
+    The caller may read `sent` and `may_be_applied` at any time, for example to choose the outcome after a timeout.
+    """
 
     def __init__(
         self,
@@ -119,10 +126,19 @@ class Proposer:
         above: int = NONE,
         watermark: Callable[[], int] = lambda: NONE,
     ) -> None:
-        """tick(above) gives a new ballot above that one; now_ms() this node's time, and without one nothing expires.
+        """Create the proposer.
 
-        clock_offset_max_ms: how far the clock of who asks for the change may be ahead of ours; it is not believed more.
-        above: every ballot is higher than this. floor() is the ballot up to which tombstones may have been purged.
+        Args:
+            key: The key to change.
+            change: The change to apply to the key's record.
+            majority: The number of votes that a prepare and an accept need.
+            new_ballot: Returns a new ballot that is higher than its argument.
+            prepared: This node's cache of prepared ballots.
+            now_ms: Returns this node's time, which decides whether a value has expired. By default nothing expires.
+            clock_offset_max_ms: The most by which the time in the change may count as ahead of this node's time.
+            votes: Counts the votes of a group of replicas.
+            above: A lower bound for the ballots that the proposer uses.
+            watermark: Returns the ballot up to which the partition's tombstones may have been purged.
         """
         self.key = key
         self.change = change
@@ -138,20 +154,25 @@ class Proposer:
         self.may_be_applied = False
         """True once an accept has carried the change, or the log has shown an earlier attempt of it."""
         self.sent: int | None = None
-        """The origin of our value once an accept bears it: from here on nobody may say `not applied`."""
+        """The version of the new value, once an accept has carried it. From then on, the change must not be reported as
+        not applied.
+        """
         self._sent_under = NONE
-        """The lowest ballot of our accepts that may have been chosen."""
+        """The lowest ballot among this proposer's accepts that may have been chosen."""
         self._sent_base: Record | None = None
         self._is_idempotent = isinstance(change, TransactionStep) or self._request_id is not None
         self._watermark = NONE
-        """Up to here the key may have been deleted for good, as those say that promised the last ballot."""
-        self.promised = self.accepted = 0
-        """How many replicas granted the last prepare, and the last accept."""
+        """The highest GC watermark that the replicas reported with their latest promises."""
+        self.promised = 0
+        """The number of replicas that granted the latest prepare."""
+        self.accepted = 0
+        """The number of replicas that granted the latest accept."""
 
     def resume(self, accept: Accept) -> Steps:
-        """The whole conversation from where straight_accept() has begun it.
+        """Continue a write whose accept from fast_path_accept() did not get a majority.
 
-        It asks for that accept once more: who has it says so, and it is one accept all the same.
+        The same accept is sent again first. That is safe, because a replica that already has the record just confirms
+        it.
         """
         self.may_be_applied = self._request_id is not None
         if not self._is_idempotent:
@@ -164,9 +185,10 @@ class Proposer:
         return (yield from self.run())
 
     def run(self, just_promised: tuple[int, ...] = ()) -> Steps:
-        """Run the whole conversation.
+        """Yield prepares and accepts until the change is chosen, is rejected, or has an unknown outcome.
 
-        just_promised: the replicas that promised the key's prepared ballot for this very change, and hold its base.
+        `just_promised` lists the replicas that promised the key's prepared ballot for this change and hold its base
+        record.
         """
         attempt = 0
         base: Record | None
@@ -175,7 +197,7 @@ class Proposer:
             prepared = self._prepared.take(self.key)
             just_promised = () if attempt else just_promised
             if prepared is not None and prepared.ballot > self._above and not self._must_accept:
-                # one round trip less
+                # A prepared ballot saves the round trip of the prepare.
                 ballot = prepared.ballot
                 base = prepared.base
                 agreed = just_promised
@@ -202,8 +224,8 @@ class Proposer:
             base, record = step
             is_changed = base is not reported or self.may_be_applied
             if is_changed or self.sent is not None:
-                # Nobody has this tombstone, mark or log yet, or an earlier accept of ours may be on a minority. Only a
-                # newer record on a majority rules that out.
+                # Either no replica has this tombstone, fencing token or log entry yet, or an earlier accept of this
+                # change may be on a minority. Both cases need a newer record on a majority.
                 agreed = ()
             if self.sent is not None and record is None and base is None:
                 return Uncertain(self.sent, ())
@@ -218,7 +240,8 @@ class Proposer:
                 self._keep_unused_ballot(ballot, base)
                 return ChangeRejected(base, agreed)
             if record is None and base is None and is_prepared:
-                continue  # The key may exist by now. An absence cannot be proposed again, so a prepare has to show.
+                # The key may exist by now. An absent key has no record to propose again, so check with a prepare.
+                continue
             result = yield from self._accept(ballot, base, record)
             if result is not None:
                 return result
@@ -228,25 +251,29 @@ class Proposer:
     def _accept(
         self, ballot: int, base: Record | None, record: Record | None
     ) -> Generator[SendRequest, Replies, Chosen | ChangeRejected | Uncertain | None]:
-        """Proposes `record`, or `base` once more where the change does not apply. None: try again."""
+        """Propose `record`, or propose `base` again if the change does not apply. Return None if a retry is needed."""
         proposal = record
         if proposal is None:
             assert base is not None, "an absent key is agreed on by every majority"
             proposal = base.with_ballot(ballot, base.weak)
         elif not self._is_idempotent:
-            if not self.is_own(base):  # else an earlier accept of ours may have been chosen, and nothing rules it out
+            # If the base is this change's own record, the earlier accept may have been chosen, so its ballot is kept.
+            if not self.is_own(base):
                 self._sent_under = ballot
                 self._sent_base = base
             self.sent = proposal.version
         self.may_be_applied |= record is not None and self._request_id is not None
-        # After a merge comes the next weak write, if anything: a promise would stand in its way.
+        # The next write after a merge is probably weak too, and a promise would block it.
         next_ballot = NONE if isinstance(self.change, Merge) else self._new_ballot(ballot)
         return (yield from self._send_accept(Accept(self.key, proposal, next_ballot), record is not None))
 
     def _send_accept(
         self, accept: Accept, is_new: bool
     ) -> Generator[SendRequest, Replies, Chosen | ChangeRejected | None]:
-        """is_new: whether it bears the change, and not what was there."""
+        """Send the accept, and return None unless a majority grants it.
+
+        `is_new` is True if the accept carries the result of the change, and False if it carries the existing record.
+        """
         replies = yield SendRequest(accept, self.majority)
         node_ids = tuple(node_id for node_id, reply in replies if type(reply) is Accepted)
         self.accepted = self._votes(node_ids)
@@ -259,14 +286,17 @@ class Proposer:
         return Chosen(accept.record, node_ids, self._sent_base) if is_new else ChangeRejected(accept.record, node_ids)
 
     def note_failed_accept(self, replies: Replies) -> None:
-        """No majority took it: aim higher. Whatever the refusals say, our value may be somewhere."""
+        """Raise the next ballot above the refusals. Whatever the refusals say, some replica may have accepted the
+        value.
+        """
         self._note_higher_ballots(replies)
 
     def is_uncertain(self, base: Record | None) -> bool:
-        """A retry that meets another's newer write can't know what became of its own.
+        """Return True if a retry cannot tell whether its earlier accept was chosen.
 
-        Nor can one that meets a floor: its own may have been deleted, and all of that purged. A merge may be applied
-        again: its origin makes the second time do nothing.
+        That is the case if the retry finds a newer write from another proposer, or a GC watermark above its earlier
+        accept, since the write may have been deleted and purged. A merge is never uncertain, because applying it twice
+        has no effect.
         """
         if self.sent is None or isinstance(self.change, Merge) or self.is_own(base):
             return False
@@ -277,13 +307,17 @@ class Proposer:
         return _ballot(base) > self._sent_under or self._watermark >= self._sent_under
 
     def is_purged(self, base: Record | None) -> bool:
-        """Whether a merge comes too late: all that was as old is purged. A floor never stands against a record."""
+        """Return True if the change merges a weak write at or below the GC watermark into an absent key.
+
+        Such a write is superseded. The watermark is ignored if the key has a record.
+        """
         return base is None and isinstance(self.change, Merge) and self.change.record.version <= self._watermark
 
     def with_expiry_applied(self, base: Record | None) -> Record | None:
-        """The tombstone of a base that has expired: by our clock, or by that of who asks, if that is ahead.
+        """Return the tombstone of `base` if its value has expired, and otherwise `base` itself.
 
-        A merge does not mind: it compares writes, and tells nobody of a value.
+        The later of this node's time and the coordinator's time is used. A merge ignores expiry, because it only
+        compares versions and returns no value to a client.
         """
         if base is None or not base.expires_at_ms or isinstance(self.change, Merge):
             return base
@@ -293,40 +327,49 @@ class Proposer:
 
     @property
     def _must_accept(self) -> bool:
-        """Whether a replica is to be brought along that has promised more: a ballot from before would be below that."""
+        """Return True for a forced ReadBack, which must run an accept under a new ballot.
+
+        Its purpose is to update a replica that has promised a higher ballot, and a prepared ballot would be too low for
+        that.
+        """
         return isinstance(self.change, ReadBack) and self.change.force_accept
 
     def with_reader_fence(self, base: Record | None, ballot: int) -> Record | None:
-        """The base bearing the fence of who reads it; itself (`is`) where it does, or nobody's is to be remembered."""
+        """Return `base` with the fencing token of a fenced read added, or the same object if there is nothing to add."""
         return (
             self.change.with_reader_fence(base, ballot, self._watermark) if isinstance(self.change, ReadBack) else base
         )
 
     def can_confirm_by_read(self, base: Record | None, is_prepared: bool) -> bool:
-        """Whether a majority that shows this base has it settled: its fences only where an accept of ours bore them."""
+        """Return True if reading `base` from a majority proves that it is committed.
+
+        For a record with fencing tokens, a read is proof only if the record comes with this node's prepared ballot.
+        """
         return is_prepared or base is None or base.fences is None
 
     def is_own(self, base: Record | None) -> bool:
-        """Whether an earlier attempt of this very change was adopted."""
+        """Return True if `base` is the record that an earlier attempt of this change proposed."""
         return self.sent is not None and base is not None and base.version == self.sent
 
     def _repropose_own(self, base: Record | None, ballot: int) -> Record | None:
         return base.with_ballot(ballot, base.weak) if base is not None and self.is_own(base) else None
 
     def _apply(self, base: Record | None, ballot: int) -> Record | None:
-        """What the change makes of the base; under the origin that it had before, if it was sent before."""
+        """Return the record that the change produces from `base`. A retry keeps the version of the first attempt."""
         if base is None:
             base = _stand_in_for_absence(self.change, ballot, self._watermark)
         record = None if self.is_purged(base) else self.change.apply(base, ballot)
         record = record and retries.with_request_log(self.change, base, record)
-        if record is None or self.sent is None or isinstance(self.change, Merge):  # a merge chooses its own origin
+        if record is None or self.sent is None or isinstance(self.change, Merge):  # A merge sets its own version.
             return record
         return msgspec.structs.replace(record, version=self.sent)
 
     def _apply_once(
         self, base: Record | None, ballot: int
     ) -> tuple[Record | None, Record | None] | retries.RequestStatus:
-        """Return the base to settle and the record to propose, or the status that forbids to apply the request."""
+        """Return the base record and the new record to propose, or the request log status that forbids applying the
+        change.
+        """
         if self._request_id is None:
             return base, self._repropose_own(base, ballot) or self._apply(base, ballot)
         assert isinstance(self.change, PutChange | AtomicOperation)
@@ -344,10 +387,10 @@ class Proposer:
         ), None
 
     def _confirm_by_read(self, base: Record | None) -> Generator[SendRequest, Replies, tuple[int, ...]]:
-        """Before a refusal out of a prepared ballot: is `base` on a majority now?
+        """Check that a majority still holds `base`, before a change is rejected on the basis of a prepared ballot.
 
-        A read costs no disk write, so it comes before proposing the same record again. Gives the replicas that
-        agree, or nothing.
+        A read needs no disk write, so it is tried before proposing the record again. Return the replicas that hold
+        `base`, or an empty tuple if they are not a majority.
         """
         replies = yield SendRequest(ReadRecord(self.key, value=False), self.majority)
         held = [(node_id, reply.record) for node_id, reply in replies if type(reply) is RecordReply]
@@ -355,7 +398,7 @@ class Proposer:
         return agreed if self._votes(agreed) >= self.majority else ()
 
     def _keep_unused_ballot(self, ballot: int, base: Record | None) -> None:
-        """A ballot that a majority has promised, and no accept has borne, serves the next change."""
+        """Cache a ballot that a majority has promised and that no accept has used, for the key's next change."""
         if base is not None:
             self._prepared.put(self.key, ballot, base)
 
@@ -373,7 +416,10 @@ class Proposer:
     def with_all_fences_and_requests(
         self, base: Record | None, promises: list[tuple[int, Record | None]]
     ) -> Record | None:
-        """Return the newest record with the fences and logged requests of all; itself (`is`) if they add nothing."""
+        """Return `base` with the fencing tokens and logged requests of all the promises merged in.
+
+        Return the same object if the promises add nothing.
+        """
         if base is None:
             return None
         for _, record in promises:
@@ -382,21 +428,21 @@ class Proposer:
         return base
 
     def is_same(self, record: Record | None, base: Record | None) -> bool:
-        """Whether a replica that holds the one holds the other: the same write, under the same ballot and fences."""
+        """Return True if the two records have the same ballot, fencing tokens and request log, or are both None."""
         if record is None or base is None:
             return record is base
         return record.ballot == base.ballot and record.fences == base.fences and record.requests == base.requests
 
     def _agreed(self, promises: list[tuple[int, Record | None]], base: Record | None) -> tuple[int, ...]:
-        """The promising replicas, if all hold this very record; else nothing."""
+        """Return the ids of the promising replicas if all of them hold `base`, and otherwise an empty tuple."""
         agree = all(self.is_same(record, base) for _, record in promises)
         return tuple(node_id for node_id, _ in promises) if agree else ()
 
 
 def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBallot, next_ballot: int) -> Accept | None:
-    """What run() would ask for first where nothing stands in the way of a prepared ballot; None where something may.
+    """Return the accept for a change that can use a prepared ballot directly, or None if it needs a full protocol run.
 
-    Whoever sends it has spent the ballot, and goes on with carry_on() unless a majority grants it.
+    Sending the accept uses up the ballot. If no majority grants it, the caller must continue with Proposer.resume().
     """
     base = prepared.base
     if not isinstance(change, _FAST_PATH_CHANGES):
@@ -404,7 +450,7 @@ def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBal
     if base is None:
         base = _stand_in_for_absence(change, prepared.ballot, prepared.watermark)
     elif base.expires_at_ms and not is_unconditional_put(change):
-        return None  # whether it has expired is for run() to say
+        return None  # Only run() can decide whether the value has expired.
     request_id = retries.request_id_of(change)
     if (
         request_id is not None
@@ -416,17 +462,19 @@ def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBal
 
 
 def is_plain_promise(reply: PeerReply) -> bool:
-    """Whether it promises, and what is there bears no fences: a plain put then makes the same of it as of nothing.
+    """Return True if the reply is a promise whose record has no fencing tokens, so that a plain put can ignore the
+    record.
 
-    Fences would stay there all the same (acceptor.py, 5), but the record would not be what was proposed.
+    A replica would keep its tokens anyway (rule 5 in acceptor.py), but its record would then differ from the proposed
+    one.
     """
     return type(reply) is Promised and (reply.record is None or reply.record.fences is None)
 
 
 def accept_after_promises(key: bytes, put: PutChange, ballot: int, next_ballot: int) -> Accept:
-    """What run() would ask a plain put to be accepted with, once a majority has given plain promises of this ballot.
+    """Return the accept for a plain put, after a majority has replied with promises that satisfy is_plain_promise().
 
-    Whoever sends it has spent the ballot, and goes on with carry_on() unless a majority grants it.
+    Sending the accept uses up the ballot. If no majority grants it, the caller must continue with Proposer.resume().
     """
     record = put.apply(None, ballot)
     assert record is not None, "a plain put has no condition and no fence"
@@ -436,7 +484,9 @@ def accept_after_promises(key: bytes, put: PutChange, ballot: int, next_ballot: 
 
 
 def _stand_in_for_absence(change: Change | Compute, ballot: int, watermark: int) -> Record | None:
-    """Return the tombstone that a write of an absent key is applied to. Settle.marked explains its origin."""
+    """Return the tombstone that a write of an absent key is applied to. ReadBack.with_reader_fence explains its
+    version.
+    """
     return (
         Record(ballot, max(watermark, LOWEST_BALLOT), False, None)
         if isinstance(change, PutChange | AtomicOperation | WriteIntent)

@@ -1,12 +1,12 @@
-"""Counting votes: pending, achieved or impossible.
+"""Counts replies to decide whether a quorum is reached, still possible, or impossible.
 
-Gifford, "Weighted Voting for Replicated Data" (1979), with one vote per replica. A vote has three answers, not
-two: that it can't be won any more is known as soon as too few votes are left, long before any timeout. Of several
-candidates at most one has a majority, because two majorities of one replica set share a replica.
+This is Gifford's "Weighted Voting for Replicated Data" (1979) with one vote per replica. A quorum is known to be
+impossible as soon as too few replies are outstanding, which can be long before a timeout. At most one of several
+proposals can get a majority, because any two majorities of a replica set overlap.
 
-While a partition moves it has two replica sets, and a vote has to be won in both (Ongaro and Ousterhout, "In Search of
-an Understandable Consensus Algorithm", 2014, section 6). So whoever counts replicas is given what to count them with:
-`len`, or a Joint.
+During rebalancing a partition has two replica sets, and a request needs a quorum in both (joint consensus; Ongaro and
+Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014, section 6). So code that counts replicas takes a
+VoteCounter, which is either `len` or a JointVotes.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from enum import Enum
 from kvstore.cluster.model.consistency import majority
 
 VoteCounter = Callable[[Collection[int]], int]
-"""For how many of a key's N replicas the nodes in these slots count."""
+"""A function that returns how many of a key's N votes the given node ids are worth."""
 
 
 @dataclass(frozen=True, slots=True)
 class JointVotes:
-    """The Votes of several replica sets at once: nodes count for as much as in the set in which they count least."""
+    """A VoteCounter for several replica sets at once. A group of nodes gets the lowest of its counts in those sets."""
 
     n: int
     sets: tuple[frozenset[int], ...]
@@ -34,14 +34,14 @@ class JointVotes:
         )
 
     def _scaled_count(self, count: int, size: int) -> int:
-        """So many of a set of that size, as so many of N: a majority is a majority, and all are all."""
+        """Convert `count` votes out of `size` to votes out of N, so that a majority stays a majority and all stays all."""
         if count < majority(size):
             return min(count, majority(self.n) - 1)
         return max(self.n - (size - count), majority(self.n))
 
 
 class VoteResult(Enum):
-    """How a vote stands."""
+    """Says whether a quorum is reached, impossible, or still undecided."""
 
     PENDING = "pending"
     ACHIEVED = "achieved"
@@ -49,7 +49,7 @@ class VoteResult(Enum):
 
 
 class Quorum:
-    """Counts the answers of `asked` replicas of which `needed` must grant."""
+    """Counts the replies to a request that was sent to `contacted` replicas, of which `needed` must grant it."""
 
     __slots__ = ("granted", "needed", "outstanding")
 
@@ -59,14 +59,14 @@ class Quorum:
         self.granted = 0
 
     def add(self, grants: bool, node_id: int = -1) -> VoteResult:
-        """Counts one more answer; a refusal and a silence count the same."""
+        """Count one reply and return the state of the quorum. Pass False for both a refusal and a missing reply."""
         self.outstanding -= 1
         self.granted += grants
         return self.result
 
     @property
     def result(self) -> VoteResult:
-        """How the vote stands now."""
+        """Return whether the quorum is reached, impossible or still undecided."""
         if self.granted >= self.needed:
             return VoteResult.ACHIEVED
         if self.granted + self.outstanding < self.needed:
@@ -75,7 +75,7 @@ class Quorum:
 
 
 class JointQuorum(Quorum):
-    """The same where it matters who grants."""
+    """A Quorum that tracks which nodes granted the request, for a partition with more than one replica set."""
 
     __slots__ = ("_granting", "_possible", "_votes")
 
@@ -86,18 +86,18 @@ class JointQuorum(Quorum):
         self._granting = set[int]()
 
     def add(self, grants: bool, node_id: int = -1) -> VoteResult:
-        """Counts the answer of the node in that slot."""
+        """Count the reply of the given node, and return the state of the quorum."""
         (self._granting.add if grants else self._possible.discard)(node_id)
         return super().add(grants)
 
     @property
     def result(self) -> VoteResult:
-        """How the vote stands now."""
+        """Return whether the quorum is reached in all replica sets, impossible or still undecided."""
         if self._votes(self._granting) >= self.needed:
             return VoteResult.ACHIEVED
         return VoteResult.IMPOSSIBLE if self._votes(self._possible) < self.needed else VoteResult.PENDING
 
 
 def quorum_of(needed: int, contacted: Collection[int], votes: VoteCounter) -> Quorum:
-    """The count of one vote among the nodes in these slots."""
+    """Create the Quorum that counts the replies of the `contacted` nodes."""
     return Quorum(needed, len(contacted)) if votes is len else JointQuorum(needed, contacted, votes)

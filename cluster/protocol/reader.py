@@ -1,15 +1,15 @@
-"""The strong read: one round trip and no disk write while the replicas agree.
+"""The protocols for strong and weak reads. If the replicas agree, a strong read needs one round trip and no disk write.
 
-Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in Message-Passing Systems" (1995): a reader that finds the
-newest value on a minority writes it back to a majority before it returns it, else the next reader may not find it.
-Here, because a promise may forbid that write, there is a third step: the primary settles the key.
+The strong read follows Attiya, Bar-Noy and Dolev, "Sharing Memory Robustly in Message-Passing Systems" (1995). A reader
+that finds the newest value on only a minority writes it back to a majority before returning it, because the next reader
+could otherwise miss the value. A Paxos promise can forbid that write, so there is one more step:
 
-    ask     a majority tells its ballots, the nearest also its value: the same ballot everywhere is the answer
-    again   otherwise all tell their records: a majority on one ballot is the answer
-    write   otherwise the newest record goes to all, as an ordinary accept: once a majority has it, it is the answer
-    settle  otherwise NeedsReadBack: a CASPaxos round that changes nothing
+1. Read the ballots of a majority, and the value of the nearest replica. If the ballots are equal, return the value.
+2. Read the full records of all replicas. If a majority has the same ballot, return that record.
+3. Send the newest record to all replicas as an ordinary accept. If a majority accepts it, return that record.
+4. Return NeedsReadBack. The key's primary then runs a CASPaxos round that changes nothing.
 
-Ballots are compared, never values: equal values can come from two writes.
+Reads compare ballots and never values, because two different writes can have equal values.
 """
 
 from __future__ import annotations
@@ -27,37 +27,39 @@ from kvstore.storage.record import Record
 
 
 class Agreed(msgspec.Struct, frozen=True, gc=False):
-    """This record (None: absent) is on a majority."""
+    """The result of a strong read: a majority of replicas holds `record`. None means that the key is absent."""
 
     record: Record | None
     node_ids: tuple[int, ...]
-    """The replicas that answered: at least as many as were asked for, the majority that holds it among them."""
+    """The replicas that replied. There are at least `needed` of them, including the majority that holds the record."""
 
 
 class NeedsReadBack(msgspec.Struct, frozen=True, gc=False):
-    """A promise stands in the way of the write-back."""
+    """Reports that the write-back of a strong read failed, so the key's primary must commit the record with a ReadBack."""
 
 
 Steps = Generator[SendRequest | Backoff, Replies, Agreed | NeedsReadBack]
 
 
 class StrongRead:
-    """One read of one key."""
+    """Runs one linearizable read of one key."""
 
     def __init__(
         self, key: bytes, *, majority: int, needed: int, first: tuple[int, ...], votes: VoteCounter = len
     ) -> None:
-        """first: whom to ask first, nearest in front; at least `needed` of the key's replicas."""
+        """Create the read. `first` lists the replicas to try first, nearest first, and must have at least `needed`
+        entries.
+        """
         self.key = key
         self.majority = majority
         self.needed = needed
         self.first = first
         self._votes = votes
         self.held: dict[int, Record | None] = {}
-        """What each replica that answered in the last round holds; a value may have been left out."""
+        """The record of each replica that replied in the latest round, by node id. Values may have been left out."""
 
     def run(self) -> Steps:
-        """The whole conversation."""
+        """Yield the steps of the read, and return the record that a majority holds or NeedsReadBack."""
         nearest = self.first[0]
         replies = yield SendRequest(
             ReadRecord(self.key, value=False), self.needed, self.first, value_from=nearest, hedge=True
@@ -77,23 +79,23 @@ class StrongRead:
             yield Backoff(attempt)
 
     def write_back(self, held: dict[int, Record | None]) -> Generator[SendRequest, Replies, Agreed | NeedsReadBack]:
-        """Puts the newest record on a majority before it is returned."""
+        """Write the newest record to a majority of replicas, so that no later read can return an older one."""
         record = newest(list(held.values()))
         assert record is not None, "replicas that all hold nothing agree"
-        # A weak record steps back where a strong proposer is at work: taken past its promise, it would leave that
-        # proposer's write unknown. Settling then queues behind it.
+        # A weak record yields to a strong write in progress, which would otherwise end with an unknown outcome. The
+        # read then falls back to a ReadBack, which queues behind that write.
         replies = yield SendRequest(Accept(self.key, record, NONE, yielding=record.weak), self.majority)
         accepted: dict[int, Record | None] = {node_id: record for node_id, reply in replies if type(reply) is Accepted}
         self.held = held | accepted
         return Agreed(record, tuple(self.held)) if self._votes(accepted) >= self.majority else NeedsReadBack()
 
     def _store_records(self, replies: Replies) -> dict[int, Record | None]:
-        """The records by slot; a digest's value is missing, which _agreement() makes up for."""
+        """Store the records from the replies in `held`, by node id, and return them."""
         self.held = {node_id: reply.record for node_id, reply in replies if type(reply) is RecordReply}
         return self.held
 
     def _agreement(self, held: dict[int, Record | None]) -> Agreed | None:
-        """The ballot that a majority shares, if `needed` replicas have answered."""
+        """Return the record whose ballot a majority holds, or None if there is none or fewer than `needed` replied."""
         if self._votes(held) < self.needed:
             return None
         ballot = shared_ballot(
@@ -102,23 +104,23 @@ class StrongRead:
         if ballot is None:
             return None
         same = [record for record in held.values() if _ballot(record) == ballot]
-        # The value, where one sent it; a tombstone has none, and then any of them will do.
+        # Prefer the reply that includes the value. A tombstone has no value, so any reply will do for it.
         record = max(same, key=lambda record: record is not None and record.value is not None)
         return Agreed(record, tuple(held))
 
 
 class NewestRecord(msgspec.Struct, frozen=True, gc=False):
-    """The newest record among those that answered."""
+    """The result of a weak read: the newest record among the replicas that replied."""
 
     record: Record | None
     node_ids: tuple[int, ...]
 
 
 class WeakRead:
-    """One weak or eventual read: the newest of what `needed` replicas hold, and no promise beyond that."""
+    """Runs one weak or eventual read, which returns the newest record among `needed` replicas and writes nothing back."""
 
     def __init__(self, key: bytes, *, needed: int, first: tuple[int, ...], votes: VoteCounter = len) -> None:
-        """first: whom to ask before anybody else."""
+        """Create the read. `first` lists the replicas to try first."""
         self.key = key
         self.needed = needed
         self.first = first
@@ -126,11 +128,12 @@ class WeakRead:
         self.held: dict[int, Record | None] = {}
 
     def run(self) -> Generator[SendRequest | Backoff, Replies, NewestRecord]:
-        """The whole conversation."""
+        """Yield the steps of the read, and return the newest record once enough replicas have replied."""
         replies = yield SendRequest(ReadRecord(self.key, value=True), self.needed, self.first, hedge=True)
         attempt = 0
         while True:
-            self.held = held = {node_id: reply.record for node_id, reply in replies if type(reply) is RecordReply}
+            held = {node_id: reply.record for node_id, reply in replies if type(reply) is RecordReply}
+            self.held = held
             if self._votes(held) >= self.needed:
                 return NewestRecord(newest(list(held.values())), tuple(held))
             if attempt:
@@ -140,7 +143,7 @@ class WeakRead:
 
 
 def shared_ballot(ballots: Mapping[int, int], majority: int, votes: VoteCounter) -> int | None:
-    """Of these ballots, by slot, the one that a majority holds; None where there is none."""
+    """Return the ballot that a majority of replicas holds, or None. `ballots` maps node ids to ballots."""
     for ballot in ballots.values():
         if votes([node_id for node_id in ballots if ballots[node_id] == ballot]) >= majority:
             return ballot

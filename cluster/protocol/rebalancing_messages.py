@@ -1,4 +1,4 @@
-"""What nodes say to one another while members change (cluster/rebalancing/). Part of messages.py, since protocol 5."""
+"""The messages between nodes for membership changes (the cluster.rebalancing package). They need protocol version 5."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from kvstore.storage.engine import RowSummary
 
 
 class RebalancingAck(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
-    """It is as was asked."""
+    """Confirms that a rebalancing request was carried out."""
 
 
 class PrimaryHandoffRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=52):
-    """I am the primary of keys that you may have been the primary of: say when you have ended what you began there."""
+    """Asks a previous primary to reply once it has finished its writes to the keys that the sender is taking over."""
 
     reply_type: ClassVar[type] = RebalancingAck
     node_id: int
 
 
-# -- the stream ------------------------------------------------------------------------------------------------
+# -- partition transfer ------------------------------------------------------------------------------------------
 
 
 class ListPartitionReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=51):
-    """A page of what this replica holds of a partition, and what it holds true of all its keys (replica/marks.py)."""
+    """The reply to ListPartition: a page of the replica's rows, and the partition's GC watermark and promise."""
 
     rows: list[RowSummary]
     complete: bool
@@ -34,7 +34,10 @@ class ListPartitionReply(msgspec.Struct, frozen=True, array_like=True, gc=False,
 
 
 class ListPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=53):
-    """What do you hold of this partition, behind `after`, once all is on disk that you were asked before?"""
+    """Asks a replica for a page of its rows in a partition, starting after `after`.
+
+    The replica first waits until all requests that it received earlier are on disk.
+    """
 
     reply_type: ClassVar[type] = ListPartitionReply
     partition: int
@@ -43,14 +46,14 @@ class ListPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
 
 
 class FetchStatesReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=52):
-    """The states of the first so many of the keys, encoded, and the CRC-32 of that."""
+    """The reply to FetchStates: the encoded states of the first keys of the request, and the CRC-32 of those bytes."""
 
     states: bytes
     checksum: int
 
 
 class FetchStates(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=54):
-    """Tell record and promise of these keys, as they are on disk; stop after about so many bytes."""
+    """Asks a replica for the stored record and promise of each key. The reply is cut off after about `bytes_max` bytes."""
 
     reply_type: ClassVar[type] = FetchStatesReply
     partition: int
@@ -59,7 +62,7 @@ class FetchStates(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=54
 
 
 class RaiseWatermarks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=55):
-    """You have all keys of this partition: hold true of it what its old replicas did."""
+    """Tells a new replica that has received a whole partition to adopt the old replicas' GC watermark and promise."""
 
     reply_type: ClassVar[type] = RebalancingAck
     partition: int
@@ -68,49 +71,51 @@ class RaiseWatermarks(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
 
 class MeasurePartitionReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=53):
-    """About how many keys there are, and bytes of keys and values."""
+    """The reply to MeasurePartition: the approximate number of keys, and the total size of keys and values."""
 
     keys: int
     bytes: int
 
 
 class MeasurePartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=56):
-    """How much do you hold of this partition?"""
+    """Asks a replica how much data it holds for a partition."""
 
     reply_type: ClassVar[type] = MeasurePartitionReply
     partition: int
 
 
-# -- how far it is ---------------------------------------------------------------------------------------------
+# -- progress --------------------------------------------------------------------------------------------------
 
 
 class ProgressReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=54):
-    """A member's part in a change, in the epoch that it was asked in."""
+    """The reply to ProgressRequest: a member's progress in the membership change, for the epoch of the request."""
 
     health_flags: int
     is_voting: bool
-    """Whether it knows what it has promised about the next topology."""
+    """True if the member can vote on the next topology, because it knows which promises it has made."""
     is_cleaned_up: bool
-    """Nothing is left of partitions that it does not hold."""
+    """True if the member has deleted all data of the partitions that it no longer holds."""
     is_drained: bool
-    """No request of an earlier epoch is under way here, and no watch depends on the replicas of one."""
+    """True if the member runs no request from an earlier epoch, and no watch depends on that epoch's replicas."""
     unreachable: list[int]
-    """The members that don't seem alive from here."""
+    """The ids of the members that the replying node cannot reach."""
     pending_writes: int
-    """Writes that may be nowhere else, which it has to hand on before it leaves."""
+    """The number of writes that may exist only on this member, and that the member must deliver before it leaves."""
     progress: dict[int, float]
-    """Of the partitions that it streams: how much of each is done, 0 to 1."""
+    """The completed fraction, from 0 to 1, of each partition transfer that the member runs."""
     keys: int
     bytes: int
     wait_reason: str
 
 
 class ProgressRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=57):
-    """How far are you?"""
+    """Asks a member for its progress in the current membership change."""
 
     reply_type: ClassVar[type] = ProgressReply
     is_streamed: bool = False
-    """All partitions are: a weak write that is pushed out from now on is with the new replicas, too."""
+    """True if all partitions have been transferred. A weak write that is displaced from then on is also on the new
+    replicas.
+    """
 
 
 StreamRequest = ListPartition | FetchStates | RaiseWatermarks | MeasurePartition

@@ -1,7 +1,8 @@
-"""What replicas say to one another to become equal: comparing, purging, recovering. Part of messages.py.
+"""The messages between replicas for anti-entropy, tombstone garbage collection (GC) and recovery after state loss.
 
-A partition is numbered 0..P-1, a leaf 0..P*LEAVES-1 (cluster/replica/hash_trees.py). Sums and digests are 64 bits,
-big-endian where many stand in one string of bytes.
+With P partitions, a partition has a number from 0 to P-1, and a hash tree leaf has a number from 0 to P*LEAVES-1
+(cluster/replica/hash_trees.py). Hash sums and digests have 64 bits, and are big-endian where several are packed into
+one byte string.
 """
 
 from __future__ import annotations
@@ -17,42 +18,46 @@ from kvstore.storage.engine import RowSummary
 
 
 class RootsCompared(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=31):
-    """Which of the partitions asked about differ here, and floors that stand higher here than the asker said."""
+    """The reply to CompareRoots: the partitions whose root hashes differ, and the GC watermarks that are higher than
+    the sender's.
+    """
 
     differing: list[int]
     watermarks: list[tuple[int, Ballot]]
 
 
 class LeavesCompared(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=32):
-    """The leaves, by number, whose sums differ here."""
+    """The reply to CompareLeaves: the numbers of the hash tree leaves whose sums differ."""
 
     leaves: list[int]
 
 
 class EntriesCompared(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=33):
-    """What differs within some leaves."""
+    """The reply to CompareEntries: the records that only one of the two replicas has."""
 
     missing: bytes
-    """Digests that the asker named and nothing here has."""
+    """The digests from the request for which the replying replica has no record."""
     rows: list[RowSummary]
-    """Rows here that the asker did not name; the first of them where they are many."""
+    """The replying replica's rows whose digests were not in the request. A long list is truncated."""
 
 
 class CompareRoots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
-    """Are these your sums, too? With the asker's own floors."""
+    """Asks a replica to compare its root hash and GC watermark of each partition with the sender's."""
 
     reply_type: ClassVar[type] = RootsCompared
     node_id: int
-    """Of the node that asks."""
+    """The id of the sender."""
     roots: list[tuple[int, int]]
-    """(partition, sum of the whole of it)"""
+    """The sender's hash sum of each whole partition, as (partition, sum) pairs."""
     watermarks: list[tuple[int, Ballot]]
     differed: list[int] | None = None
-    """The partitions in which keys differed when the asker last compared them with you; None if it never did."""
+    """The partitions in which keys differed at the sender's previous comparison with this replica, or None if there was
+    no previous comparison.
+    """
 
 
 class CompareLeaves(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
-    """Which leaves of this partition have other sums with you?"""
+    """Asks a replica which hash tree leaves of a partition have different sums from the sender's."""
 
     reply_type: ClassVar[type] = LeavesCompared
     partition: int
@@ -60,59 +65,65 @@ class CompareLeaves(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
 
 
 class CompareEntries(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
-    """What differs in these leaves? Here are the digests of all that I hold in them."""
+    """Asks a replica to compare its records in a range of hash tree leaves with the digests of the sender's records."""
 
     reply_type: ClassVar[type] = EntriesCompared
     first: int
-    """The first leaf."""
+    """The number of the first leaf in the range."""
     count: int
-    """How many there are from it on, all of one partition."""
+    """The number of leaves in the range. All of them belong to one partition."""
     digests: bytes
 
 
 class PartitionRepaired(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38):
-    """What a comparison of one partition on all its replicas found, and what became of it."""
+    """The reply to RepairPartition: how many keys differed between the replicas, and how many were repaired.
+
+    The field names appear in the JSON response of the HTTP API, so they must not change.
+    """
 
     node_id: int
-    """Of the replica that compared itself with the others."""
+    """The id of the replica that compared itself with the others."""
     differed: int
-    """Keys that were not the same on all replicas that could be asked."""
+    """The number of keys that were not identical on all reachable replicas."""
     fetched: int
-    """Records that the comparing node took over from others."""
+    """The number of records that the comparing replica copied from the others."""
     sent: int
-    """Records that others took over from it."""
+    """The number of records that the comparing replica sent to the others."""
     left: int
-    """Keys that still differ: refused, or changed meanwhile."""
+    """The number of keys that still differ, because a replica refused the record or the key changed during the repair.
+    """
     bytes_moved: int
-    """Of messages, both ways."""
+    """The total size of the messages in both directions."""
     unreachable: list[int]
-    """The slots that could not be asked."""
+    """The ids of the replicas that could not be reached."""
 
 
 class RepairPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
-    """Compare this partition with its other replicas now, and bring them together."""
+    """Asks a replica to compare a partition with the other replicas now, and to repair the differences."""
 
     reply_type: ClassVar[type] = PartitionRepaired
     partition: int
     budget_ms: int
 
 
-# -- deleting for good -----------------------------------------------------------------------------------------
+# -- tombstone GC ----------------------------------------------------------------------------------------------
 
 
 class BarrierReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=34):
-    """Whether nothing as old as the floor is kept aside, hinted or under way on this member, nor has been since it
-    was gated."""
+    """The reply to RaiseBarrier and ConfirmBarrier: says whether the member allows the proposed GC watermark."""
 
     is_clear: bool
+    """True if the member has had no displaced write, hint or running request at or below the watermark since the
+    barrier was raised.
+    """
     reason: str = ""
-    """In words, where it is not."""
+    """A message that says what blocks the watermark, if `is_clear` is False."""
     purgeable: int = 0
-    """Rows of this replica that would go, when the gate was put up."""
+    """The number of rows that the replica could purge, counted when the barrier was raised."""
 
 
 class RaiseBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
-    """From now on begin nothing at or below this ballot in this partition."""
+    """Asks a member to start no more writes in a partition with a ballot at or below the proposed GC watermark."""
 
     reply_type: ClassVar[type] = BarrierReply
     partition: int
@@ -120,7 +131,7 @@ class RaiseBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 
 
 class ConfirmBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
-    """Has the gate held?"""
+    """Asks a member whether its barrier has held, so that no write at or below the proposed GC watermark has appeared."""
 
     reply_type: ClassVar[type] = BarrierReply
     partition: int
@@ -128,32 +139,36 @@ class ConfirmBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class Purged(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=35):
-    """The floor is on disk, and what lay below it is gone."""
+    """The reply to Purge: the new GC watermark is on disk, and the tombstones up to it are deleted."""
 
     rows: int
-    """How many that were."""
+    """The number of rows that were deleted."""
 
 
 class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
-    """All replicas are equal up to this floor, and nobody keeps anything as old: raise yours to it."""
+    """Tells a replica to raise a partition's GC watermark and delete the tombstones up to it.
+
+    The sender has verified that all replicas are identical up to the watermark, and that no member holds a pending
+    write that old.
+    """
 
     reply_type: ClassVar[type] = Purged
     partition: int
     watermark: Ballot
 
 
-# -- recovering a replica that lost its memory -----------------------------------------------------------------
+# -- recovery after state loss ---------------------------------------------------------------------------------
 
 
 class PromiseRaised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=36):
-    """Every key of the partition has that promise here, or a higher one."""
+    """The reply to RaisePromise: the replica has promised that ballot, or a higher one, for every key of the partition."""
 
     watermark: Ballot
-    """Up to here what is absent here is deleted for good."""
+    """The replica's GC watermark. For a key that the replica does not have, every write up to this ballot is purged."""
 
 
 class RaisePromise(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
-    """Promise this ballot for every key of this partition: the prepare of a round over all of them."""
+    """Asks a replica to promise a ballot for every key of a partition, like one Prepare for all the keys."""
 
     reply_type: ClassVar[type] = PromiseRaised
     partition: int
@@ -161,14 +176,14 @@ class RaisePromise(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 
 
 class InventoryReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
-    """A page of what this replica holds of a partition, committed."""
+    """The reply to Inventory: a page of the replica's committed rows in the partition."""
 
     rows: list[RowSummary]
     complete: bool
 
 
 class Inventory(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
-    """What do you hold of this partition? In order of (place, key), from behind `after` on."""
+    """Asks a replica for a page of its rows in a partition, ordered by (hash position, key) and starting after `after`."""
 
     reply_type: ClassVar[type] = InventoryReply
     partition: int

@@ -1,7 +1,8 @@
-"""Retry-safe writes in one round: a write and its result are committed in the same record. This module does no I/O.
+"""Makes strong writes safe to retry, by committing each write and its result in the same record.
 
-The idea is that of RIFL (Lee et al., "Implementing Linearizability at Large Scale and Low Latency", 2015). Every
-attempt of a write carries the same RequestId, and all attempts follow the same rule, so a proxy may repeat one too:
+The idea comes from RIFL (Lee et al., "Implementing Linearizability at Large Scale and Low Latency", 2015). Every
+attempt of a write carries the same RequestId, and the key's record has a log of recent request ids. All attempts follow
+the same rule, so even a proxy may repeat one:
 
     the key's log has the id and a result      return that result
     the log has the id for another operation   refuse the request, and change nothing
@@ -29,14 +30,17 @@ from kvstore.storage.record import Record
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
 
 RETENTION_MS = 600_000
-"""How long an entry stays in a short log."""
+"""How long an entry stays in a request log that has at most LONG_LOG entries."""
 LONG_LOG = 16
+"""A request log with more entries than this uses the shorter retention time LONG_LOG_RETENTION_MS."""
 LONG_LOG_RETENTION_MS = 20_000
-"""A longer log travels with every write of a busy key, so it keeps entries only for as long as a failover can take."""
+"""How long an entry stays in a long request log. The log is sent with every write of a busy key, so it keeps entries
+only for as long as a failover can take.
+"""
 ENTRIES_MAX = 2_048
-"""Twice the number of writes that can wait at one key."""
+"""The maximum length of a request log: twice the number of writes that can be queued for one key."""
 UNPREPARED_RETENTION_MS = 60_000
-"""A put that skips the prepare gives up the entries that are older than this, so that replicas need not merge them."""
+"""A put that skips the prepare drops request log entries older than this, so that replicas need not merge them."""
 
 LoggedResult = WriteOk | OperationResult | Conflict | InvalidValue
 _encode = msgpack.Encoder().encode
@@ -44,10 +48,12 @@ _decode = msgpack.Decoder(OperationResult | Conflict | InvalidValue).decode
 
 
 class RequestStatus(Enum):
-    """What a log says about a request for which it has no result."""
+    """The status of a request id for which the key's request log has no result."""
 
     NEW = "new"
+    """The request has certainly not been applied."""
     UNKNOWN = "unknown"
+    """The request may have been applied, but the log does not have its result."""
     REUSED = "reused"
     """The log has this id for a different operation."""
 
@@ -58,7 +64,10 @@ def request_id_of(change: object) -> RequestId | None:
 
 
 def look_up(base: Record | None, request_id: RequestId, watermark: int = NONE) -> int | bytes | RequestStatus:
-    """Return the logged result of the request, or its status. Tombstones up to `floor` may be gone with their logs."""
+    """Return the request's result from the key's request log, or its status if the log has no result.
+
+    Tombstones up to the GC `watermark` may have been purged together with their logs.
+    """
     status = (
         RequestStatus.UNKNOWN if watermark and request_id.created_ms <= unix_ms_of(watermark) else RequestStatus.NEW
     )
@@ -82,7 +91,7 @@ def is_forgotten(log: RequestLog, request_id: RequestId) -> bool:
 
 
 def logged_outcome(record: Record | None, request_id: RequestId, replicas: tuple[str, ...]) -> LoggedResult | None:
-    """Return the request's outcome from a record that these replicas have settled; None if it has no result."""
+    """Return the request's outcome from the log of a record that `replicas` committed, or None if it has no result."""
     result = look_up(record, request_id)
     if isinstance(result, RequestStatus):
         return None
@@ -95,7 +104,9 @@ def logged_outcome(record: Record | None, request_id: RequestId, replicas: tuple
 
 
 def with_request_log(change: object, base: Record | None, record: Record) -> Record:
-    """Return `record`, which the change made of `base`, with the log of `base` and the change's own entry."""
+    """Return `record`, which the change produced from `base`, with the request log of `base` and the change's own
+    entry.
+    """
     log = base.requests if base is not None else None
     if type(change) is PutChange and change.request_id is not None:
         log = _appended(log, change.request_id, record.version)
@@ -107,7 +118,10 @@ def with_request_log(change: object, base: Record | None, record: Record) -> Rec
 
 
 def with_logged_refusal(change: PutChange | AtomicOperation, base: Record) -> Record:
-    """Return `base` with the refusal of the change in its log; `base` itself if the change can never apply again."""
+    """Return `base` with the refusal of the change added to its request log.
+
+    Return `base` unchanged if a delayed attempt of the change could never be applied anyway.
+    """
     assert change.request_id is not None
     if change.condition.kind == ConditionKind.IF_VERSION and base.version > change.condition.version:
         return base  # Versions only grow.
@@ -124,7 +138,9 @@ def unprepared_record(request_id: RequestId, record: Record) -> Record:
 
 
 def outcome_of_retry(outcome: object, needed: int) -> object:
-    """Return the outcome of a second attempt, which proves nothing about the first unless it is a result."""
+    """Return the outcome to report after a retry. A failed retry proves nothing about the first attempt, so it is
+    Unknown.
+    """
     return outcome if isinstance(outcome, LoggedResult | Unknown) else Unknown(needed, 0, (), None)
 
 

@@ -1,4 +1,4 @@
-"""What the node that takes a snapshot, or reads one, asks of all members: cluster/snapshots/."""
+"""The messages that a node sends to all members to take or read a snapshot (the cluster.snapshots package)."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from kvstore.storage.record import Record
 
 
 class SnapshotAck(Struct, frozen=True, array_like=True, gc=False, tag=70):
-    """It is done."""
+    """Confirms that a snapshot request was carried out."""
 
     values: int = 0
-    """After Resume: about how many the whole cluster has, by one partition."""
+    """In the reply to ResumeCommits: the number of values in the whole cluster, estimated from one partition."""
 
 
 class ReadSnapshotReply(Struct, frozen=True, array_like=True, gc=False, tag=71):
-    """What a replica held at the cut."""
+    """The reply to ReadSnapshot: a page of the records that the replica held when the snapshot was taken."""
 
     records: dict[bytes, Record]
     last: bytes | None
-    """The key up to which that is all; None where nothing follows."""
+    """The last key that this page covers, or None if this is the final page."""
 
 
 class PauseCommits(Struct, frozen=True, array_like=True, gc=False, tag=70):
-    """Remember what you hold now, and commit nothing until you are told to resume."""
+    """Asks a member to preserve its current data for a snapshot, and to commit nothing until ResumeCommits arrives."""
 
     reply_type: ClassVar[type] = SnapshotAck
     snapshot: str
@@ -33,14 +33,17 @@ class PauseCommits(Struct, frozen=True, array_like=True, gc=False, tag=70):
 
 
 class ResumeCommits(Struct, frozen=True, array_like=True, gc=False, tag=71):
-    """All who take part have paused. Granted only by who still does."""
+    """Tells a member to resume commits, because all participants of the snapshot have paused.
+
+    A member grants the request only if it is still paused.
+    """
 
     reply_type: ClassVar[type] = SnapshotAck
     snapshot: str
 
 
 class ReadSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=72):
-    """Tell what you held then, behind this key."""
+    """Asks a member for a page of the records that it held at the time of the snapshot, starting after the key `after`."""
 
     reply_type: ClassVar[type] = ReadSnapshotReply
     snapshot: str
@@ -49,12 +52,12 @@ class ReadSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=72):
 
 
 class DropSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=73):
-    """Forget it, and resume if you have not."""
+    """Tells a member to discard a snapshot, and to resume commits if it is still paused."""
 
     reply_type: ClassVar[type] = SnapshotAck
     snapshot: str
     is_saved: bool = False
-    """Whether a whole backup was made of it."""
+    """True if a complete backup was made from the snapshot."""
 
 
 SnapshotRequest = PauseCommits | ResumeCommits | ReadSnapshot | DropSnapshot

@@ -1,5 +1,4 @@
-"""What a member tells of its last seconds: kvstore/server/stats/. Figures go by name, on the wire as in `GET
-/v1/stats`."""
+"""The messages with which a node collects the recent statistics of other members for `GET /v1/stats`."""
 
 from __future__ import annotations
 
@@ -11,12 +10,12 @@ from kvstore.cluster.model.stats import StatsSample
 
 
 class StatsReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=85):
-    """The figures of the member that was asked."""
+    """The reply to StatsRequest: the recent statistics of the replying node."""
 
     sample: StatsSample
 
 
 class StatsRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=85):
-    """Tell how you have been doing."""
+    """Asks a member for its recent performance statistics."""
 
     reply_type: ClassVar[type] = StatsReply

@@ -1,8 +1,10 @@
-"""The steps of a conversation: what the pure generators yield, and what they are sent back.
+"""The steps that a protocol run yields to the driver, which does the I/O.
 
-Ask        ask replicas; sent back: the answers
-Pause      wait a moment; sent back: no answers
-Propose   let the key's primary propose a change; sent back: the outcome, as the only "answer"
+A protocol run is a generator. The driver performs each step and sends the result back into the generator:
+
+    SendRequest   Send a request to replicas. The result is their replies.
+    Backoff       Wait before the next attempt. The result is empty.
+    Propose       Have the key's primary propose a change. The result is the outcome of the change.
 """
 
 from __future__ import annotations
@@ -14,36 +16,39 @@ import msgspec
 from kvstore.cluster.protocol.messages import Change, PeerRequest, PeerResult
 
 Replies = list[tuple[int, PeerResult]]
-"""(slot of the replica, what came from it), in the order of arrival."""
+"""The replies to one request as (node id, reply) pairs, in order of arrival."""
 
 
 class SendRequest(msgspec.Struct, frozen=True, gc=False):
-    """Ask replicas, and go on when `needed` have granted, or no longer can."""
+    """Sends a request to replicas, and waits until `needed` of them have granted it or that has become impossible."""
 
     request: PeerRequest
     needed: int
     node_ids: tuple[int, ...] | None = None
-    """Whom to ask; None is every replica of the key."""
+    """The replicas to send the request to, or None for all replicas of the key."""
     value_from: int | None = None
-    """For a Read of ballots: the one replica that sends its value with them."""
+    """For a read without values: the id of the one replica that should send the value anyway."""
     grants: Callable[[PeerResult], bool] | None = None
-    """Which answers grant; None is the kind of reply that the request names."""
+    """Returns True for a reply that counts towards the quorum. By default, replies of the request's `reply_type` count.
+    """
     hedge: bool = False
-    """Go on after a moment even without enough, so that others can be asked."""
+    """True to stop waiting after a short delay even without a quorum, so that other replicas can be tried."""
     linger: bool = False
-    """With enough, wait a moment more for the rest."""
+    """True to wait briefly for the remaining replies after the quorum is reached."""
     wait_for_all: bool = False
-    """Without hope for enough, wait for the rest all the same: what nobody took may be begun anew."""
+    """True to wait for the remaining replies even when a quorum is impossible. A write can be restarted only if every
+    replica reports that it did not accept the write.
+    """
 
 
 class Backoff(msgspec.Struct, frozen=True, gc=False):
-    """Wait a moment, longer with each attempt, before the next one."""
+    """Waits before the next attempt. The delay grows with the number of the attempt."""
 
     attempt: int
 
 
 class Propose(msgspec.Struct, frozen=True, gc=False):
-    """Let the key's primary propose this change, and wait for what becomes of it."""
+    """Has the key's primary propose a change, and waits for the outcome."""
 
     change: Change
     needed: int

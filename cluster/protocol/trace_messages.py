@@ -1,4 +1,4 @@
-"""What nodes tell one another afterwards of a request that was slow or traced: see cluster/tracing."""
+"""The messages that collect the spans of a slow or traced request from other nodes (the cluster.tracing package)."""
 
 from __future__ import annotations
 
@@ -8,48 +8,55 @@ from typing import ClassVar
 import msgspec
 
 FETCH_SPANS_TIMEOUT_S = 3.0
-"""How long a coordinator waits for the others to tell their parts."""
+"""How long a coordinator waits for other nodes to send their spans of a trace."""
 
 
 class DelayCause(StrEnum):
-    """What time is spent on."""
+    """The category to which a trace attributes part of a request's latency. The values are part of the HTTP API."""
 
     DOOR = "door"
-    """Before the request begins: it lies unread, its body is on its way, or its token is looked up."""
+    """Time before the request starts: it is waiting to be read, its body is arriving, or its access token is being
+    checked.
+    """
     STALL = "stall"
-    """The process does not get to it: paused, short of CPU, or busy with others."""
+    """Time in which the process did not run the request, because it was paused, short of CPU or busy with other work.
+    """
     DISK = "disk"
     NETWORK = "network"
     SILENCE = "silence"
-    """A node that was asked does not answer."""
+    """Time spent waiting for a node that did not reply."""
     PRIMARY = "primary"
-    """Its work, and the wait behind others at the same key."""
+    """Time spent on the key's primary, including the wait behind other writes to the same key."""
     REPLICA = "replica"
     COORDINATOR = "coordinator"
 
 
 class TraceSpan(msgspec.Struct, frozen=True):
-    """A stretch of a request's way."""
+    """One timed step in the trace of a request. The field names are part of the HTTP API."""
 
     what: str
+    """A short description of the step."""
     node: str
     cause: DelayCause
-    """Of the time that none of the spans within it accounts for."""
+    """The category of the time in this span that no child span accounts for."""
     start_ms: float
     end_ms: float
     awaited: bool = True
-    """Whether the span around it waited for it."""
+    """True if the parent span waited for this span to finish."""
     spans: tuple[TraceSpan, ...] = ()
 
 
 class FetchSpansReply(msgspec.Struct, frozen=True, array_like=True, tag=80):
-    """What it did, in milliseconds from when it read the request; None where it does not remember."""
+    """The reply to FetchSpans. `span` is None if the node has no record of the request.
+
+    The times are in milliseconds since the node read the request.
+    """
 
     span: TraceSpan | None
 
 
 class FetchSpans(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=80):
-    """What did you do between my request of this number and your reply?"""
+    """Asks a peer for the spans of its work between receiving the request with this number and replying to it."""
 
     reply_type: ClassVar[type] = FetchSpansReply
     requester: str
@@ -57,8 +64,8 @@ class FetchSpans(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=80)
     key: bytes | None
     as_primary: bool
     replied_s: float | None
-    """By your clock, as the frame of the reply said; None where none has come."""
+    """When the peer replied by its own clock, as stated in the reply's frame, or None if no reply has arrived."""
     took_s: float
-    """How long I have waited."""
+    """How long the requester waited for the reply."""
     budget_s: float
-    """How long you may ask others."""
+    """How long the peer may spend on collecting spans from further nodes."""
