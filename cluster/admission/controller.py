@@ -283,9 +283,7 @@ class AdmissionController:
         self.bytes_limit = max(bytes_min, min(self._bytes_in_flight(), self.bytes_limit) * share)
 
     def _minimum_limits(self, wait_s: float) -> tuple[float, float]:
-        """Return the lowest allowed limits for requests and for bytes, given that the current load causes `wait_s` of
-        delay.
-        """
+        """Return the lowest allowed request limit and byte limit, given that the current delay is `wait_s`."""
         share = LONG_WAIT_S / wait_s
         return (
             min(COUNT_MIN, max(SHORT_QUEUE, self.in_flight * share)),

@@ -269,7 +269,7 @@ def blocks_other_writes(change: object) -> bool:
 
 
 def intent_of(record: Record | None) -> Intent | None:
-    """Decode the intent in `record`, or return None if the record is not an intent. The record must include its value."""
+    """Decode the intent in `record`, or return None if it holds no intent. The record must include its value."""
     return _decode_intent(record.value or b"") if record is not None and is_intent(record) else None
 
 

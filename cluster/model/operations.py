@@ -56,7 +56,10 @@ class AddAction(Struct, frozen=True, array_like=True, tag=3):
 
 
 class AppendAction(Struct, frozen=True, array_like=True, tag=4):
-    """Appends bytes to the value, unless the result would exceed `bytes_max`. An existing value keeps its content type."""
+    """Appends bytes to the value, unless the result would exceed `bytes_max`.
+
+    An existing value keeps its content type.
+    """
 
     value: bytes
     content_type: str
@@ -82,7 +85,7 @@ class OperationResult(Struct, frozen=True, array_like=True, tag=7):
 
 
 class InvalidValue(Struct, frozen=True, array_like=True, tag=8):
-    """Reports that an operation was rejected because of the key's current value, such as an increment of a non-number."""
+    """Reports that an operation does not fit the key's current value, such as an increment of a non-number."""
 
     reason: Literal["not-found", "not-a-number", "out-of-range", "too-large", "value-mismatch"]
     version: int | None
@@ -126,14 +129,14 @@ class AtomicOperation(Struct, frozen=True, array_like=True, tag=4):
         return not is_blind or bool(self.condition.kind) or self.equals is not None
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """Return the record to propose for this operation alone, or None if the operation cannot be applied to `base`."""
+        """Return the record to propose for this operation alone, or None if it cannot be applied to `base`."""
         evaluated = None if is_intent(base) else evaluate([self], base, ballot)
         return with_lineage(evaluated.record, base, [self]) if isinstance(evaluated, Evaluated) else None
 
     def outcome(
         self, base: Record | None, version: int, replicas: tuple[str, ...]
     ) -> OperationResult | Conflict | InvalidValue:
-        """Return the outcome to report to the client, after `replicas` have committed this operation on top of `base`."""
+        """Return the outcome for the client, after `replicas` have committed this operation on top of `base`."""
         evaluated = evaluate([self], base, version)
         if isinstance(evaluated, Evaluated):
             return replace(evaluated.results[0], replicas=replicas)

@@ -200,10 +200,9 @@ class _Layout:
         return kept
 
     def _move_one_replica(self, receivers: set[str]) -> str | None:
-        """Move a replica to the least loaded receiver from the most loaded node that can give one, and return that
-        donor.
+        """Move a replica to the least loaded receiver from the most loaded node that can give one.
 
-        If no node can give one, remove the receiver from `receivers` and return None.
+        Return the name of the donor. If no node can give one, remove the receiver from `receivers` and return None.
         """
         receiver = next(filter(receivers.__contains__, self._emptiest_first))
         for donor in reversed(self._emptiest_first):
@@ -217,9 +216,7 @@ class _Layout:
         return None
 
     def _movable_partitions(self, donor: str, receiver: str) -> Iterator[int]:
-        """Yield the partitions in which `receiver` may replace `donor`. Each search resumes where the previous one
-        stopped.
-        """
+        """Yield the partitions in which `receiver` may replace `donor`, resuming where the last search stopped."""
         limits = self._limits
         held = self._held[donor]
         is_within_zone = limits.zones[donor] == limits.zones[receiver]

@@ -70,7 +70,7 @@ generates a new lock name each time.
 
 
 class FencingToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Identifies one grant of a lock. A key that has seen a higher number for the same lock rejects the read or write."""
+    """Identifies one grant of a lock. A key that has seen a higher number for that lock rejects the request."""
 
     lock: str
     number: NonNegativeInt64
@@ -213,7 +213,7 @@ class NodeOverloaded(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class NoDiskSpace(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Reports that the coordinator's disk is full. The write was not applied. `reason` is the message for the client."""
+    """Reports that the coordinator's disk is full, so the write was not applied. The client is shown `reason`."""
 
     reason: str
 

@@ -52,7 +52,5 @@ class RestoreMarker(Struct, frozen=True):
 
     @classmethod
     def decode(cls, value: bytes | None) -> RestoreMarker:
-        """Decode the stored marker. If `value` is None, return the default marker, which means that there was no
-        restore.
-        """
+        """Decode the stored marker. For None, return the default marker, which means that there was no restore."""
         return cls() if value is None else msgpack.decode(value, type=cls)

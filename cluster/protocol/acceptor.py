@@ -65,7 +65,7 @@ class Acceptor:
     """
 
     def prepare(self, state: ReplicaState, message: Prepare) -> AcceptorDecision:
-        """Promise the ballot if it is higher than every ballot that the replica has promised or accepted for the key."""
+        """Promise the ballot if it is above every ballot that the replica has promised or accepted for the key."""
         if message.ballot > state.promised and message.ballot > state.ballot:
             promised = ReplicaState(message.ballot, state.record, state.watermark)
             return AcceptorDecision(promised, Promised(state.record, state.watermark))
@@ -99,10 +99,8 @@ class Acceptor:
         return AcceptorDecision(ReplicaState(promised, record), reply, displaced)
 
     def accept_again(self, state: ReplicaState, message: Accept) -> AcceptorDecision:
-        """Grant an accept whose ballot the replica already holds, and apply its next ballot, fencing tokens and request
-        log.
-        """
-        assert state.record is not None, "a ballot that is here bears a record"
+        """Grant a duplicate accept, and apply its next ballot, fencing tokens and request log."""
+        assert state.record is not None, "a replica that holds the ballot has a record"
         if state.version != message.record.version:
             return AcceptorDecision(
                 state, Unhealthy("invalid record from a peer: two different writes have the same ballot")
@@ -149,7 +147,7 @@ class Acceptor:
         )
 
     def may_accept(self, state: ReplicaState, message: Accept) -> bool:
-        """Return True if the Paxos rule allows the accept, and the accept does not have to yield to a strong proposer."""
+        """Return True if the Paxos rule allows the accept, and the accept need not yield to a strong proposer."""
         ballot = message.record.ballot
         accepted = state.record.ballot if state.record is not None else NONE
         if message.yielding and state.promised > accepted:
@@ -179,9 +177,7 @@ class Acceptor:
         return held is not None and held.weak and (not record.weak or held.version > record.version)
 
     def refusal(self, state: ReplicaState) -> Refused:
-        """Build the Refused reply, which reports the ballot to exceed and lets a weak write see whether it is
-        superseded.
-        """
+        """Build the Refused reply, which reports the replica's promise and the ballot and version of its record."""
         weak = state.record.weak if state.record is not None else state.watermark > NONE
         return Refused(state.promised, state.ballot, state.version, weak)
 

@@ -156,9 +156,7 @@ class LockOffer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=47):
 
 
 class CollectWaiters(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=48):
-    """Asks a node for its clients that wait for locks in a partition. A new lock manager sends this to rebuild its
-    queues.
-    """
+    """Asks a node for its clients that wait for locks in a partition, so that a new lock manager can queue them."""
 
     reply_type: ClassVar[type] = CollectWaitersReply
     partition: int

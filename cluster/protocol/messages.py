@@ -116,8 +116,9 @@ class Unhealthy(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
 
 
 class WrongEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25):
-    """The reply to a request that was sent under a different epoch, with the replying node's topology. Nothing was
-    changed.
+    """Rejects a request that was sent under a different topology epoch, and carries the replying node's topology.
+
+    The request had no effect.
     """
 
     epoch: int
@@ -125,9 +126,7 @@ class WrongEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25)
 
 
 class NoReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=26):
-    """Tells the sender of a request that no reply will arrive. The local transport creates this result; it is never
-    sent.
-    """
+    """Tells the sender of a request that no reply will arrive. The local transport creates this result."""
 
     sent: bool
     """True if the request may have reached the peer. If False, the request certainly had no effect."""
@@ -280,7 +279,7 @@ class IsTxnRunning(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6
 
 
 class UnderEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
-    """Wraps a request from a protocol run that started under `epoch`, when the sender has since entered a newer epoch."""
+    """Wraps a request that belongs to an earlier topology epoch than the one that its sender is now in."""
 
     reply_type: ClassVar[type] = object
     epoch: int

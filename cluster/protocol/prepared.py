@@ -102,8 +102,7 @@ class PreparedBallots:
             self._ballots[key] = (ballot, base.ballot, fences_digest(base.fences), base.requests)
 
     def take(self, key: bytes, expired_up_to: int | None = None) -> PreparedBallot | None:
-        """Remove and return the key's prepared ballot. Return None if there is none, or if it is expired or out of
-        date.
+        """Remove and return the key's prepared ballot, or return None if it is missing, expired or out of date.
 
         A caller that takes many ballots can call expired_up_to() once and pass the result.
         """

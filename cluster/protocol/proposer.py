@@ -46,23 +46,23 @@ from collections.abc import Callable, Generator
 
 import msgspec
 
-from kvstore.cluster.model.changes import LOWEST_BALLOT, Compute, Merge, PutChange, ReadBack, is_unconditional_put
-from kvstore.cluster.model.intents import TransactionStep, WriteIntent
+from kvstore.cluster.model.changes import LOWEST_BALLOT, Compute, Merge, PutChange, ReadBack
+from kvstore.cluster.model.intents import TransactionStep
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import newest
+from kvstore.cluster.protocol.fast_path import tombstone_for_absent_key
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,
     Change,
-    PeerReply,
     Prepare,
     Promised,
     ReadRecord,
     RecordReply,
     Refused,
 )
-from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
+from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest
 from kvstore.storage.ballot import NONE
@@ -99,7 +99,6 @@ class Uncertain(msgspec.Struct, frozen=True, gc=False):
 
 
 Steps = Generator[SendRequest | Backoff, Replies, Chosen | ChangeRejected | Uncertain]
-_FAST_PATH_CHANGES = PutChange | Compute | TransactionStep
 
 
 def _no_clock() -> int:
@@ -286,9 +285,7 @@ class Proposer:
         return Chosen(accept.record, node_ids, self._sent_base) if is_new else ChangeRejected(accept.record, node_ids)
 
     def note_failed_accept(self, replies: Replies) -> None:
-        """Raise the next ballot above the refusals. Whatever the refusals say, some replica may have accepted the
-        value.
-        """
+        """Raise the next ballot above the refusals. Despite the refusals, some replica may have accepted the value."""
         self._note_higher_ballots(replies)
 
     def is_uncertain(self, base: Record | None) -> bool:
@@ -335,7 +332,7 @@ class Proposer:
         return isinstance(self.change, ReadBack) and self.change.force_accept
 
     def with_reader_fence(self, base: Record | None, ballot: int) -> Record | None:
-        """Return `base` with the fencing token of a fenced read added, or the same object if there is nothing to add."""
+        """Return `base` with the fencing token of a fenced read added, or the same object if nothing is added."""
         return (
             self.change.with_reader_fence(base, ballot, self._watermark) if isinstance(self.change, ReadBack) else base
         )
@@ -357,7 +354,7 @@ class Proposer:
     def _apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the record that the change produces from `base`. A retry keeps the version of the first attempt."""
         if base is None:
-            base = _stand_in_for_absence(self.change, ballot, self._watermark)
+            base = tombstone_for_absent_key(self.change, ballot, self._watermark)
         record = None if self.is_purged(base) else self.change.apply(base, ballot)
         record = record and retries.with_request_log(self.change, base, record)
         if record is None or self.sent is None or isinstance(self.change, Merge):  # A merge sets its own version.
@@ -367,9 +364,7 @@ class Proposer:
     def _apply_once(
         self, base: Record | None, ballot: int
     ) -> tuple[Record | None, Record | None] | retries.RequestStatus:
-        """Return the base record and the new record to propose, or the request log status that forbids applying the
-        change.
-        """
+        """Return the base record and the record to propose, or the request log status that forbids the change."""
         if self._request_id is None:
             return base, self._repropose_own(base, ballot) or self._apply(base, ballot)
         assert isinstance(self.change, PutChange | AtomicOperation)
@@ -437,61 +432,6 @@ class Proposer:
         """Return the ids of the promising replicas if all of them hold `base`, and otherwise an empty tuple."""
         agree = all(self.is_same(record, base) for _, record in promises)
         return tuple(node_id for node_id, _ in promises) if agree else ()
-
-
-def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBallot, next_ballot: int) -> Accept | None:
-    """Return the accept for a change that can use a prepared ballot directly, or None if it needs a full protocol run.
-
-    Sending the accept uses up the ballot. If no majority grants it, the caller must continue with Proposer.resume().
-    """
-    base = prepared.base
-    if not isinstance(change, _FAST_PATH_CHANGES):
-        return None
-    if base is None:
-        base = _stand_in_for_absence(change, prepared.ballot, prepared.watermark)
-    elif base.expires_at_ms and not is_unconditional_put(change):
-        return None  # Only run() can decide whether the value has expired.
-    request_id = retries.request_id_of(change)
-    if (
-        request_id is not None
-        and retries.look_up(base, request_id, prepared.watermark) is not retries.RequestStatus.NEW
-    ):
-        return None
-    record = change.apply(base, prepared.ballot)
-    return None if record is None else Accept(key, retries.with_request_log(change, base, record), next_ballot)
-
-
-def is_plain_promise(reply: PeerReply) -> bool:
-    """Return True if the reply is a promise whose record has no fencing tokens, so that a plain put can ignore the
-    record.
-
-    A replica would keep its tokens anyway (rule 5 in acceptor.py), but its record would then differ from the proposed
-    one.
-    """
-    return type(reply) is Promised and (reply.record is None or reply.record.fences is None)
-
-
-def accept_after_promises(key: bytes, put: PutChange, ballot: int, next_ballot: int) -> Accept:
-    """Return the accept for a plain put, after a majority has replied with promises that satisfy is_plain_promise().
-
-    Sending the accept uses up the ballot. If no majority grants it, the caller must continue with Proposer.resume().
-    """
-    record = put.apply(None, ballot)
-    assert record is not None, "a plain put has no condition and no fence"
-    return Accept(
-        key, record if put.request_id is None else retries.unprepared_record(put.request_id, record), next_ballot
-    )
-
-
-def _stand_in_for_absence(change: Change | Compute, ballot: int, watermark: int) -> Record | None:
-    """Return the tombstone that a write of an absent key is applied to. ReadBack.with_reader_fence explains its
-    version.
-    """
-    return (
-        Record(ballot, max(watermark, LOWEST_BALLOT), False, None)
-        if isinstance(change, PutChange | AtomicOperation | WriteIntent)
-        else None
-    )
 
 
 def _ballot(record: Record | None) -> int:

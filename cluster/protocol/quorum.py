@@ -34,7 +34,7 @@ class JointVotes:
         )
 
     def _scaled_count(self, count: int, size: int) -> int:
-        """Convert `count` votes out of `size` to votes out of N, so that a majority stays a majority and all stays all."""
+        """Convert `count` votes out of `size` to votes out of N, preserving both a majority and unanimity."""
         if count < majority(size):
             return min(count, majority(self.n) - 1)
         return max(self.n - (size - count), majority(self.n))

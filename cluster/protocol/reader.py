@@ -35,7 +35,7 @@ class Agreed(msgspec.Struct, frozen=True, gc=False):
 
 
 class NeedsReadBack(msgspec.Struct, frozen=True, gc=False):
-    """Reports that the write-back of a strong read failed, so the key's primary must commit the record with a ReadBack."""
+    """Reports that a strong read could not write back its record, so the key's primary must run a ReadBack."""
 
 
 Steps = Generator[SendRequest | Backoff, Replies, Agreed | NeedsReadBack]
@@ -47,9 +47,7 @@ class StrongRead:
     def __init__(
         self, key: bytes, *, majority: int, needed: int, first: tuple[int, ...], votes: VoteCounter = len
     ) -> None:
-        """Create the read. `first` lists the replicas to try first, nearest first, and must have at least `needed`
-        entries.
-        """
+        """Create the read. `first` lists at least `needed` replicas to try first, starting with the nearest."""
         self.key = key
         self.majority = majority
         self.needed = needed
@@ -117,7 +115,7 @@ class NewestRecord(msgspec.Struct, frozen=True, gc=False):
 
 
 class WeakRead:
-    """Runs one weak or eventual read, which returns the newest record among `needed` replicas and writes nothing back."""
+    """Runs one weak or eventual read, which returns the newest record among `needed` replicas."""
 
     def __init__(self, key: bytes, *, needed: int, first: tuple[int, ...], votes: VoteCounter = len) -> None:
         """Create the read. `first` lists the replicas to try first."""

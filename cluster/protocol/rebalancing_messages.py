@@ -53,7 +53,7 @@ class FetchStatesReply(msgspec.Struct, frozen=True, array_like=True, gc=False, t
 
 
 class FetchStates(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=54):
-    """Asks a replica for the stored record and promise of each key. The reply is cut off after about `bytes_max` bytes."""
+    """Asks a replica for the stored record and promise of each key, up to about `bytes_max` bytes in total."""
 
     reply_type: ClassVar[type] = FetchStatesReply
     partition: int

@@ -18,9 +18,7 @@ from kvstore.storage.engine import RowSummary
 
 
 class RootsCompared(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=31):
-    """The reply to CompareRoots: the partitions whose root hashes differ, and the GC watermarks that are higher than
-    the sender's.
-    """
+    """The reply to CompareRoots: the partitions whose root hashes differ, and any GC watermarks above the sender's."""
 
     differing: list[int]
     watermarks: list[tuple[int, Ballot]]
@@ -131,7 +129,7 @@ class RaiseBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 
 
 class ConfirmBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
-    """Asks a member whether its barrier has held, so that no write at or below the proposed GC watermark has appeared."""
+    """Asks a member to confirm that no write at or below the proposed GC watermark appeared since RaiseBarrier."""
 
     reply_type: ClassVar[type] = BarrierReply
     partition: int
@@ -161,7 +159,7 @@ class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
 
 
 class PromiseRaised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=36):
-    """The reply to RaisePromise: the replica has promised that ballot, or a higher one, for every key of the partition."""
+    """The reply to RaisePromise: the replica has promised at least that ballot for every key of the partition."""
 
     watermark: Ballot
     """The replica's GC watermark. For a key that the replica does not have, every write up to this ballot is purged."""
@@ -183,7 +181,7 @@ class InventoryReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class Inventory(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
-    """Asks a replica for a page of its rows in a partition, ordered by (hash position, key) and starting after `after`."""
+    """Asks a replica for a page of its rows in a partition, in (hash position, key) order after `after`."""
 
     reply_type: ClassVar[type] = InventoryReply
     partition: int

@@ -104,9 +104,7 @@ def logged_outcome(record: Record | None, request_id: RequestId, replicas: tuple
 
 
 def with_request_log(change: object, base: Record | None, record: Record) -> Record:
-    """Return `record`, which the change produced from `base`, with the request log of `base` and the change's own
-    entry.
-    """
+    """Return the new `record` with the request log of `base`, plus an entry for the change if it has a request id."""
     log = base.requests if base is not None else None
     if type(change) is PutChange and change.request_id is not None:
         log = _appended(log, change.request_id, record.version)
@@ -138,9 +136,7 @@ def unprepared_record(request_id: RequestId, record: Record) -> Record:
 
 
 def outcome_of_retry(outcome: object, needed: int) -> object:
-    """Return the outcome to report after a retry. A failed retry proves nothing about the first attempt, so it is
-    Unknown.
-    """
+    """Return the outcome to report after a retry. A failure becomes Unknown, as the first attempt may have applied."""
     return outcome if isinstance(outcome, LoggedResult | Unknown) else Unknown(needed, 0, (), None)
 
 

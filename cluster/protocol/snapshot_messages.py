@@ -43,7 +43,7 @@ class ResumeCommits(Struct, frozen=True, array_like=True, gc=False, tag=71):
 
 
 class ReadSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=72):
-    """Asks a member for a page of the records that it held at the time of the snapshot, starting after the key `after`."""
+    """Asks a member for a page of the records that it held at the time of the snapshot, after the key `after`."""
 
     reply_type: ClassVar[type] = ReadSnapshotReply
     snapshot: str

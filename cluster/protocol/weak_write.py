@@ -47,9 +47,7 @@ class WriteAcknowledged(msgspec.Struct, frozen=True, gc=False):
 
 
 class WriteBlocked(msgspec.Struct, frozen=True, gc=False):
-    """Reports that the weak write cannot reach enough replicas now. WeakWrite.may_be_applied says whether any may have
-    it.
-    """
+    """Reports that the weak write cannot reach enough replicas now. Some replicas may still have accepted it."""
 
 
 class RestartAbove(msgspec.Struct, frozen=True, gc=False):
@@ -62,8 +60,9 @@ class RestartAbove(msgspec.Struct, frozen=True, gc=False):
 
 
 class WeakWrite:
-    """Runs one weak or eventual write of one key. The caller may read the attributes at any time, such as after a
-    timeout.
+    """Runs one weak or eventual write of one key.
+
+    The caller may read the attributes at any time, for example to choose the outcome after a timeout.
     """
 
     def __init__(
@@ -153,9 +152,7 @@ class WeakWrite:
         )
 
     def _may_restart(self, replies: Replies) -> bool:
-        """Return True if a version from a wrong clock blocks the write, and no replica has or could still accept the
-        write.
-        """
+        """Return True if a version from a wrong clock blocks the write, and no replica has or can accept the write."""
         refusals = [reply for _, reply in replies if type(reply) is Refused]
         if self.may_be_applied or not any(map(self.has_future_version, refusals)):
             return False
@@ -205,9 +202,7 @@ class WeakWrite:
         return found.version if found is not None and is_this_write else self.record.version
 
     def _replicate_further(self, committed: Record) -> Generator[Step, Replies, None]:
-        """Copy the newer record that superseded the write to more replicas, because the request needs more than a
-        majority.
-        """
+        """Copy the record that superseded the write to more replicas, for a request with `w` above a majority."""
         node_ids = yield from ExtraReplication(
             self.key, committed, needed=self.needed, majority=self.majority, votes=self._votes
         ).run()
@@ -218,9 +213,7 @@ class WeakWrite:
         return is_acknowledged(reply, self.record) and not self.has_future_version(reply)
 
     def needs_merge(self, reply: PeerResult) -> bool:
-        """Return True if the replica refused the write without superseding it, so that the primary must merge the
-        write.
-        """
+        """Return True if the replica refused the write without superseding it, so that a Merge is needed."""
         return type(reply) is Refused and not self.is_acknowledged(reply)
 
     def has_future_version(self, reply: PeerResult) -> bool:
@@ -243,10 +236,10 @@ def is_acknowledged(reply: PeerResult, record: Record) -> bool:
 
 
 def is_certainly_not_accepted(reply: PeerResult, record: Record) -> bool:
-    """Return True if the reply proves that the replica did not accept the record: it refused, failed or was never
-    contacted.
+    """Return True if the result proves that the replica did not accept the record.
 
-    A refusal from a replica that already holds this same write does not count.
+    That is the case if the replica refused, was unable to serve, or was never contacted. A refusal from a replica that
+    already holds this same write does not count.
     """
     if type(reply) is NoReply:
         return not reply.sent

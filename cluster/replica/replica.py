@@ -16,6 +16,7 @@ import structlog
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.protocol.acceptor import Acceptor, AcceptorDecision
 from kvstore.cluster.protocol.disk_full import needs_disk_space
+from kvstore.cluster.protocol.fast_path import is_plain_promise
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.protocol.messages import (
     UNKNOWN_BALLOT,
@@ -38,7 +39,6 @@ from kvstore.cluster.protocol.messages import (
     Unhealthy,
 )
 from kvstore.cluster.protocol.prepared import summary_of
-from kvstore.cluster.protocol.proposer import is_plain_promise
 from kvstore.cluster.replica.barriers import Barriers
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.loading import RecordLoader

@@ -143,8 +143,7 @@ class BallotClock:
             call_safely(self.when_durable, callback)
 
     def close(self) -> int:
-        """Stop the clock for a graceful shutdown, and return the lowest ceiling that covers all ballots generated so
-        far.
+        """Stop the clock for a graceful shutdown, and return the lowest ceiling above all ballots generated so far.
 
         The caller writes that ceiling to disk. No higher ballot becomes durable afterwards, so tasks that are still
         running cannot send one.

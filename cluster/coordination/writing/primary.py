@@ -59,16 +59,10 @@ from kvstore.cluster.model.operations import AtomicOperation, OperationResult
 from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.extra_replication import ExtraReplication
+from kvstore.cluster.protocol.fast_path import accept_after_promises, fast_path_accept
 from kvstore.cluster.protocol.messages import Accept, Change, ChangeOutcome, Prepare, PrepareMany, ReadBackResult
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
-from kvstore.cluster.protocol.proposer import (
-    ChangeRejected,
-    Chosen,
-    Proposer,
-    Uncertain,
-    accept_after_promises,
-    fast_path_accept,
-)
+from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.keyspace import partition_of

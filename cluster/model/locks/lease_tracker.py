@@ -59,9 +59,7 @@ class LeaseTracker:
             self._seen.popitem(last=False)
 
     def observe_reported(self, key: bytes, state: LockState) -> None:
-        """Record a lock state that another node read earlier, unless this process has its own, more reliable,
-        observation.
-        """
+        """Record a lock state that another node read earlier, unless this process has its own observation."""
         if key not in self._seen and state.fence > self._fences.get(key, -1):
             self.observe(key, state)
 

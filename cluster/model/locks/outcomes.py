@@ -8,7 +8,7 @@ LockNotHeld           No. The token does not hold the lock.
 ReplicasUnavailable   No.
 NodeOverloaded        No.
 NoDiskSpace           No.
-Unknown               Possibly, now or later. A grant that no client was told about is released.
+Unknown               Possibly, now or later. A grant that reached no client is released.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class LockBusy(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
 
 
 class LockNotHeld(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
-    """Reports that the token does not hold the lock: it never did, it was released, or its expired lease was removed."""
+    """Reports that the token does not hold the lock: it never did, it was released, or its lease expired."""
 
 
 class LockQueued(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):

@@ -93,9 +93,7 @@ class LockState(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return not self.grants
 
     def may_have_granted(self, fence: int) -> bool:
-        """Return True if the lock granted this fencing token, or if the token is too old to be checked against
-        `recent`.
-        """
+        """Return True if the lock granted this fencing token, or if the token is too old to be checked."""
         if len(self.recent) == RECENT_MAX and fence < self.recent[0]:
             return True
         return fence in self.recent

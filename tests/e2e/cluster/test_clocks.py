@@ -140,7 +140,7 @@ def test_an_hour_off_at_the_start(cluster3: BentCluster, clients: dict[str, Clie
     cluster3.spawn("n1")
     wait_until(lambda: is_up(clients["n1"]), "n1 to answer")
     check_refused(clients, "s ahead of n2")
-    assert "never run a real cluster like this" in cluster3.log("n1")
+    assert "clock skew is being injected for a test" in cluster3.log("n1")
     cluster3.bend("n1", 0)
     wait_well(clients)
     written = clients["n1"].put("fresh", b"sane", w=3, timeout=TIMEOUT)

@@ -8,16 +8,10 @@ import pytest
 
 from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack, is_plain_put
 from kvstore.cluster.protocol.acceptor import Acceptor
+from kvstore.cluster.protocol.fast_path import accept_after_promises, fast_path_accept, is_plain_promise
 from kvstore.cluster.protocol.messages import Accept, Accepted, Change, NoReply, PeerResult, Prepare
 from kvstore.cluster.protocol.prepared import PreparedBallot, RecordSummary, prepared_from, summary_of
-from kvstore.cluster.protocol.proposer import (
-    Chosen,
-    Proposer,
-    Steps,
-    accept_after_promises,
-    fast_path_accept,
-    is_plain_promise,
-)
+from kvstore.cluster.protocol.proposer import Chosen, Proposer, Steps
 from kvstore.cluster.protocol.steps import SendRequest
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record
