@@ -18,7 +18,7 @@ __init__.pyi.
 
 from __future__ import annotations
 
-_HOMES = {
+_EXPORTS_BY_MODULE = {
     "kvstore.client.connect": ("connect", "connect_async"),
     "kvstore.client.open_file": ("open", "open_async"),
     "kvstore.client.sync_client": ("Client", "Election", "Lock", "Session"),
@@ -39,20 +39,20 @@ _HOMES = {
         *("NotANumber", "NotFound", "OutOfRange", "Unsupported", "ValueMismatch", "VersionLost"),
     ),
 }
-_HOME_OF = {name: home for home, names in _HOMES.items() for name in names}
+_MODULE_BY_NAME = {name: home for home, names in _EXPORTS_BY_MODULE.items() for name in names}
 
-__all__ = [*sorted(_HOME_OF)]  # noqa: PLE0604 - all of them are texts
+__all__ = [*sorted(_MODULE_BY_NAME)]  # noqa: PLE0604 - all of them are texts
 
 
 def __getattr__(name: str) -> object:
-    home = _HOME_OF.get(name)
-    if home is None:
+    module = _MODULE_BY_NAME.get(name)
+    if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     import importlib  # noqa: PLC0415 - see above
 
-    value = globals()[name] = getattr(importlib.import_module(home), name)
+    value = globals()[name] = getattr(importlib.import_module(module), name)
     return value
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *_HOME_OF})
+    return sorted({*globals(), *_MODULE_BY_NAME})

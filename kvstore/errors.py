@@ -72,14 +72,14 @@ class KvstoreError(Exception):
         self.fields: Mapping[str, Any] = fields
         """What else is known: the members of the problem object."""
 
-    def _known(self, name: str, kind: type[T]) -> T | None:
+    def _typed_field(self, name: str, kind: type[T]) -> T | None:
         """One of the fields, where it is there and of that kind."""
         value = self.fields.get(name)
         return value if isinstance(value, kind) else None
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles with its fields, so that a pool of processes may hand it on."""
-        return _rebuilt, (type(self), self.detail, self.code, self.status, self.receipt, dict(self.fields))
+        return _unpickle_error, (type(self), self.detail, self.code, self.status, self.receipt, dict(self.fields))
 
 
 class NotApplied(KvstoreError):
@@ -121,7 +121,7 @@ class Unsupported(BadRequest):
     @property
     def feature(self) -> str | None:
         """What it can't do, such as `w` or `ttl`."""
-        return self._known("feature", str)
+        return self._typed_field("feature", str)
 
 
 class TooLarge(BadRequest):
@@ -132,7 +132,7 @@ class TooLarge(BadRequest):
     @property
     def limit(self) -> int | None:
         """How much is taken."""
-        return self._known("limit", int)
+        return self._typed_field("limit", int)
 
 
 class NotAllowed(NotApplied):
@@ -182,12 +182,12 @@ class ConditionFailed(NotApplied):
     @property
     def key(self) -> str | None:
         """Of a transaction: the key at which it failed."""
-        return self._known("key", str)
+        return self._typed_field("key", str)
 
     @property
     def version(self) -> str | None:
         """The version that the key has; None where it has no value."""
-        return self._known("version", str)
+        return self._typed_field("version", str)
 
 
 class VersionMismatch(ConditionFailed):
@@ -228,7 +228,7 @@ class OutOfRange(ConditionFailed):
     @property
     def value(self) -> int | None:
         """What the counter stays at."""
-        return self._known("value", int)
+        return self._typed_field("value", int)
 
 
 class Fenced(ConditionFailed):
@@ -239,7 +239,7 @@ class Fenced(ConditionFailed):
     @property
     def fence(self) -> int | None:
         """The highest that the key has seen."""
-        return self._known("fence", int)
+        return self._typed_field("fence", int)
 
 
 class LockHeld(NotApplied):
@@ -250,7 +250,7 @@ class LockHeld(NotApplied):
     @property
     def holder(self) -> str | None:
         """The owner that holds it; one of them, where several do."""
-        return self._known("holder", str)
+        return self._typed_field("holder", str)
 
     @property
     def retry_after(self) -> float | None:
@@ -278,12 +278,12 @@ class OutcomeUnknown(KvstoreError):
         Repeat the call at once. The result is kept for ten minutes at most, and if the client chose the key, later
         writes can erase it sooner. The outcome then stays unknown.
         """
-        return self._known("idempotency_key", str)
+        return self._typed_field("idempotency_key", str)
 
     @property
     def version(self) -> str | None:
         """The version that the key has if the write is applied, where that is known."""
-        return self._known("version", str)
+        return self._typed_field("version", str)
 
 
 class ReadFailed(KvstoreError):
@@ -298,14 +298,14 @@ class ReadTimedOut(ReadFailed):
     code = "timeout"
 
 
-def _with_those_below(kind: type[KvstoreError]) -> Iterator[type[KvstoreError]]:
+def _class_and_subclasses(kind: type[KvstoreError]) -> Iterator[type[KvstoreError]]:
     yield kind
     for below in kind.__subclasses__():
-        yield from _with_those_below(below)
+        yield from _class_and_subclasses(below)
 
 
-KIND_OF_CODE: dict[str, type[KvstoreError]] = {
-    **{kind.code: kind for kind in _with_those_below(KvstoreError)},
+ERROR_CLASS_BY_CODE: dict[str, type[KvstoreError]] = {
+    **{kind.code: kind for kind in _class_and_subclasses(KvstoreError)},
     **dict.fromkeys(("bad-parameter", "bad-key", "bad-json", "quorum-too-small", "quorum-too-large"), BadRequest),
     **dict.fromkeys(("unauthenticated", "too-many-attempts"), NotAllowed),
     "token-exists": Exists,
@@ -316,7 +316,7 @@ KIND_OF_CODE: dict[str, type[KvstoreError]] = {
 """Which error a code of the HTTP API is."""
 
 
-def _rebuilt(
+def _unpickle_error(
     kind: type[KvstoreError], detail: str, code: str, status: int | None, receipt: Receipt | None, fields: Any
 ) -> KvstoreError:
     return kind(detail, code=code, status=status, receipt=receipt, **fields)

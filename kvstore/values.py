@@ -92,7 +92,7 @@ class Entry(msgspec.Struct, frozen=True):
         return None if self.value is None else self.value.decode()
 
 
-class Page(msgspec.Struct, frozen=True):
+class ListPage(msgspec.Struct, frozen=True):
     """A part of a listing, as a store has it."""
 
     entries: tuple[Entry, ...]
@@ -117,7 +117,7 @@ class Fencing(Protocol):
         ...
 
 
-class Lease(msgspec.Struct, frozen=True):
+class LockLease(msgspec.Struct, frozen=True):
     """A grant of a lock."""
 
     name: str
@@ -129,7 +129,7 @@ class Lease(msgspec.Struct, frozen=True):
     """Seconds that it lasts without a renewal."""
 
     def __repr__(self) -> str:
-        return f"Lease(name={self.name!r}, owner={self.owner!r}, fence={self.fence}, ttl={self.ttl:g})"
+        return f"LockLease(name={self.name!r}, owner={self.owner!r}, fence={self.fence}, ttl={self.ttl:g})"
 
 
 class Holder(msgspec.Struct, frozen=True):
@@ -183,7 +183,7 @@ class Leader(msgspec.Struct, frozen=True):
 
 Versioned = Value | Written | Entry
 """What names a version."""
-Found = Versioned | None
+MaybeVersioned = Versioned | None
 """What a key was found to hold; None is nothing."""
 
 
@@ -192,7 +192,7 @@ class Put(msgspec.Struct, frozen=True):
 
     key: str
     value: Data
-    if_match: Found | str | msgspec.UnsetType = msgspec.UNSET
+    if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
     create: bool = False
     fence: Fence | Fencing | None = None
     ttl: float | None = None
@@ -212,7 +212,7 @@ class Delete(msgspec.Struct, frozen=True):
     """Deletes a key, in a batch or a transaction."""
 
     key: str
-    if_match: Found | str | msgspec.UnsetType = msgspec.UNSET
+    if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
     fence: Fence | Fencing | None = None
 
 
@@ -224,7 +224,7 @@ class Incr(msgspec.Struct, frozen=True):
     min: int | None = None
     max: int | None = None
     ttl: float | None = None
-    if_match: Found | str | msgspec.UnsetType = msgspec.UNSET
+    if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
     fence: Fence | Fencing | None = None
 
 
@@ -235,7 +235,7 @@ class Append(msgspec.Struct, frozen=True):
     value: Data
     ttl: float | None = None
     content_type: str | None = None
-    if_match: Found | str | msgspec.UnsetType = msgspec.UNSET
+    if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
     fence: Fence | Fencing | None = None
 
 
@@ -244,7 +244,7 @@ class Touch(msgspec.Struct, frozen=True):
 
     key: str
     ttl: float | None
-    if_match: Found | str | msgspec.UnsetType = msgspec.UNSET
+    if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
     fence: Fence | Fencing | None = None
 
 
@@ -256,7 +256,7 @@ class GetSet(msgspec.Struct, frozen=True):
     ttl: float | None = None
     content_type: str | None = None
     keep_ttl: bool = False
-    if_match: Found | str | msgspec.UnsetType = msgspec.UNSET
+    if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
     fence: Fence | Fencing | None = None
 
 
@@ -264,7 +264,7 @@ class Compare(msgspec.Struct, frozen=True):
     """What must hold of a key for a transaction to be applied: one of the three."""
 
     key: str
-    version: Found | str | msgspec.UnsetType = msgspec.UNSET
+    version: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
     """What get() returned, None too; or a version."""
     exists: bool | None = None
     value: Data | None = None
@@ -272,8 +272,8 @@ class Compare(msgspec.Struct, frozen=True):
 
 Operation = Put | Get | Delete
 """Of a batch."""
-Edit = Incr | Append | Touch | GetSet
+AtomicUpdate = Incr | Append | Touch | GetSet
 """A change that depends on the value."""
-Step = Operation | Edit
+TxnStep = Operation | AtomicUpdate
 """Of a transaction."""
 LockInfos = list[LockInfo]

@@ -18,9 +18,9 @@ from locust import LoadTestShape, events
 from locust.env import Environment
 from locust.runners import WorkerRunner
 
-from kvstore.api.addresses import kind_of, without_user
+from kvstore.api.addresses import backend_kind, without_user
 from kvstore.backends.credentials import VARIABLES, Credentials
-from kvstore.client.stores import members_of
+from kvstore.client.stores import member_addresses
 from kvstore.tools.local.node_process import dying_with
 from loadtests.judge import Finding, Judge
 from loadtests.nodes import Nodes
@@ -95,12 +95,12 @@ class LoadTest:
     @property
     def addresses(self) -> list[str]:
         """Of each member that --nodes names, else --host, else of the nodes of `make run`. Raises ValueError."""
-        return list(members_of(self._told, self.credentials))
+        return list(member_addresses(self._told, self.credentials))
 
     @property
     def is_on_nodes(self) -> bool:
         """Whether they are kvstore's own."""
-        return kind_of(self._told) == "cluster"
+        return backend_kind(self._told) == "cluster"
 
     @property
     def _told(self) -> str:

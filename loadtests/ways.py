@@ -18,13 +18,13 @@ import gevent
 from locust.contrib.fasthttp import FastHttpSession
 from locust.exception import CatchResponseError
 
-from kvstore.backends.arguments import checked
+from kvstore.backends.arguments import normalize_operation
 from kvstore.backends.cluster.requests import JSON, request_of
 from kvstore.backends.store import CallOptions
 from kvstore.client.background_loop import BackgroundLoop
-from kvstore.client.stores import store_at
+from kvstore.client.stores import store_for_address
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost
-from kvstore.values import Delete, Get, Lease, Put, Value
+from kvstore.values import Delete, Get, LockLease, Put, Value
 from loadtests.answers import CONFLICTS, MEANS, RETRY_LATER, Answer, failure_name, level_asked, lower_level, wrong_level
 from loadtests.load_test import LoadTest
 
@@ -41,9 +41,9 @@ class Way(Protocol):
     def put(self, name: str, put: Put) -> None: ...
     def delete(self, name: str, key: str) -> None: ...
     def list(self, name: str, prefix: str, limit: int) -> None: ...
-    def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> Lease | None: ...
-    def renew(self, name: str, lease: Lease) -> None: ...
-    def release(self, name: str, lease: Lease) -> None: ...
+    def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> LockLease | None: ...
+    def renew(self, name: str, lease: LockLease) -> None: ...
+    def release(self, name: str, lease: LockLease) -> None: ...
     def close(self) -> None: ...
 
 
@@ -70,19 +70,19 @@ class OverHttp:
     def list(self, name: str, prefix: str, limit: int) -> None:
         self._ask(name, f"/v1/kv?prefix={prefix}&limit={limit}&consistency={level_asked(name)}")
 
-    def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> Lease | None:
+    def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> LockLease | None:
         wish = json.dumps({"owner": owner, "ttl": f"{ttl_s}s", "wait": f"{wait_s}s"}).encode()
         answer = self._ask(name, f"/v1/locks/{lock}", data=wish, headers=JSON, fine=(201,), waits=True)
         if answer.status != 201:
             return None
         grant = json.loads(answer.body)
-        return Lease(lock, owner, grant["token"], grant["fence"], ttl_s)
+        return LockLease(lock, owner, grant["token"], grant["fence"], ttl_s)
 
-    def renew(self, name: str, lease: Lease) -> None:
+    def renew(self, name: str, lease: LockLease) -> None:
         body = json.dumps({"token": lease.token}).encode()
         self._ask(name, f"/v1/locks/{lease.name}", data=body, headers=JSON, fine=(200, 410))
 
-    def release(self, name: str, lease: Lease) -> None:
+    def release(self, name: str, lease: LockLease) -> None:
         self._ask(name, f"/v1/locks/{lease.name}", headers={"KV-Lock-Token": lease.token}, fine=(200, 410))
 
     def close(self) -> None:
@@ -136,7 +136,7 @@ class ThroughClient:
         members = load_test.addresses
         first = user % len(members)
         routing = not load_test.options.no_routing
-        self._store = store_at(members[first:] + members[:first], load_test.credentials, routing=routing)
+        self._store = store_for_address(members[first:] + members[:first], load_test.credentials, routing=routing)
         self._loop = BackgroundLoop(self._store.close)
         self._count = load_test.environment.events.request.fire
         self._is_open = False
@@ -150,7 +150,7 @@ class ThroughClient:
         return (found.value, found.version) if isinstance(found, Value) else found
 
     def put(self, name: str, put: Put) -> None:
-        self._ask(name, partial(self._store.write, checked(put), _terms(name)))
+        self._ask(name, partial(self._store.write, normalize_operation(put), _terms(name)))
 
     def delete(self, name: str, key: str) -> None:
         self._ask(name, partial(self._store.write, Delete(key), _terms(name)))
@@ -158,14 +158,14 @@ class ThroughClient:
     def list(self, name: str, prefix: str, limit: int) -> None:
         self._ask(name, partial(self._store.page, prefix, None, limit, _terms(name), with_values=False))
 
-    def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> Lease | None:
+    def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> LockLease | None:
         wish = {"owner": owner, "ttl_s": ttl_s, "wait_s": wait_s, "permits": 1, "timeout_s": None}
         return self._ask(name, partial(self._store.acquire, lock, **wish))
 
-    def renew(self, name: str, lease: Lease) -> None:
+    def renew(self, name: str, lease: LockLease) -> None:
         self._ask(name, partial(self._store.renew, lease.name, lease.token, timeout_s=None))
 
-    def release(self, name: str, lease: Lease) -> None:
+    def release(self, name: str, lease: LockLease) -> None:
         self._ask(name, partial(self._store.release, lease.name, lease.token, timeout_s=None))
 
     def close(self) -> None:

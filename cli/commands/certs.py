@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from kvstore.api.addresses import parse_address, parse_host, parse_members, parse_name
-from kvstore.api.text_values import parts
+from kvstore.api.text_values import split_list
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import NewPath, ParsedType, option, output_option
@@ -44,11 +44,11 @@ def _host(text: str) -> str:
 
 def _node(text: str) -> tuple[str, list[str]]:
     name, equals, hosts = text.partition("=")
-    return _name(name), list(map(_host, parts(hosts))) if equals else []
+    return _name(name), list(map(_host, split_list(hosts))) if equals else []
 
 
 def _members(text: str) -> list[tuple[str, list[str]]]:
-    return [(_name(member.name), [member.host]) for member in parse_members(",".join(parts(text)))]
+    return [(_name(member.name), [member.host]) for member in parse_members(",".join(split_list(text)))]
 
 
 @click.command("certs")

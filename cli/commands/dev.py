@@ -19,9 +19,9 @@ from typing import Any
 
 import click
 
-from kvstore.api.durations import seconds_of
+from kvstore.api.durations import parse_duration
 from kvstore.api.paths import CLUSTER
-from kvstore.api.text_files import shown_path
+from kvstore.api.text_files import redact_path
 from kvstore.backends.credentials import VARIABLES
 from kvstore.cli.common.cluster_overview import ClusterOverview
 from kvstore.cli.common.errors import CommandFailed, ExitCode
@@ -50,7 +50,7 @@ READINESS_INTERVAL_S = 1.0
 _DEV_ONLY_OPTIONS = ("--nodes", "--base-port", "--restart-after", "--zones", "--new-cluster")
 """The options of `dev` whose environment variables must not be passed on to the nodes."""
 
-RESTART_AFTER = ParsedType("duration", lambda text: None if text == "never" else seconds_of(text))
+RESTART_AFTER = ParsedType("duration", lambda text: None if text == "never" else parse_duration(text))
 """The type of `--restart-after`: a duration in seconds, or None for "never"."""
 ZONES = ParsedType("zones", lambda text: tuple(zone.strip() for zone in text.split(",") if zone.strip()) or None)
 
@@ -100,7 +100,7 @@ def _parse_root_token_file(text: str) -> Any:
     try:
         return next(setting for setting in SETTINGS if setting.name == "root_token_file").read(text)
     except ValueError as expected:
-        raise ValueError(f"{shown_path(text)} is invalid: it must be {expected}") from None
+        raise ValueError(f"{redact_path(text)} is invalid: it must be {expected}") from None
 
 
 @click.command("dev")

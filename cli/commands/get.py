@@ -11,7 +11,7 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
-from kvstore.backends.arguments import checked
+from kvstore.backends.arguments import normalize_operation
 from kvstore.backends.store import TIMEOUT_S, CallOptions, Store
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
@@ -54,7 +54,7 @@ def value_file_option(text: str) -> Callable[[Decorated], Decorated]:
 
 def _write(choices: CliOptions, operation: Put | Delete) -> None:
     what = f"the {'deletion' if isinstance(operation, Delete) else 'write'} of {escape_unprintable(operation.key)!r}"
-    written = ask(choices, lambda store, terms: store.write(checked(operation), terms), what)
+    written = ask(choices, lambda store, terms: store.write(normalize_operation(operation), terms), what)
     show_receipt(choices, written.receipt)
     show_fields(receipt_of_write(written), choices.output)
 
@@ -137,7 +137,7 @@ def _from_nodes(choices: CliOptions, get: Get, terms: CallOptions) -> tuple[Valu
     """The value, None where it is no newer, and what only nodes tell of it. Raises CommandFailed for no value."""
     from kvstore.backends.cluster import requests, responses  # noqa: PLC0415 - see cli/opening.py
 
-    request = requests.request_of(checked(get), terms)
+    request = requests.request_of(normalize_operation(get), terms)
     timeout_s = TIMEOUT_S if terms.timeout_s is None else terms.timeout_s
     try:
         answer = with_nodes(choices, lambda nodes: nodes.ask(request, timeout_s))
@@ -153,7 +153,7 @@ def _from_store(choices: CliOptions, get: Get, terms: CallOptions) -> Value | No
     """The same of an engine or a file."""
 
     async def work(store: Store, plain: CallOptions) -> Value | None:
-        found = await store.read(checked(get), terms)
+        found = await store.read(normalize_operation(get), terms)
         if found is None and not (terms.newer_than and await store.exists(get.key, plain)):
             raise no_value(get.key)
         return found

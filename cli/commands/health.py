@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from kvstore.api.addresses import Address, without_user
+from kvstore.api.addresses import HostPort, without_user
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import TOKEN_ADVICE, ExitCode
 from kvstore.cli.common.global_options import CliOptions
@@ -74,7 +74,7 @@ def _ask(endpoint: str, choices: CliOptions) -> tuple[int, bytes]:
     url = urlsplit(endpoint)
     own = OwnNode(os.environ)
     given = choices.credentials
-    address = Address(url.hostname or "", url.port or PORTS[url.scheme])
+    address = HostPort(url.hostname or "", url.port or PORTS[url.scheme])
     tls = given.context() if url.scheme == "https" else None
     headers = given.headers()
     if address.is_loopback and own.setting("http").rpartition(":")[2] in {"", str(address.port)}:

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from kvstore.backends.arguments import checked
+from kvstore.backends.arguments import normalize_operation
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_requests import (
     ask,
@@ -25,14 +25,16 @@ from kvstore.cli.common.options import DURATION, KEY, DashArgumentCommand, atomi
 from kvstore.cli.common.output import escape_unprintable, show_fields, write_bytes
 from kvstore.cli.common.value_files import value_of
 from kvstore.errors import NotFound
-from kvstore.values import Append, Edit, GetSet, Incr, Touch
+from kvstore.values import Append, AtomicUpdate, GetSet, Incr, Touch
 
 _edit_options = combine_options([if_match_option, fence_option, atomic_options])
 _ttl_if_new = option("--ttl", type=DURATION, help="A key that this makes expires after this time; others keep theirs.")
 
 
-def _edit(choices: CliOptions, kind: type[Edit], *, if_match: str | None, fence: str | None, **fields: Any) -> Any:
-    edit = checked(kind(if_match=version_of(if_match), fence=fence_for(choices, fence), **fields))
+def _edit(
+    choices: CliOptions, kind: type[AtomicUpdate], *, if_match: str | None, fence: str | None, **fields: Any
+) -> Any:
+    edit = normalize_operation(kind(if_match=version_of(if_match), fence=fence_for(choices, fence), **fields))
     return ask(choices, lambda store, terms: store.edit(edit, terms), f"the change of {escape_unprintable(edit.key)!r}")
 
 

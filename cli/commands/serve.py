@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from kvstore.api.text_values import suspicious_sign
+from kvstore.api.text_values import suspicious_path_part
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.options import option
 from kvstore.cli.common.output import note
@@ -39,7 +39,7 @@ def serve_command(config: Path | None, **flags: str | None) -> int:
     except ConfigError as error:
         raise CommandFailed(f"the node can't start like this; nothing was touched:\n{error}", ExitCode.USAGE) from error
 
-    if (sign := suspicious_sign(str(node_config.data))) is not None:
+    if (sign := suspicious_path_part(str(node_config.data))) is not None:
         note(f"kvstore: creating the data directory {str(node_config.data)!r}; check that its {sign!r} is intended")
 
     from kvstore.server.node.node import run  # noqa: PLC0415 - a wrong option is told before the node's imports are paid for

@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import click
 
-from kvstore.api.durations import duration_text, seconds_of
+from kvstore.api.durations import duration_text, parse_duration
 from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error
@@ -45,7 +45,7 @@ Token = Mapping[str, Any]
 
 def _lifetime(text: str) -> float | None:
     try:
-        return None if text == "never" else seconds_of(text)
+        return None if text == "never" else parse_duration(text)
     except ValueError:
         raise ValueError(f"{text!r} is no duration; write 30m (minutes), 12h, 90d or never") from None
 

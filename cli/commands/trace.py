@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from kvstore.api.durations import duration_text
 from kvstore.api.paths import WHOAMI
-from kvstore.backends.arguments import checked
+from kvstore.backends.arguments import normalize_operation
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
@@ -51,7 +51,7 @@ def trace_command(choices: CliOptions, /, *, key: str, write: str | None) -> Non
 
     terms = terms_of(choices)
     timeout_s = choices.timeout or TIMEOUT_S
-    plain = request_of(checked(Get(key) if write is None else Put(key, value_of(write, None))), terms)
+    plain = request_of(normalize_operation(Get(key) if write is None else Put(key, value_of(write, None))), terms)
     query = {**plain.query, "timeout": duration_text(timeout_s)}
     headers = {**plain.headers, HEADER: "true"}
 

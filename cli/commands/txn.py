@@ -14,16 +14,16 @@ from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.api.operation_json import TxnComparison, TxnOperation
-from kvstore.backends.arguments import checked, checked_comparison
+from kvstore.backends.arguments import normalize_comparison, normalize_operation
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_requests import ask, described, fence_for, fence_of, fence_option, lifetime_of, version_of
 from kvstore.cli.common.options import DashArgumentCommand, atomic_options
 from kvstore.cli.common.output import escape_unprintable, show_rows
 from kvstore.cli.common.value_files import read_file
 from kvstore.errors import KvstoreError
-from kvstore.values import Compare, Get, GetSet, Incr, Step, Touch
+from kvstore.values import Compare, Get, GetSet, Incr, Touch, TxnStep
 
-_KINDS = {kind.__name__.lower(): kind for kind in get_args(Step)}
+_KINDS = {kind.__name__.lower(): kind for kind in get_args(TxnStep)}
 
 
 class _Document(msgspec.Struct, forbid_unknown_fields=True):
@@ -92,13 +92,13 @@ def _each(name: str, written: Sequence[dict[str, Any]], read: Callable[[dict[str
 
 
 def _comparison(fields: dict[str, Any]) -> Compare:
-    return checked_comparison(_convert(fields, TxnComparison, Compare))
+    return normalize_comparison(_convert(fields, TxnComparison, Compare))
 
 
 def _step(fields: dict[str, Any]) -> Any:
     if (kind := _KINDS.get(str(fields.get("op")))) is None:
         raise ValueError(f"op must be one of {', '.join(_KINDS)}")
-    return checked(_convert(fields, TxnOperation, kind))
+    return normalize_operation(_convert(fields, TxnOperation, kind))
 
 
 def _convert(fields: dict[str, Any], json_type: type[msgspec.Struct], api_type: type[msgspec.Struct]) -> Any:
@@ -139,7 +139,7 @@ def _parse_field(name: str, value: Any) -> object:
     return value
 
 
-def _row(step: Step, result: Any) -> dict[str, Any]:
+def _row(step: TxnStep, result: Any) -> dict[str, Any]:
     match step:
         case Get():
             return {"key": step.key, "version": None} if result is None else described(result)

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import click
 
-from kvstore.api.paths import value_members
+from kvstore.api.paths import value_fields
 from kvstore.backends.events import Event
 from kvstore.cli.common.child_process import CannotStart, CommandProcess, reap_orphans
 from kvstore.cli.common.connect import create_store
@@ -99,7 +99,7 @@ def _fields(event: Event) -> dict[str, str]:
 
 
 def _json(event: Event) -> str:
-    return json.dumps(_fields(event) | ({} if event.value is None else value_members(event.value)))
+    return json.dumps(_fields(event) | ({} if event.value is None else value_fields(event.value)))
 
 
 def _line(event: Event) -> str:

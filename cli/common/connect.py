@@ -100,12 +100,12 @@ def create_store(options: CliOptions, *, routing: bool = False, **how: Any) -> S
 
     Raises UsageError.
     """
-    from kvstore.client.stores import store_at  # noqa: PLC0415
+    from kvstore.client.stores import store_for_address  # noqa: PLC0415
 
     file = options.chosen_file()
     if file is None:
         with options.address_errors_as_usage():
-            return store_at(options.address, options.credentials, routing=routing, **how)
+            return store_for_address(options.address, options.credentials, routing=routing, **how)
     from kvstore.backends.file.store import FileStore  # noqa: PLC0415
     from kvstore.backends.store import TIMEOUT_S  # noqa: PLC0415
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from kvstore.backends.credentials import Credentials
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.stores import store_at
+from kvstore.client.stores import store_for_address
 from kvstore.errors import KvstoreError
 
 PROBE_TIMEOUT_S = 3.0
@@ -19,7 +19,7 @@ async def probe_members(members: Sequence[str], credentials: Credentials) -> dic
 
     async def trouble(member: str) -> KvstoreError | None:
         try:
-            store = store_at(member, credentials, timeout_s=PROBE_TIMEOUT_S, is_patient=False)
+            store = store_for_address(member, credentials, timeout_s=PROBE_TIMEOUT_S, is_patient=False)
             async with AsyncClient(store) as client:
                 await client.lock_info("health")  # needs no right to any key
         except KvstoreError as error:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Literal
 import click
 from click.core import ParameterSource
 
-from kvstore.api.addresses import kind_of, parse_endpoints, path_of
+from kvstore.api.addresses import backend_kind, parse_endpoints, parse_file_address
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.output import note
 
@@ -69,7 +69,7 @@ class CliOptions:
     @property
     def kind(self) -> Literal["cluster", "file", "engine"]:
         """What the address names."""
-        return kind_of(self.address)
+        return backend_kind(self.address)
 
     @property
     def targets_cluster(self) -> bool:
@@ -79,10 +79,10 @@ class CliOptions:
     @property
     def members(self) -> tuple[str, ...]:
         """An address for each node, or each member of an engine; a file has one. Raises UsageError."""
-        from kvstore.client.stores import members_of  # noqa: PLC0415
+        from kvstore.client.stores import member_addresses  # noqa: PLC0415
 
         with self.address_errors_as_usage():
-            return members_of(self.address, self.credentials)
+            return member_addresses(self.address, self.credentials)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -113,7 +113,7 @@ class CliOptions:
         """The file to work on, if it is one. Raises UsageError where a file and an address are said in one place."""
         if self.file is None or SOURCE_PRECEDENCE[self.address_source] > SOURCE_PRECEDENCE[self.file_source]:
             with self.address_errors_as_usage():
-                return path_of(self.address) if self.kind == "file" else None
+                return parse_file_address(self.address) if self.kind == "file" else None
         if self.address_source is not self.file_source:
             return self.file
         one, other = ("KVSTORE_FILE", "KVSTORE_ENDPOINTS") if self.file_source is _ENVIRONMENT else _BOTH_FLAGS

@@ -10,9 +10,9 @@ import click
 from click.core import ParameterSource
 from msgspec import UNSET, UnsetType
 
-from kvstore.api.durations import seconds_of
-from kvstore.api.paths import value_members
-from kvstore.backends.arguments import idempotency_key_of, maybe
+from kvstore.api.durations import parse_duration
+from kvstore.api.paths import value_fields
+from kvstore.backends.arguments import optional, to_idempotency_key
 from kvstore.backends.store import CallOptions, Store
 from kvstore.cli.common.connect import no_response_as_unreachable, with_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
@@ -42,7 +42,7 @@ value_options = combine_options(
 
 def terms_of(choices: CliOptions) -> CallOptions:
     """Raises BadRequest."""
-    idempotency_key = maybe(idempotency_key_of, "--idempotency-key", choices.idempotency_key)
+    idempotency_key = optional(to_idempotency_key, "--idempotency-key", choices.idempotency_key)
     return CallOptions(choices.consistency, choices.r, choices.w, choices.timeout, idempotency_key)
 
 
@@ -53,7 +53,7 @@ def version_of(if_match: str | None) -> str | UnsetType:
 
 def lifetime_of(text: str) -> float | None:
     """Seconds; None for `never`. Raises ValueError."""
-    return None if text == "never" else seconds_of(text)
+    return None if text == "never" else parse_duration(text)
 
 
 def fence_for(choices: CliOptions, fence: str | None) -> Fence | None:
@@ -154,4 +154,4 @@ def described(found: Value | Entry, *, with_value: bool = True) -> dict[str, Any
     fields["content_type"] = found.content_type
     if found.expires_in is not None:
         fields["expires_in"] = found.expires_in
-    return fields | (value_members(found.value) if with_value and found.value is not None else {})
+    return fields | (value_fields(found.value) if with_value and found.value is not None else {})

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import click
 from click.core import ParameterSource
 
-from kvstore.api.durations import seconds_of
+from kvstore.api.durations import parse_duration
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.global_options import SOURCE_PRECEDENCE, TOKEN_EXPOSURE, CliOptions
 from kvstore.cli.common.output import note
@@ -78,9 +78,9 @@ class _Option(click.Option):
             return text
         if self.type in (click.STRING, KEY):  # quotes may be meant
             return text.rstrip("\r\n") or None
-        from kvstore.api.text_values import bare  # noqa: PLC0415 - only who sets one pays for it
+        from kvstore.api.text_values import strip_quotes  # noqa: PLC0415 - only who sets one pays for it
 
-        return bare(text) or None
+        return strip_quotes(text) or None
 
 
 def option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
@@ -122,13 +122,13 @@ class NewPath(click.Path):
         self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None
     ) -> str | bytes | os.PathLike[str]:
         """Return the path, and warn if it looks like a mistake. An empty path is a usage error."""
-        from kvstore.api.text_values import any_path, suspicious_sign  # noqa: PLC0415 - only who names one pays for it
+        from kvstore.api.text_values import any_path, suspicious_path_part  # noqa: PLC0415 - only who names one pays for it
 
         try:
             path = str(any_path(str(value)))
         except ValueError as wrong:
             self.fail(f"{str(value)!r} can't be used: it must be {wrong}", param, ctx)
-        if (sign := suspicious_sign(path)) is not None:
+        if (sign := suspicious_path_part(path)) is not None:
             note(f"kvstore: {path!r} does not exist yet; check that its {sign!r} is intended")
         return super().convert(path, param, ctx)
 
@@ -184,7 +184,7 @@ def _count(text: str) -> int | str:
     return int(text) if text.isdigit() else text
 
 
-DURATION = ParsedType("duration", seconds_of)
+DURATION = ParsedType("duration", parse_duration)
 """250ms, 2s or 1m, as seconds."""
 KEY = ParsedType("key", _key)
 COUNT = ParsedType("count", _count)

@@ -12,7 +12,7 @@ from typing import BinaryIO
 
 import click
 
-from kvstore.api.limits import VALUE_BYTES_MAX_MAX
+from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import run
@@ -30,10 +30,10 @@ def read_limited(source: BinaryIO, json_bytes_max: int | None = None) -> bytes:
         if len(document := source.read(json_bytes_max + 1)) > json_bytes_max:
             raise TooLarge(f"larger than {json_bytes_max:,} bytes, which is more JSON than any node accepts")
         return document
-    value = source.read(VALUE_BYTES_MAX_MAX + 1)
-    if len(value) > VALUE_BYTES_MAX_MAX:
+    value = source.read(VALUE_BYTES_CEILING + 1)
+    if len(value) > VALUE_BYTES_CEILING:
         raise TooLarge(
-            f"larger than {VALUE_BYTES_MAX_MAX:,} bytes, which is more than any node takes; "
+            f"larger than {VALUE_BYTES_CEILING:,} bytes, which is more than any node takes; "
             "a node takes 1 MiB, if its --value-bytes-max does not say otherwise"
         )
     return value

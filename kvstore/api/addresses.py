@@ -24,16 +24,16 @@ _NAME_FIRST = frozenset("abcdefghijklmnopqrstuvwxyz0123456789")
 _NAME_REST = _NAME_FIRST | frozenset(".-")
 _HOST = _NAME_REST | frozenset("_")
 
-_BETWEEN_ENDPOINTS = re.compile(r"[,\s]+")
-_AROUND_ENDPOINTS = "\"'\ufeff"
+_ENDPOINT_SEPARATOR = re.compile(r"[,\s]+")
+_QUOTES_AND_BOM = "\"'\ufeff"
 """What a file of settings leaves around a value: quotes, and a byte order mark."""
-_AROUND = " \t\r\n\"'\ufeff"
+_PADDING = " \t\r\n\"'\ufeff"
 _FILE = re.compile(r"file:(?!\d+(,|$))", re.IGNORECASE)  # file:7001 is a host of that name
 _ENGINE = re.compile(r"(?!https?:)[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
-class Address:
+class HostPort:
     """A host, by name or number, and a TCP port."""
 
     host: str
@@ -70,9 +70,9 @@ class MemberAddress:
     """Empty when zones are not used."""
 
     @property
-    def peer(self) -> Address:
+    def peer(self) -> HostPort:
         """Where its peers reach it."""
-        return Address(self.host, self.port)
+        return HostPort(self.host, self.port)
 
 
 def parse_name(text: str) -> str:
@@ -82,26 +82,26 @@ def parse_name(text: str) -> str:
     raise ValueError("1 to 63 of a-z, 0-9, '.' and '-', beginning with a letter or digit")
 
 
-def parse_address(text: str, port_min: int = 1) -> Address:
+def parse_address(text: str, port_min: int = 1) -> HostPort:
     """HOST:PORT, an IPv6 host in brackets."""
     host, colon, port = text.rpartition(":")
     if not colon or not (port.isascii() and port.isdigit() and len(port) <= 5 and port_min <= int(port) <= 65535):
         raise ValueError(f"HOST:PORT with a port from {port_min} to 65535, such as 127.0.0.1:7001")
-    return Address(parse_host(host), int(port))
+    return HostPort(parse_host(host), int(port))
 
 
-def kind_of(address: str | Iterable[str]) -> Literal["cluster", "file", "engine"]:
+def backend_kind(address: str | Iterable[str]) -> Literal["cluster", "file", "engine"]:
     """By how the address begins; the rest is not checked."""
-    first = str(next(iter(texts_of(address)), "")).lstrip(_AROUND)
+    first = str(next(iter(as_address_list(address)), "")).lstrip(_PADDING)
     return "file" if _FILE.match(first) else "engine" if _ENGINE.match(first) else "cluster"
 
 
-def path_of(address: str | Iterable[str]) -> str:
+def parse_file_address(address: str | Iterable[str]) -> str:
     """Of `file:PATH`, or of a URL such as `file:///var/app.db`. Raises ValueError."""
-    first, *others = texts_of(address)
+    first, *others = as_address_list(address)
     if others:
         raise ValueError(f"{first!r} is a file, and stands alone; leave the other addresses out")
-    path = first.strip(_AROUND)[len("file:") :]
+    path = first.strip(_PADDING)[len("file:") :]
     if path in ("", "//", ":memory:"):
         raise ValueError(f"{first!r} names no file; write file:PATH, such as file:app.db")
     if path.startswith("//"):
@@ -111,22 +111,22 @@ def path_of(address: str | Iterable[str]) -> str:
     return os.path.expanduser(path)
 
 
-def texts_of(address: str | Iterable[str]) -> list[str]:
+def as_address_list(address: str | Iterable[str]) -> list[str]:
     """One, or several."""
     return list(address) if isinstance(address, Iterable) and not isinstance(address, str | bytes) else [address]
 
 
-def parse_endpoints(named: str | Iterable[str], scheme: str = "http") -> tuple[str, ...]:
+def parse_endpoints(addresses: str | Iterable[str], scheme: str = "http") -> tuple[str, ...]:
     """Where a client finds nodes, each once, as `http://HOST:PORT`: of a text with commas, or of several texts.
 
     scheme: of those that name none. Raises ValueError where one is no address, or none is left; TypeError for
     what is no text.
     """
     found: dict[str, None] = {}
-    for text in texts_of(named):
+    for text in as_address_list(addresses):
         if not isinstance(text, str):
             raise TypeError(f"a node's address is text, such as 'http://127.0.0.1:7001', not {type(text).__name__}")
-        parts = (part.strip(_AROUND_ENDPOINTS) for part in _BETWEEN_ENDPOINTS.split(text))
+        parts = (part.strip(_QUOTES_AND_BOM) for part in _ENDPOINT_SEPARATOR.split(text))
         found |= dict.fromkeys(_parse_endpoint(part, scheme) for part in parts if part)
     if not found:
         raise ValueError("no node's address was given; write http://HOST:PORT, such as http://127.0.0.1:7001")
@@ -144,10 +144,10 @@ def _parse_endpoint(text: str, scheme: str) -> str:
             raise ValueError("the signs / ? # of a password as %2F %3F %23")
         if path.strip("/") or any(sign in address for sign in "?#%"):
             raise ValueError("http://HOST:PORT and no path, query, fragment or percent sign")
-        return f"{scheme.lower()}://{user}{at}{_host_and_port(authority)}"
-    except ValueError as fault:
+        return f"{scheme.lower()}://{user}{at}{_parse_authority(authority)}"
+    except ValueError as error:
         shown = re.sub(r"(?<=[?#]).+", "...", text.replace(f"{user}{at}", "", 1))  # a query may hold a token
-        raise ValueError(f"{shown!r} is no node's address; write {fault}") from None
+        raise ValueError(f"{shown!r} is no node's address; write {error}") from None
 
 
 def without_user(endpoint: str) -> str:
@@ -156,20 +156,20 @@ def without_user(endpoint: str) -> str:
     return scheme + slashes + rest.rpartition("@")[2]
 
 
-def _host_and_port(text: str) -> str:
+def _parse_authority(text: str) -> str:
     """HOST:PORT, or HOST for the port of its scheme. IPv6 may lack its brackets where that leaves one reading."""
     if text.count(":") < 2 or text.startswith("["):
         if ":" in text.rpartition("]")[2] or text.isdigit():
             return str(parse_address(text))
-        return str(Address(parse_host(text), 0)).removesuffix(":0")
+        return str(HostPort(parse_host(text), 0)).removesuffix(":0")
     host, _, port = text.rpartition(":")
-    readings: list[str] = []
-    for reading in (f"[{text}]", f"[{host}]:{port}"):
+    candidates: list[str] = []
+    for candidate in (f"[{text}]", f"[{host}]:{port}"):
         with suppress(ValueError):
-            readings.append(_host_and_port(reading))
-    if len(readings) == 1:
-        return readings[0]
-    raise ValueError(" or ".join(readings) or "an IPv6 address in brackets, such as [::1]:7001")
+            candidates.append(_parse_authority(candidate))
+    if len(candidates) == 1:
+        return candidates[0]
+    raise ValueError(" or ".join(candidates) or "an IPv6 address in brackets, such as [::1]:7001")
 
 
 def parse_host(text: str) -> str:
@@ -202,5 +202,5 @@ def _parse_member(text: str) -> MemberAddress:
     try:
         peer = parse_address(address)
         return MemberAddress(parse_name(name), peer.host, peer.port, parse_name(zone) if at else "")
-    except ValueError as fault:
-        raise ValueError(f"{fault}; not {text!r}") from None
+    except ValueError as error:
+        raise ValueError(f"{error}; not {text!r}") from None

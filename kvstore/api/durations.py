@@ -4,24 +4,24 @@ from __future__ import annotations
 
 import re
 
-SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
+UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
 """Of each unit."""
-_MS = {unit: round(seconds * 1000) for unit, seconds in reversed(SECONDS.items())}
+_UNIT_MS = {unit: round(seconds * 1000) for unit, seconds in reversed(UNIT_SECONDS.items())}
 _DURATION = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h|d)", re.ASCII)
 
 
-def seconds_of(text: str) -> float:
+def parse_duration(text: str) -> float:
     """`10s` in seconds. Raises ValueError."""
     parts = _DURATION.fullmatch(text)
     if parts is None:
         raise ValueError(f"{text!r} is no duration; write 250ms, 2s or 1m")
-    return float(parts[1]) * SECONDS[parts[2]]
+    return float(parts[1]) * UNIT_SECONDS[parts[2]]
 
 
-def in_words(seconds: float) -> str:
+def shortest_duration_text(seconds: float) -> str:
     """`7d`: in the largest unit of which it is a whole number."""
     ms = round(seconds * 1000)
-    return next(f"{ms // size}{unit}" for unit, size in _MS.items() if ms >= size and not ms % size) if ms else "0"
+    return next(f"{ms // size}{unit}" for unit, size in _UNIT_MS.items() if ms >= size and not ms % size) if ms else "0"
 
 
 def duration_text(seconds: float) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 VALUE_BYTES_MAX = 1 << 20
 """Of a value, where nobody has set another limit."""
-VALUE_BYTES_MAX_MAX = 16 << 20
+VALUE_BYTES_CEILING = 16 << 20
 """A value travels whole, in one frame to each replica: beyond this one request would hold up all others."""
 TTL_S_MIN = 0.1
 """Less than that would often be over before the answer to the write is there."""

@@ -38,7 +38,7 @@ ACCEPT_PARTIAL = f"{RESTORE}/accept-partial"
 LIVE = "/livez"
 EVENT_STREAM = "text/event-stream"
 CALLS = "/v1/calls"
-RANDOM_KEY = "kv-auto-"
+GENERATED_KEY_PREFIX = "kv-auto-"
 """What an idempotency key begins with that a client library has drawn. A node remembers such a key beside what it
 writes, and others apart: so it has to know one again when a caller repeats the request with it."""
 
@@ -55,7 +55,7 @@ def key_path(key: str | bytes) -> str:
     return KEYS + quote(key, safe="/")
 
 
-def value_members(value: bytes) -> dict[str, str]:
+def value_fields(value: bytes) -> dict[str, str]:
     """A value as JSON can carry it: `value` where it is text, `value_base64` where it is not."""
     try:
         return {"value": value.decode()}

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 
-from kvstore.api.paths import RANDOM_KEY
+from kvstore.api.paths import GENERATED_KEY_PREFIX
 from kvstore.storage.ballot import EPOCH_MS
 from kvstore.storage.request_log import RequestId
 
-PREFIX = f"{RANDOM_KEY}id-"
+PREFIX = f"{GENERATED_KEY_PREFIX}id-"
 LOGGED = "logged"
 """The value of the `idempotency` parameter for such a key. Older nodes refuse it instead of treating the key as new."""
 CLUSTER_TIME = "KV-Time"
@@ -18,7 +18,7 @@ _HEXADECIMAL = (16, 16, 16, 16)
 _CREATED_MS = range(EPOCH_MS + 1, EPOCH_MS + (1 << 40))
 
 
-def text_of(client: int, number: int, created_ms: int, finished_below: int) -> str:
+def to_idempotency_key(client: int, number: int, created_ms: int, finished_below: int) -> str:
     """Return the idempotency key for these fields of a RequestId."""
     return f"{PREFIX}{client:x}-{number:x}-{created_ms:x}-{finished_below:x}"
 

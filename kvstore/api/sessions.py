@@ -19,15 +19,15 @@ KEYS_MAX = 128
 """About 2,400 characters: a cookie holds 4,096, and so do the headers of an answer behind nginx."""
 _ENTRY = struct.Struct(">6sQ")
 """48 bits of the key's digest, and the version."""
-_MARK = "v1."
+_FORMAT_PREFIX = "v1."
 
 
-class Versions:
+class SessionVersions:
     """Those of one session."""
 
     def __init__(self, text: str = NEW) -> None:
         """text: what str() gave. Raises ValueError."""
-        coded = "" if text == NEW else text.removeprefix(_MARK)
+        coded = "" if text == NEW else text.removeprefix(_FORMAT_PREFIX)
         try:
             packed = b64decode(coded + "=" * (-len(coded) % 4), b"-_", validate=True)
             self._by_digest: dict[bytes, int] = dict(_ENTRY.iter_unpack(packed))
@@ -37,31 +37,31 @@ class Versions:
     def __str__(self) -> str:
         """Any thread may ask."""
         packed = b"".join(_ENTRY.pack(digest, version) for digest, version in self._by_digest.copy().items())
-        return _MARK + urlsafe_b64encode(packed).decode().rstrip("=")
+        return _FORMAT_PREFIX + urlsafe_b64encode(packed).decode().rstrip("=")
 
     def reserve(self, key: bytes) -> int | None:
         """Before a request below the strong level: the version that it must not fall behind, NONE for any.
 
         None where there is no room for the key: the request must be strong.
         """
-        self.note(key, NONE)
-        return self._by_digest.get(_digest_of(key))
+        self.record(key, NONE)
+        return self._by_digest.get(_key_digest(key))
 
-    def note(self, key: bytes, version: int) -> None:
+    def record(self, key: bytes, version: int) -> None:
         """That version was written or seen, at any level; a deletion's, too."""
-        self._note(_digest_of(key), version)
+        self._record_digest(_key_digest(key), version)
 
-    def merge(self, other: Versions) -> None:
+    def merge(self, other: SessionVersions) -> None:
         """Notes what a copy of this session has come to."""
         for digest, version in other._by_digest.items():
-            self._note(digest, version)
+            self._record_digest(digest, version)
 
-    def _note(self, digest: bytes, version: int) -> None:
+    def _record_digest(self, digest: bytes, version: int) -> None:
         if digest in self._by_digest or len(self._by_digest) < KEYS_MAX:
             self._by_digest[digest] = max(version, self._by_digest.get(digest, NONE))
 
 
-def version_lost(version: int) -> VersionLost:
+def version_lost_error(version: int) -> VersionLost:
     """The error for a read that requires a version of its key which the store does not have."""
     text = version_text(version)
     return VersionLost(
@@ -72,5 +72,5 @@ def version_lost(version: int) -> VersionLost:
     )
 
 
-def _digest_of(key: bytes) -> bytes:
+def _key_digest(key: bytes) -> bytes:
     return blake2b(key, digest_size=6).digest()

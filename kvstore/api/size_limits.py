@@ -43,13 +43,15 @@ def check_sent(size: int) -> None:
         raise TooLarge(detail, limit=limit)
 
 
-def bytes_sent(edits: Iterable[AtomicOperation]) -> int:
+def bytes_sent(operations: Iterable[AtomicOperation]) -> int:
     """Return the size of the values that these edits write, append or compare with."""
-    return sum(len(getattr(edit.action, "value", None) or b"") + len(edit.equals or b"") for edit in edits)
+    return sum(
+        len(getattr(operation.action, "value", None) or b"") + len(operation.equals or b"") for operation in operations
+    )
 
 
 def check_transaction(
-    edits: Iterable[tuple[bytes, AtomicOperation]], stored_size: Callable[[bytes], int]
+    operations: Iterable[tuple[bytes, AtomicOperation]], stored_size: Callable[[bytes], int]
 ) -> OperationFailed | int:
     """Return the first edit that exceeds a limit, or else the bytes of values that the transaction returns.
 
@@ -57,30 +59,30 @@ def check_transaction(
     """
     sizes: dict[bytes, int] = {}
     used = dict.fromkeys(_EXCEEDED, 0)
-    for place, (key, edit) in enumerate(edits):
+    for index, (key, operation) in enumerate(operations):
         if key not in sizes:
             sizes[key] = stored_size(key)
             used["stored"] += sizes[key]
-        match edit.action:
+        match operation.action:
             case GetAction():
                 used["read"] += sizes[key]
-            case SetAction(value, returns_old=tells_old):
-                used["read"] += sizes[key] if tells_old else 0
+            case SetAction(value, returns_old=returns_old):
+                used["read"] += sizes[key] if returns_old else 0
                 sizes[key] = len(value or b"")
             case AppendAction(more, _, bytes_max):
                 sizes[key] = min(sizes[key] + len(more), bytes_max)
                 used["appended"] += sizes[key]
         for name, (limit, _) in _EXCEEDED.items():
             if used[name] > limit:
-                return OperationFailed(place, InvalidValue("too-large", None, name))
+                return OperationFailed(index, InvalidValue("too-large", None, name))
     return used["read"]
 
 
-def too_large(edit: AtomicOperation, why: InvalidValue) -> TooLarge:
+def too_large_error(operation: AtomicOperation, reason: InvalidValue) -> TooLarge:
     """Describe a too-large failure. Where check_transaction found it, `why.number` is the name of the limit."""
-    if why.number is None and isinstance(edit.action, AppendAction):
-        limit = edit.action.bytes_max
+    if reason.number is None and isinstance(operation.action, AppendAction):
+        limit = operation.action.bytes_max
         detail = "The value would have more than {:,} bytes; nothing was written."
     else:
-        limit, detail = _EXCEEDED.get(why.number or "read", _EXCEEDED["read"])
+        limit, detail = _EXCEEDED.get(reason.number or "read", _EXCEEDED["read"])
     return TooLarge(detail.format(limit), limit=limit)

@@ -11,7 +11,7 @@ from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.record import INTENT_TYPE
 
 
-class Page(Struct, frozen=True):
+class SnapshotPage(Struct, frozen=True):
     """Entries in the order of their keys."""
 
     entries: list[SnapshotEntry]
@@ -23,30 +23,30 @@ class Page(Struct, frozen=True):
     """What was left out, in words."""
 
 
-class Settling:
+class SnapshotIntentResolver:
     """Ends each intent as its register says. Registers come first, and each is read once: asked again, other replicas
     might tell otherwise of a verdict that was on its way, and half a transaction would be saved."""
 
-    def __init__(self, moment_ms: int) -> None:
-        self._moment_ms = moment_ms
-        self._verdicts: dict[bytes, TxnOutcome | None] = {}
+    def __init__(self, snapshot_ms: int) -> None:
+        self._snapshot_ms = snapshot_ms
+        self._outcomes: dict[bytes, TxnOutcome | None] = {}
 
-    def settled(self, entries: Iterable[SnapshotEntry]) -> Iterator[SnapshotEntry]:
+    def resolve(self, entries: Iterable[SnapshotEntry]) -> Iterator[SnapshotEntry]:
         """What is left of them, without what had expired."""
         for found in entries:
             if found.key.startswith(TXN_RECORD_PREFIX):
-                self._verdicts[found.key] = txn_record_of(found.to_record(found.version)).outcome
+                self._outcomes[found.key] = txn_record_of(found.to_record(found.version)).outcome
                 continue
-            entry = self._ended(found) if found.content_type == INTENT_TYPE else found
-            if 0 < entry.expires_at_ms <= self._moment_ms:
+            entry = self._resolve_intent(found) if found.content_type == INTENT_TYPE else found
+            if 0 < entry.expires_at_ms <= self._snapshot_ms:
                 entry = SnapshotEntry(entry.key, entry.version, fences=entry.fences)
             if not entry.is_empty:
                 yield entry
 
-    def _ended(self, entry: SnapshotEntry) -> SnapshotEntry:
+    def _resolve_intent(self, entry: SnapshotEntry) -> SnapshotEntry:
         intent = intent_of(entry.to_record(entry.version))
         assert intent is not None
-        verdict = self._verdicts.get(intent.attempt.record_key)
-        is_committed = verdict is not None and verdict.version_of(intent.attempt, entry.key) == intent.version
+        outcome = self._outcomes.get(intent.attempt.record_key)
+        is_committed = outcome is not None and outcome.version_of(intent.attempt, entry.key) == intent.version
         record = intent.after if is_committed and intent.after is not None else intent.before
         return SnapshotEntry.from_record(entry.key, record.with_fences(entry.fences))

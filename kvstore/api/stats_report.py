@@ -8,9 +8,9 @@ import msgspec
 
 from kvstore.cluster.model.stats import StatsSample
 
-State = Literal["ok", "silent", "down", "older", "changing"]
+StatsStatus = Literal["ok", "silent", "down", "older", "changing"]
 """It has told its figures; did not answer in time; is not connected; has a version without them; has another epoch."""
-Cause = Literal["process", "busy", "disk", "link", "silent"]
+SlowCause = Literal["process", "busy", "disk", "link", "silent"]
 
 
 class MemberStats(msgspec.Struct, frozen=True):
@@ -18,23 +18,23 @@ class MemberStats(msgspec.Struct, frozen=True):
 
     name: str
     zone: str
-    state: State
+    state: StatsStatus
     figures: StatsSample | None = None
 
 
-class Slow(msgspec.Struct, frozen=True):
+class SlowMember(msgspec.Struct, frozen=True):
     """A member that is slow, and why."""
 
     member: str
-    cause: Cause
+    cause: SlowCause
     detail: str
     """What was measured, as a sentence."""
     advice: str
 
 
-class Report(msgspec.Struct, frozen=True):
+class StatsReport(msgspec.Struct, frozen=True):
     """All members, as `node` has found them."""
 
     node: str
     members: list[MemberStats]
-    slow: list[Slow]
+    slow: list[SlowMember]

@@ -12,7 +12,7 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from kvstore.api.text_values import MARK, SECRET_BYTES_MIN, bare
+from kvstore.api.text_values import BYTE_ORDER_MARK, SECRET_BYTES_MIN, strip_quotes
 
 _GZIP = b"\x1f\x8b"
 TOKEN_CHARACTERS_MAX = 512
@@ -37,12 +37,12 @@ def read_text(path: Path) -> str:
         line = content.count(b"\n", 0, error.start) + 1
         raise ValueError(f"line {line} has a character that is not UTF-8: save the file as UTF-8") from None
     # Files that were joined have a mark in the middle.
-    return text.replace("\r\n", "\n").replace("\r", "\n").replace(f"\n{MARK}", "\n").lstrip(MARK)
+    return text.replace("\r\n", "\n").replace("\r", "\n").replace(f"\n{BYTE_ORDER_MARK}", "\n").lstrip(BYTE_ORDER_MARK)
 
 
 def read_token(path: Path) -> str:
     """The token that the file holds. Raises as read_text does, without a word of what it holds."""
-    token = bare(read_text(path))
+    token = strip_quotes(read_text(path))
     if not re.fullmatch(f"[!-~]{{{SECRET_BYTES_MIN},{TOKEN_CHARACTERS_MAX}}}", token):
         raise ValueError(
             f"a token is one line of {SECRET_BYTES_MIN} to {TOKEN_CHARACTERS_MAX} ASCII characters without blanks, "
@@ -51,7 +51,7 @@ def read_token(path: Path) -> str:
     return token
 
 
-def shown_path(text: str) -> str:
+def redact_path(text: str) -> str:
     """For errors: what was given as the file of a secret, unless it may be the secret itself."""
     is_path = os.path.exists(text) or re.fullmatch(r"(~|\.*)/[a-z.][^+=\n]*|[^\n]*\.[a-z]{1,6}", text)
     return repr(text) if is_path or len(text) < SECRET_BYTES_MIN else "a text that may be the secret itself"

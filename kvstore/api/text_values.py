@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from decimal import Decimal
 from pathlib import Path
 
-from kvstore.api.durations import SECONDS
+from kvstore.api.durations import UNIT_SECONDS
 
-MARK = "\ufeff"
+BYTE_ORDER_MARK = "\ufeff"
 """The byte order mark, once it is text."""
 SECRET_BYTES_MIN = 16
 """128 bits: what can't be guessed."""
@@ -31,21 +31,21 @@ _BYTES_EXAMPLES = {"65536": 1 << 16, "64KiB": 1 << 16, "8MiB": 8 << 20, "128MiB"
 """Of each range of bytes at least two lie in it."""
 _SWITCH = dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True)
 _SWITCH |= dict.fromkeys(("false", "f", "no", "n", "off", "0"), False)
-_NO_PATH = re.compile(r"""^~|["“”„]|(?:^|/)'|'(?:/|$)|[$\\<>{}\x00-\x1f\x7f]|://|\s#|[,;]$""")
+_SUSPICIOUS_IN_PATH = re.compile(r"""^~|["“”„]|(?:^|/)'|'(?:/|$)|[$\\<>{}\x00-\x1f\x7f]|://|\s#|[,;]$""")
 """Nobody's home, quotes that were left there, a variable or template without its value, an address, a comment."""
 
 
-def bare(text: str) -> str:
+def strip_quotes(text: str) -> str:
     """The text without what was left around it: blanks, a carriage return, a byte order mark, quotes."""
-    text = text.strip().strip(MARK).strip()
+    text = text.strip().strip(BYTE_ORDER_MARK).strip()
     if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" and text[0] not in text[1:-1]:
-        return bare(text[1:-1])
+        return strip_quotes(text[1:-1])
     return text
 
 
-def parts(text: str) -> list[str]:
+def split_list(text: str) -> list[str]:
     """The parts of a list, which stand between commas; one more comma may end it."""
-    return [bare(part) for part in bare(text).removesuffix(",").split(",")]
+    return [strip_quotes(part) for part in strip_quotes(text).removesuffix(",").split(",")]
 
 
 def whole_number(lowest: int, highest: int) -> Callable[[str], int]:
@@ -69,7 +69,7 @@ def size(lowest: int, highest: int) -> Callable[[str], int]:
             if count == int(count) and lowest <= count <= highest:
                 return int(count)
         examples = [example for example, count in _BYTES_EXAMPLES.items() if lowest <= count <= highest][:3]
-        raise ValueError(f"bytes from {lowest} to {highest}, such as {_either(examples)}")
+        raise ValueError(f"bytes from {lowest} to {highest}, such as {_join_with_or(examples)}")
 
     return parse
 
@@ -79,7 +79,7 @@ def seconds(lowest: float, highest: float) -> Callable[[str], float]:
 
     def parse(text: str) -> float:
         number = text.lower().rstrip("mshd").rstrip()
-        unit = ({"": 1.0} | SECONDS).get(text.lower()[len(number) :].strip(), math.nan)
+        unit = ({"": 1.0} | UNIT_SECONDS).get(text.lower()[len(number) :].strip(), math.nan)
         try:
             found = float(number) * unit if text.isascii() else math.nan
         except ValueError:
@@ -118,29 +118,29 @@ def any_path(text: str) -> Path:
     """
     if text and os.path.exists(text):
         return Path(text)
-    meant = os.path.expanduser(bare(text))
-    if not meant or "\0" in meant:
+    expanded = os.path.expanduser(strip_quotes(text))
+    if not expanded or "\0" in expanded:
         raise ValueError("the path of a file or folder")
-    return Path(meant)
+    return Path(expanded)
 
 
 def path(text: str) -> Path:
     """Like any_path, but refuse a new path that looks like a mistake in a settings file."""
-    meant = any_path(text)
-    if (sign := suspicious_sign(text)) is not None:
+    expanded = any_path(text)
+    if (sign := suspicious_path_part(text)) is not None:
         raise ValueError(f"a path without {sign!r}, or one that is there")
-    return meant
+    return expanded
 
 
-def suspicious_sign(text: str) -> str | None:
+def suspicious_path_part(text: str) -> str | None:
     """Return what makes a path that does not exist look like a mistake, such as the `$` of an unexpanded variable."""
-    found = None if os.path.exists(text) else _NO_PATH.search(os.path.expanduser(bare(text)))
+    found = None if os.path.exists(text) else _SUSPICIOUS_IN_PATH.search(os.path.expanduser(strip_quotes(text)))
     return None if found is None else found[0].strip()
 
 
 def secret(text: str) -> bytes:
     """The secret that the file of that name holds, without white space around it; b"" for no file."""
-    if not bare(text):
+    if not strip_quotes(text):
         return b""
     try:
         with path(text).open("rb") as file:
@@ -152,5 +152,5 @@ def secret(text: str) -> bytes:
     return content.strip()
 
 
-def _either(examples: Sequence[str]) -> str:
+def _join_with_or(examples: Sequence[str]) -> str:
     return f"{', '.join(examples[:-1])} or {examples[-1]}"

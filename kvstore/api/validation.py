@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import get_args
 
 from kvstore.api import limits
-from kvstore.api.durations import in_words
+from kvstore.api.durations import shortest_duration_text
 from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, quorum_size
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import state
@@ -19,12 +19,12 @@ from kvstore.cluster.model.requests import ALWAYS, Condition, FencingToken
 from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
 from kvstore.values import Count
 
-WORDS_FOR_COUNTS = get_args(get_args(Count)[1])
+NAMED_COUNTS = get_args(get_args(Count)[1])
 
 _BEYOND_COUNTERS = 10**DIGITS_MAX
 
 
-def bad(name: str, why: str, code: str = "bad-parameter") -> BadRequest:
+def invalid_parameter(name: str, why: str, code: str = "bad-parameter") -> BadRequest:
     """A parameter, a header or a field that can't be used."""
     return BadRequest(f"{name}: {why}.", code=code, parameter=str(name))  # of a header it is more than a text
 
@@ -35,7 +35,7 @@ def bad(name: str, why: str, code: str = "bad-parameter") -> BadRequest:
 def text(name: str, said: bytes, bytes_max: int, *, bytes_min: int = 1, code: str = "bad-parameter") -> bytes:
     """The bytes themselves, if they are UTF-8 without NUL, and as many as there may be."""
     if (why := _why_no_text(said, bytes_min, bytes_max)) is not None:
-        raise bad(name, f"{why}; it is {bytes_min} to {bytes_max:,} bytes of UTF-8 without NUL", code)
+        raise invalid_parameter(name, f"{why}; it is {bytes_min} to {bytes_max:,} bytes of UTF-8 without NUL", code)
     return said
 
 
@@ -80,34 +80,38 @@ def _line(name: str, said: str, least: int, most: int) -> str:
     """What can stand in a header. It may be a secret, so no refusal repeats it."""
     if least <= len(said) <= most and said.isascii() and said.isprintable():
         return said
-    raise bad(name, f"it must be {least} to {most} printable characters of ASCII")
+    raise invalid_parameter(name, f"it must be {least} to {most} printable characters of ASCII")
 
 
 # -- numbers -----------------------------------------------------------------------------------------------------------
 
 
-def whole(name: str, said: float, least: int, most: int) -> int:
+def whole_number(name: str, said: float, least: int, most: int) -> int:
     """A number of things. 2.0 is a whole number, too, says JSON Schema."""
     if least <= said <= most and said == int(said):
         return int(said)
-    raise bad(name, f"{said!a:.40} is out of range; it is a whole number from {least} to {most:,}")
+    raise invalid_parameter(name, f"{said!a:.40} is out of range; it is a whole number from {least} to {most:,}")
 
 
 def permits(said: float) -> int:
     """How many may hold a lock at once."""
-    return whole("permits", said, 1, state.PERMITS_MAX)
+    return whole_number("permits", said, 1, state.PERMITS_MAX)
 
 
 def limit(said: int) -> int:
     """Of a page."""
-    return whole("limit", said, 1, limits.LIST_LIMIT_MAX)
+    return whole_number("limit", said, 1, limits.LIST_LIMIT_MAX)
 
 
 def time_ms(name: str, said_ms: float, least_s: float, most_s: float) -> int:
     """A time in milliseconds."""
     if least_s * 1000 <= round(said_ms) <= most_s * 1000:
         return round(said_ms)
-    raise bad(name, f"{said_ms / 1000:g}s is out of range; it is {in_words(least_s)} to {in_words(most_s)}")
+    allowed = f"{shortest_duration_text(least_s)} to {shortest_duration_text(most_s)}"
+    raise invalid_parameter(
+        name,
+        f"{said_ms / 1000:g}s is out of range; it is {allowed}",
+    )
 
 
 def ttl_ms(said_ms: float) -> int:
@@ -128,7 +132,7 @@ def wait_s(said_ms: float) -> float:
 def total_wait_s(seconds: float) -> float:
     """Check how long a caller waits for a lock. There is no upper limit."""
     if not seconds >= 0:
-        raise bad("wait", f"{seconds:g}s is out of range; it is 0 or more")
+        raise invalid_parameter("wait", f"{seconds:g}s is out of range; it is 0 or more")
     return seconds
 
 
@@ -159,9 +163,9 @@ def addition(by: int, least: int | None, most: int | None) -> AddAction:
     """What an increment adds, and its limits."""
     for name, number in (("by", by), ("min", least), ("max", most)):
         if number is not None and abs(number) >= _BEYOND_COUNTERS:
-            raise bad(name, f"it has more than {DIGITS_MAX:,} digits")
+            raise invalid_parameter(name, f"it has more than {DIGITS_MAX:,} digits")
     if least is not None and most is not None and least > most:
-        raise bad("min", "it is above max")
+        raise invalid_parameter("min", "it is above max")
     return AddAction(str(by), None if least is None else str(least), None if most is None else str(most))
 
 
@@ -169,7 +173,7 @@ def transaction(edits: Sequence[tuple[bytes, AtomicOperation]]) -> None:
     """The comparisons and operations of one."""
     operations(len(edits))
     if not edits:
-        raise bad("operations", "a transaction compares, reads or changes one key at least")
+        raise invalid_parameter("operations", "a transaction compares, reads or changes one key at least")
     if (count := len({key for key, edit in edits if edit.writes})) > limits.TRANSACTION_KEYS_MAX:
         detail = f"A transaction changes {limits.TRANSACTION_KEYS_MAX} keys at most, not {count}; nothing was done."
         raise TooLarge(detail, limit=limits.TRANSACTION_KEYS_MAX)
@@ -180,13 +184,13 @@ def level(said: str) -> Level:
     try:
         return Level(said)
     except ValueError:
-        raise bad("consistency", f"{said!a:.40} is no level; choose strong, weak or eventual") from None
+        raise invalid_parameter("consistency", f"{said!a:.40} is no level; choose strong, weak or eventual") from None
 
 
 def replicas(name: str, said: int | str | None, wanted: Level, n: int) -> int:
     """How many of n replicas have to answer; None is the level's own count."""
-    if isinstance(said, str) and said not in WORDS_FOR_COUNTS:
-        raise bad(name, f"{said!a:.40} is no count; write a whole number, one, quorum or all")
+    if isinstance(said, str) and said not in NAMED_COUNTS:
+        raise invalid_parameter(name, f"{said!a:.40} is no count; write a whole number, one, quorum or all")
     try:
         return quorum_size(wanted, n, said)
     except QuorumTooSmall as fault:

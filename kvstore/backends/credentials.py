@@ -143,9 +143,9 @@ def _bare(text: str) -> str:
     """Return the text without the quotes and white space that an env file may leave around it."""
     if not text:
         return text
-    from kvstore.api.text_values import bare  # noqa: PLC0415 - this loads the table of all node settings
+    from kvstore.api.text_values import strip_quotes  # noqa: PLC0415 - this loads the table of all node settings
 
-    return bare(text)
+    return strip_quotes(text)
 
 
 def _whole_path(text: str) -> str:
@@ -163,11 +163,11 @@ def _reading(*names: str) -> Iterator[None]:
 
 
 def _token_in(file: str) -> str:
-    from kvstore.api.text_files import read_token, shown_path  # noqa: PLC0415 - see _bare
+    from kvstore.api.text_files import read_token, redact_path  # noqa: PLC0415 - see _bare
 
     try:
         return read_token(Path(file))
     except (OSError, ValueError) as error:
         why = error.strerror if isinstance(error, OSError) else error
         advice = f"{ways_to_give('token_file')} takes the name of a file, KVSTORE_TOKEN the token itself"
-        raise ValueError(f"no token can be read from {shown_path(file)} ({why}): {advice}") from None
+        raise ValueError(f"no token can be read from {redact_path(file)} ({why}): {advice}") from None

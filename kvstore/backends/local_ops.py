@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from kvstore import values
 from kvstore.api import limits, size_limits, validation
-from kvstore.api.error_mapping import expires_in_s, refusal_of, refusal_of_edit, rfc3339, verb_of
-from kvstore.backends.arguments import bytes_of
+from kvstore.api.error_mapping import conflict_error, expires_in_s, operation_error, outcome_verb, rfc3339
+from kvstore.backends.arguments import to_bytes
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.changes import LOWEST_BALLOT, highest_fence_seen
 from kvstore.cluster.model.consistency import Level
@@ -26,7 +26,7 @@ from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import vote
 from kvstore.cluster.model.locks.state import LockState
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, FencingToken, InvalidFence
-from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied
+from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied
 from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record
 
@@ -65,7 +65,7 @@ def validate_batch(operations: Sequence[values.Operation], level: Level) -> list
     """
     validation.operations(len(operations))
     size_limits.check_sent(
-        sum(len(bytes_of(operation.value)) for operation in operations if isinstance(operation, values.Put))
+        sum(len(to_bytes(operation.value)) for operation in operations if isinstance(operation, values.Put))
     )
     items: list[BatchItem] = []
     for operation in operations:
@@ -76,7 +76,7 @@ def validate_batch(operations: Sequence[values.Operation], level: Level) -> list
     return items
 
 
-def validate_transaction(compare: Sequence[values.Compare], steps: Sequence[values.Step]) -> list[ValidatedOp]:
+def validate_transaction(compare: Sequence[values.Compare], steps: Sequence[values.TxnStep]) -> list[ValidatedOp]:
     """Validate a transaction, and return its comparisons followed by its operations. Raise BadRequest if invalid."""
     validated = [_validate_step(comparison, compare=index) for index, comparison in enumerate(compare)]
     validated += [_validate_step(step, operation=index) for index, step in enumerate(steps)]
@@ -85,7 +85,7 @@ def validate_transaction(compare: Sequence[values.Compare], steps: Sequence[valu
     return validated
 
 
-def _validate_step(step: values.Compare | values.Step, **position: int) -> ValidatedOp:
+def _validate_step(step: values.Compare | values.TxnStep, **position: int) -> ValidatedOp:
     location = {"key": step.key, **position}
     try:
         return ValidatedOp(validation.key(step.key.encode()), _to_edit(step, Level.STRONG), location)
@@ -93,12 +93,12 @@ def _validate_step(step: values.Compare | values.Step, **position: int) -> Valid
         raise _with_location(error, location) from None
 
 
-def _to_edit(step: values.Compare | values.Step, level: Level) -> edits.AtomicOperation:
+def _to_edit(step: values.Compare | values.TxnStep, level: Level) -> edits.AtomicOperation:
     if isinstance(step, values.Get):
         return edits.AtomicOperation(edits.GetAction(), fence=_parse_fence(step.fence, level, "read"))
     if isinstance(step, values.Compare):
         return edits.AtomicOperation(
-            None, _parse_condition(step.version), None if step.value is None else bytes_of(step.value)
+            None, _parse_condition(step.version), None if step.value is None else to_bytes(step.value)
         )
     fence = _parse_fence(step.fence, level, "written")
     ttl_ms = 0 if isinstance(step, values.Delete) or step.ttl is None else validation.ttl_ms(step.ttl * 1000)
@@ -109,7 +109,7 @@ def _to_edit(step: values.Compare | values.Step, level: Level) -> edits.AtomicOp
 
 
 def _to_action(
-    step: values.Put | values.Delete | values.Edit,
+    step: values.Put | values.Delete | values.AtomicUpdate,
 ) -> edits.SetAction | edits.AddAction | edits.AppendAction | edits.TouchAction:
     if isinstance(step, values.Delete):
         return edits.SetAction(None)
@@ -117,7 +117,7 @@ def _to_action(
         return edits.TouchAction()
     if isinstance(step, values.Incr):
         return validation.addition(step.by, step.min, step.max)
-    value = bytes_of(step.value)
+    value = to_bytes(step.value)
     content_type = validation.content_type(step.content_type or limits.DEFAULT_CONTENT_TYPE)
     validation.value_size(len(value), limits.VALUE_BYTES_MAX)
     if isinstance(step, values.Append):
@@ -141,7 +141,7 @@ def parse_version_argument(name: str, text: str | None) -> int:
         return NONE if text is None else parse_version(text)
     except ValueError as error:
         # Keep this text unchanged: the legacy fingerprint of a batch includes the messages of its invalid operations.
-        raise validation.bad(name, f"{error}; give the version as it came") from None
+        raise validation.invalid_parameter(name, f"{error}; give the version as it came") from None
 
 
 def _parse_fence(fence: values.Fence | values.Fencing | None, level: Level, verb: str) -> FencingToken | None:
@@ -198,10 +198,10 @@ def evaluate(operations: Sequence[ValidatedOp], view: ReadView) -> tuple[list[An
     )
     if isinstance(checked, edits.OperationFailed):
         _, edit, location = operations[checked.index]
-        return [_with_location(refusal_of_edit(edit, checked.reason), location)], {}
+        return [_with_location(operation_error(edit, checked.reason), location)], {}
     changed: dict[bytes, Record] = {}
     results = []
-    verb = verb_of(operation.edit for operation in operations)
+    verb = outcome_verb(operation.edit for operation in operations)
     for key, edit, location in operations:
         result, record = evaluate_operation(key, edit, changed.get(key) or stored(key), view, verb)
         if isinstance(result, KvstoreError):
@@ -226,7 +226,7 @@ def evaluate_operation(
         return error, None
     evaluated = edits.evaluate([replace(edit, now_ms=view.now_ms)], base, view.version)
     if isinstance(evaluated, edits.OperationFailed):
-        return refusal_of_edit(edit, evaluated.reason, verb), None
+        return operation_error(edit, evaluated.reason, verb), None
     result = None if edit.action is None else _to_result(key.decode(), edit, evaluated.results[0], view)
     return result, None if evaluated.record == base else evaluated.record
 
@@ -240,8 +240,8 @@ def _check_fence_granted(lock: LockState, base: Record, fence: FencingToken, ver
         return None
     if (highest := highest_fence_seen(base, fence)) > fence.number:
         version = None if base.value is None else base.version
-        return refusal_of(Conflict(version, 0, (), fence=highest), verb)
-    return refusal_of(InvalidFence(lock.fence), verb)
+        return conflict_error(Conflict(version, 0, (), fence=highest), verb)
+    return conflict_error(InvalidFence(lock.fence), verb)
 
 
 def _to_result(
@@ -289,7 +289,7 @@ def unpack_result(stored: Any) -> object:
     """Rebuild the result or the error of an operation from the JSON in an idempotency record."""
     match stored:
         case [code, detail, fields]:
-            return KIND_OF_CODE.get(code, NotApplied)(detail, code=code, **fields)
+            return ERROR_CLASS_BY_CODE.get(code, NotApplied)(detail, code=code, **fields)
         case dict():
             return msgspec.convert(stored, values.Value if "value" in stored else values.Written)
     return stored

@@ -61,12 +61,12 @@ class LocalStore(ABC):
             (written,) = self._finish(results, options)
         return written
 
-    async def edit(self, operation: values.Edit, options: CallOptions) -> Any:
+    async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
         """Run an incr, append, touch or getset as a transaction of one operation, and return its result."""
         return (await self.txn([], [operation], options))[0]
 
     async def txn(
-        self, compare: Sequence[values.Compare], steps: Sequence[values.Step], options: CallOptions
+        self, compare: Sequence[values.Compare], steps: Sequence[values.TxnStep], options: CallOptions
     ) -> list[Any]:
         """Apply all operations of a transaction or none of them, and return one result per operation."""
         validation.require_strong("change that depends on the value", self._consistency_level(options), "written")
@@ -80,7 +80,7 @@ class LocalStore(ABC):
 
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
-    ) -> values.Lease:
+    ) -> values.LockLease:
         """Acquire a lock under a new random token, and wait up to `wait_s` seconds if others hold the lock."""
         token = secrets.token_hex(TOKEN_BYTES)
         ttl_ms = validation.lease_ms(ttl_s * 1000)
@@ -89,7 +89,7 @@ class LocalStore(ABC):
         )
         name = validation.lock_name(name.encode())
         grant = await self._acquire(name, request, validation.total_wait_s(wait_s), timeout_s)
-        return values.Lease(name, owner, token, grant.fence, ttl_s)
+        return values.LockLease(name, owner, token, grant.fence, ttl_s)
 
     # -- implemented by each backend -------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from msgspec import Struct, UnsetType
 
 from kvstore import values
-from kvstore.api.sessions import Versions
+from kvstore.api.sessions import SessionVersions
 from kvstore.backends.events import EventBatch
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, Unavailable
 
@@ -49,7 +49,7 @@ class CallOptions(Struct, frozen=True):
     """A version. A read returns this version of the value or a newer one."""
     newer_than: str | None = None
     """A version. A read returns the value only if its version is higher, and None otherwise."""
-    session: Versions | None = None
+    session: SessionVersions | None = None
     """The versions that the caller has seen. A read never returns an older one, and each call adds those it sees."""
 
 
@@ -90,7 +90,7 @@ class Store(Protocol):
         """Return True if the key has a value. The backend does not have to fetch the value."""
         ...
 
-    async def edit(self, operation: values.Edit, options: CallOptions) -> Any:
+    async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
         """Run an atomic read-modify-write operation on one key.
 
         The result is the new number for Incr, a Written for Append, True for Touch, and the previous Value or None for
@@ -99,7 +99,7 @@ class Store(Protocol):
         ...
 
     async def txn(
-        self, compare: Sequence[values.Compare], steps: Sequence[values.Step], options: CallOptions
+        self, compare: Sequence[values.Compare], steps: Sequence[values.TxnStep], options: CallOptions
     ) -> list[Any]:
         """Apply all operations of a transaction or none of them.
 
@@ -118,7 +118,7 @@ class Store(Protocol):
 
     async def page(
         self, prefix: str, after: str | None, limit: int, options: CallOptions, *, with_values: bool
-    ) -> values.Page:
+    ) -> values.ListPage:
         """Return up to `limit` (1 to 1,000) keys that start with `prefix` and sort after `after`, in byte order."""
         ...
 
@@ -141,7 +141,7 @@ class Store(Protocol):
 
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
-    ) -> values.Lease:
+    ) -> values.LockLease:
         """Acquire a lock. Raise LockHeld if others still hold the lock after `wait_s` seconds, which may be infinite.
 
         `timeout_s` limits each request, not the whole wait. Once the store has been reached, an outage does not end the

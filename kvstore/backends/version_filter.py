@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 
 from kvstore import values
-from kvstore.api.sessions import version_lost
+from kvstore.api.sessions import version_lost_error
 from kvstore.backends.local_ops import parse_version_argument
 from kvstore.backends.store import CallOptions
 from kvstore.storage.ballot import BALLOT_MAX, NONE, parse_version
@@ -41,10 +41,10 @@ class VersionFilter:
         """
         if found is None:
             if self._min_version != NONE and await last_version() < self._min_version:
-                raise version_lost(self._min_version)
+                raise version_lost_error(self._min_version)
             return None
         if (version := parse_version(found.version)) < self._min_version:
-            raise version_lost(self._min_version)
+            raise version_lost_error(self._min_version)
         record_in_session(self._options, [found])
         return found if version > self._known_version else None
 
@@ -54,4 +54,4 @@ def record_in_session(options: CallOptions, results: Iterable[object]) -> None:
     if options.session is not None:
         for result in results:
             if isinstance(result, values.Value | values.Written):
-                options.session.note(result.key.encode(), parse_version(result.version))
+                options.session.record(result.key.encode(), parse_version(result.version))

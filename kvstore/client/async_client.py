@@ -12,75 +12,75 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from kvstore.backends import prefixes
 from kvstore.backends.arguments import (
-    checked_for_batch,
-    json_of,
-    limit_of,
-    maybe,
-    owner_of,
-    prefix_of,
-    seconds_of,
-    text_of,
-    wait_of,
-    whole_of,
+    normalize_batch_operation,
+    optional,
+    to_int,
+    to_json_value,
+    to_limit,
+    to_owner,
+    to_prefix,
+    to_seconds,
+    to_text,
+    to_wait_seconds,
 )
 from kvstore.backends.store import BatchResults, CallOptions, Store, StoreOpener
-from kvstore.client.keys import AsyncKeys, AsyncSession, told
+from kvstore.client.keys import AsyncKeys, AsyncSession, exists_as_version_mismatch
 from kvstore.client.lease_renewer import Clock
-from kvstore.client.locks import AsyncElection, AsyncHold, AsyncLock
+from kvstore.client.locks import AsyncElection, AsyncLeaseHolder, AsyncLock
 from kvstore.client.watch import AsyncWatch
 from kvstore.errors import BadRequest
 from kvstore.values import Consistency, Count, Decision, Entry, LockInfo, LockInfos, Operation
 
-Hold = TypeVar("Hold", bound=AsyncHold)
-Given = ParamSpec("Given")
+HolderType = TypeVar("HolderType", bound=AsyncLeaseHolder)
+Params = ParamSpec("Params")
 
 PAGE_KEYS = 1_000
 PAGE_KEYS_WITH_VALUES = 100
 """A page is read whole into memory: a hundred values of 1 MiB are as much as that should take."""
 
 
-class Pages:
+class KeyPager:
     """One way through the keys with a prefix. A listing is no snapshot: each page is read when it is come to."""
 
     def __init__(
         self,
-        opened: StoreOpener,
+        open_store: StoreOpener,
         prefix: str,
         after: str | None,
         limit: int | None,
-        terms: CallOptions,
+        options: CallOptions,
         *,
         values: bool,
     ) -> None:
-        self._opened = opened
+        self._open_store = open_store
         self._prefix = prefix
         self._after = after
-        self._terms = terms
+        self._options = options
         self._values = values
-        self._left = limit
+        self._remaining = limit
         self._page_keys = PAGE_KEYS_WITH_VALUES if values else PAGE_KEYS
         self.is_over = limit is not None and limit <= 0
 
     async def next_page(self) -> tuple[Entry, ...]:
         """The next entries, maybe none; not to be called when is_over."""
-        limit = self._page_keys if self._left is None else min(self._left, self._page_keys)
-        store = await self._opened()
-        page = await store.page(self._prefix, self._after, limit, self._terms, with_values=self._values)
-        if self._left is not None:
-            self._left -= len(page.entries)
+        limit = self._page_keys if self._remaining is None else min(self._remaining, self._page_keys)
+        store = await self._open_store()
+        page = await store.page(self._prefix, self._after, limit, self._options, with_values=self._values)
+        if self._remaining is not None:
+            self._remaining -= len(page.entries)
         self._after = page.next
-        self.is_over = page.next is None or self._left == 0
+        self.is_over = page.next is None or self._remaining == 0
         return page.entries
 
 
-def _one_by_one(
-    pages: Callable[Concatenate[AsyncClient, Given], Pages],
-) -> Callable[Concatenate[AsyncClient, Given], AsyncIterator[Entry]]:
+def _iterate_entries(
+    pages: Callable[Concatenate[AsyncClient, Params], KeyPager],
+) -> Callable[Concatenate[AsyncClient, Params], AsyncIterator[Entry]]:
     """The same listing, entry by entry."""
 
     @wraps(pages)
-    async def entries(client: AsyncClient, /, *args: Given.args, **named: Given.kwargs) -> AsyncIterator[Entry]:
-        found = pages(client, *args, **named)
+    async def entries(client: AsyncClient, /, *args: Params.args, **kwargs: Params.kwargs) -> AsyncIterator[Entry]:
+        found = pages(client, *args, **kwargs)
         while not found.is_over:
             for entry in await found.next_page():
                 yield entry
@@ -101,20 +101,20 @@ class AsyncClient(AsyncKeys):
         super().__init__(consistency)
         self._store = store
         self._clock = clock
-        self._made_of = partial(AsyncClient, consistency=consistency), (store,)
+        self._pickled_as = partial(AsyncClient, consistency=consistency), (store,)
         self._opening = asyncio.Lock()
-        self._home: tuple[int, asyncio.AbstractEventLoop] | None = None
+        self._opened_in: tuple[int, asyncio.AbstractEventLoop] | None = None
         """The process and the loop that the store was opened for."""
         self._is_open = self._is_closed = False
-        self._holds: weakref.WeakSet[AsyncHold] = weakref.WeakSet()
+        self._lease_holders: weakref.WeakSet[AsyncLeaseHolder] = weakref.WeakSet()
         self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles as a client like this one, for a process that is given it."""
-        return self._made_of
+        return self._pickled_as
 
     async def __aenter__(self) -> Self:
-        await self._opened()
+        await self._open_store()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -122,8 +122,8 @@ class AsyncClient(AsyncKeys):
 
     async def close(self) -> None:
         """Closes it, for good. Locks that are held are renewed no longer, and free themselves with their leases."""
-        for hold in list(self._holds):
-            await hold.abandon()
+        for holder in list(self._lease_holders):
+            await holder.abandon()
         for watch in list(self._watches):
             await watch.close()
         was_open = self._is_open and not self._is_closed
@@ -138,7 +138,7 @@ class AsyncClient(AsyncKeys):
 
         header: that of a session to go on with; BadRequest where it is none. consistency: in place of the client's.
         """
-        return AsyncSession(self._opened, consistency or self._consistency, header)
+        return AsyncSession(self._open_store, consistency or self._consistency, header)
 
     def pages(
         self,
@@ -150,21 +150,21 @@ class AsyncClient(AsyncKeys):
         consistency: Consistency | None = None,
         r: Count | None = None,
         timeout: float | None = None,
-    ) -> Pages:
+    ) -> KeyPager:
         """The keys with this prefix, in byte order, those behind `after`. No snapshot: pages are read as they come.
 
         timeout: for each page.
         """
-        return Pages(
-            self._opened,
-            prefix_of("prefix", prefix),
-            prefix_of("after", after) or None,
-            limit_of(limit),
-            self._terms(consistency, timeout, r=r),
+        return KeyPager(
+            self._open_store,
+            to_prefix("prefix", prefix),
+            to_prefix("after", after) or None,
+            to_limit(limit),
+            self._call_options(consistency, timeout, r=r),
             values=values,
         )
 
-    list = _one_by_one(pages)
+    list = _iterate_entries(pages)
 
     async def count(
         self,
@@ -179,9 +179,9 @@ class AsyncClient(AsyncKeys):
 
         progress: told after each page how many there are so far. timeout: for each page.
         """
-        prefix = text_of("prefix", prefix)
-        terms = self._terms(consistency, timeout, r=r)
-        return await prefixes.count(await self._opened(), prefix, terms, progress)
+        prefix = to_text("prefix", prefix)
+        options = self._call_options(consistency, timeout, r=r)
+        return await prefixes.count(await self._open_store(), prefix, options, progress)
 
     async def delete_prefix(
         self,
@@ -198,12 +198,12 @@ class AsyncClient(AsyncKeys):
 
         all: must be True for the empty prefix. After OutcomeUnknown some may be left: call it again.
         """
-        prefix = text_of("prefix", prefix)
-        terms = self._terms(consistency, timeout, idempotency_key, w=w)
+        prefix = to_text("prefix", prefix)
+        options = self._call_options(consistency, timeout, idempotency_key, w=w)
         if not prefix and not all:
             detail = "The prefix is empty, and nothing was deleted; add all=True if every key is meant."
             raise BadRequest(detail, code="bad-parameter", parameter="prefix")
-        return await prefixes.delete(await self._opened(), prefix, terms, progress)
+        return await prefixes.delete(await self._open_store(), prefix, options, progress)
 
     def watch(
         self,
@@ -219,12 +219,14 @@ class AsyncClient(AsyncKeys):
         initial: first a put for each key that is there. after: the id of an event, behind which it goes on.
         max_outage: the seconds that the watch may be disconnected before it raises Unavailable; None means no limit.
         """
-        prefix = text_of("prefix", prefix)
-        after = maybe(text_of, "after", after)
-        if (limit_s := maybe(seconds_of, "max_outage", max_outage)) is not None and limit_s <= 0:
+        prefix = to_text("prefix", prefix)
+        after = optional(to_text, "after", after)
+        if (limit_s := optional(to_seconds, "max_outage", max_outage)) is not None and limit_s <= 0:
             detail = "max_outage: it must be above 0 seconds, or None for no limit."
             raise BadRequest(detail, code="bad-parameter", parameter="max_outage")
-        watch = AsyncWatch(self._opened, prefix, values=bool(values), initial=initial, after=after, max_outage=limit_s)
+        watch = AsyncWatch(
+            self._open_store, prefix, values=bool(values), initial=initial, after=after, max_outage=limit_s
+        )
         self._watches.add(watch)
         return watch
 
@@ -244,12 +246,12 @@ class AsyncClient(AsyncKeys):
         where nothing is known of any of them: OutcomeUnknown then holds for each.
         """
         operations = [*operations]
-        terms = self._terms(consistency, timeout, idempotency_key, r=r, w=w)
-        steps = [checked_for_batch(operation) for operation in operations]
+        options = self._call_options(consistency, timeout, idempotency_key, r=r, w=w)
+        steps = [normalize_batch_operation(operation) for operation in operations]
         sent = [step for step in steps if not isinstance(step, BadRequest)]
-        results = iter(await (await self._opened()).batch(sent, terms))
+        results = iter(await (await self._open_store()).batch(sent, options))
         return [
-            step if isinstance(step, BadRequest) else told(operation, next(results))
+            step if isinstance(step, BadRequest) else exists_as_version_mismatch(operation, next(results))
             for operation, step in zip(operations, steps, strict=True)
         ]
 
@@ -264,35 +266,35 @@ class AsyncClient(AsyncKeys):
         for it, in seconds; None is 10 minutes, 0 tries once, and math.inf waits without limit. permits: how many may
         hold it at once. Create one object for each thread or task.
         """
-        name = text_of("a lock's name", name)
-        owner = maybe(owner_of, "owner", owner)
-        return self._hold(AsyncLock, name, owner, ttl, wait, permits)
+        name = to_text("a lock's name", name)
+        owner = optional(to_owner, "owner", owner)
+        return self._new_lease_holder(AsyncLock, name, owner, ttl, wait, permits)
 
     async def locks(self, prefix: str = "", *, timeout: float | None = None) -> LockInfos:
         """The locks with this prefix that somebody holds."""
-        prefix = prefix_of("prefix", prefix)
-        timeout_s = maybe(seconds_of, "timeout", timeout)
-        return await (await self._opened()).locks(prefix, timeout_s=timeout_s)
+        prefix = to_prefix("prefix", prefix)
+        timeout_s = optional(to_seconds, "timeout", timeout)
+        return await (await self._open_store()).locks(prefix, timeout_s=timeout_s)
 
     async def lock_info(self, name: str, *, timeout: float | None = None) -> LockInfo | None:
         """Who holds a lock; None where nobody does."""
-        name = text_of("a lock's name", name)
-        timeout_s = maybe(seconds_of, "timeout", timeout)
-        return await (await self._opened()).lock_info(name, timeout_s=timeout_s)
+        name = to_text("a lock's name", name)
+        timeout_s = optional(to_seconds, "timeout", timeout)
+        return await (await self._open_store()).lock_info(name, timeout_s=timeout_s)
 
     async def vote(self, name: str, candidate: str, value: Any = None, *, timeout: float | None = None) -> Decision:
         """Proposes a candidate, with JSON that goes with it. The first proposal wins, and all are told the same."""
-        name = text_of("a vote's name", name)
-        candidate = owner_of("a candidate", candidate)
-        value = json_of(value)
-        timeout_s = maybe(seconds_of, "timeout", timeout)
-        return await (await self._opened()).propose(name, candidate, value, timeout_s=timeout_s)
+        name = to_text("a vote's name", name)
+        candidate = to_owner("a candidate", candidate)
+        value = to_json_value(value)
+        timeout_s = optional(to_seconds, "timeout", timeout)
+        return await (await self._open_store()).propose(name, candidate, value, timeout_s=timeout_s)
 
     async def vote_result(self, name: str, *, timeout: float | None = None) -> Decision | None:
         """What a vote decided; None while nothing is."""
-        name = text_of("a vote's name", name)
-        timeout_s = maybe(seconds_of, "timeout", timeout)
-        return await (await self._opened()).decision(name, timeout_s=timeout_s)
+        name = to_text("a vote's name", name)
+        timeout_s = optional(to_seconds, "timeout", timeout)
+        return await (await self._open_store()).decision(name, timeout_s=timeout_s)
 
     def election(
         self, name: str, *, candidate: str | None = None, ttl: float = 10.0, wait: float | None = None
@@ -301,23 +303,23 @@ class AsyncClient(AsyncKeys):
 
         A candidate waits without limit, unless `wait` gives a number of seconds.
         """
-        name = text_of("an election's name", name)
-        candidate = maybe(owner_of, "a candidate", candidate)
-        return self._hold(AsyncElection, name, candidate, ttl, wait)
+        name = to_text("an election's name", name)
+        candidate = optional(to_owner, "a candidate", candidate)
+        return self._new_lease_holder(AsyncElection, name, candidate, ttl, wait)
 
     # ---------------------------------------------------------------------------------------------------------------
 
     def _is_open_on(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Return True if the store has been opened on this event loop, and not closed. Any thread may call this."""
-        home = self._home
-        return home is not None and home[1] is loop and self._is_open and not self._is_closed
+        opened_in = self._opened_in
+        return opened_in is not None and opened_in[1] is loop and self._is_open and not self._is_closed
 
-    async def _opened(self) -> Store:
+    async def _open_store(self) -> Store:
         if self._is_closed:
             raise RuntimeError("this client is closed")
         loop = asyncio.get_running_loop()
-        if self._home is None or self._home[1] is not loop:
-            self._move_to(loop)
+        if self._opened_in is None or self._opened_in[1] is not loop:
+            self._bind_to_loop(loop)
         if not self._is_open:
             async with self._opening:
                 if not self._is_open:
@@ -325,18 +327,18 @@ class AsyncClient(AsyncKeys):
                     self._is_open = True
         return self._store
 
-    def _move_to(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _bind_to_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Where the loop before has ended, or is a parent process's, all is opened anew. Raises RuntimeError."""
-        if self._home is not None and self._home[0] == os.getpid() and self._home[1].is_running():
+        if self._opened_in is not None and self._opened_in[0] == os.getpid() and self._opened_in[1].is_running():
             raise RuntimeError("this client is in use on another event loop; make one for each loop that runs")
-        self._is_open, self._opening, self._home = False, asyncio.Lock(), (os.getpid(), loop)
+        self._is_open, self._opening, self._opened_in = False, asyncio.Lock(), (os.getpid(), loop)
 
-    def _hold(
-        self, kind: type[Hold], name: str, owner: str | None, ttl: float, wait: float | None, permits: int = 1
-    ) -> Hold:
-        ttl_s = seconds_of("ttl", ttl)
-        wait_s = wait_of(wait)
-        permits = whole_of("permits", permits)
-        hold = kind(self._opened, name, owner, ttl_s=ttl_s, wait_s=wait_s, permits=permits, clock=self._clock)
-        self._holds.add(hold)
-        return hold
+    def _new_lease_holder(
+        self, kind: type[HolderType], name: str, owner: str | None, ttl: float, wait: float | None, permits: int = 1
+    ) -> HolderType:
+        ttl_s = to_seconds("ttl", ttl)
+        wait_s = to_wait_seconds(wait)
+        permits = to_int("permits", permits)
+        holder = kind(self._open_store, name, owner, ttl_s=ttl_s, wait_s=wait_s, permits=permits, clock=self._clock)
+        self._lease_holders.add(holder)
+        return holder

@@ -87,7 +87,7 @@ class _KeysOfOpenStore(AsyncKeys):
         super().__init__(consistency)
         self._store = store
 
-    async def _opened(self) -> Store:
+    async def _open_store(self) -> Store:
         return self._store
 
 

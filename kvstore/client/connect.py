@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 
-from kvstore.backends.arguments import seconds_of
+from kvstore.backends.arguments import to_seconds
 from kvstore.backends.credentials import Credentials, File
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.stores import store_at
+from kvstore.client.stores import store_for_address
 from kvstore.client.sync_client import Client
 from kvstore.values import Consistency
 
@@ -46,8 +46,8 @@ def connect(
     Raises ValueError for an address that is none, or a file that is of no use. Nothing is sent yet.
     """
     credentials = Credentials.of(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
-    store = store_at(
-        endpoints, credentials, timeout_s=seconds_of("timeout", timeout), routing=routing, idempotent=idempotent
+    store = store_for_address(
+        endpoints, credentials, timeout_s=to_seconds("timeout", timeout), routing=routing, idempotent=idempotent
     )
     return Client(store, consistency=consistency)
 
@@ -67,7 +67,7 @@ def connect_async(
 ) -> AsyncClient:
     """The same for code that awaits: to be used on one event loop, and closed with `async with` or close()."""
     credentials = Credentials.of(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
-    store = store_at(
-        endpoints, credentials, timeout_s=seconds_of("timeout", timeout), routing=routing, idempotent=idempotent
+    store = store_for_address(
+        endpoints, credentials, timeout_s=to_seconds("timeout", timeout), routing=routing, idempotent=idempotent
     )
     return AsyncClient(store, consistency=consistency)

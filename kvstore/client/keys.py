@@ -10,39 +10,39 @@ from typing import Any, TypeVar
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from kvstore.api.sessions import NEW, Versions
+from kvstore.api.sessions import NEW, SessionVersions
 from kvstore.backends.arguments import (
-    bytes_of,
-    checked,
-    checked_comparison,
-    count_of,
-    fence_of,
-    idempotency_key_of,
-    maybe,
-    seconds_of,
-    text_of,
-    version_of,
+    normalize_comparison,
+    normalize_operation,
+    optional,
+    to_bytes,
+    to_fence,
+    to_idempotency_key,
+    to_replica_count,
+    to_seconds,
+    to_text,
+    to_version,
 )
 from kvstore.backends.store import CallOptions, Store, StoreOpener
-from kvstore.client.update import UPDATE_S, Change, Tries, as_one_of_several
+from kvstore.client.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
 from kvstore.errors import BadRequest, Exists, NotFound, ValueMismatch, VersionMismatch
 from kvstore.values import (
     Append,
+    AtomicUpdate,
     Compare,
     Consistency,
     Count,
     Data,
     Delete,
-    Edit,
     Fence,
     Fencing,
-    Found,
     Get,
     GetSet,
     Incr,
+    MaybeVersioned,
     Put,
-    Step,
     Touch,
+    TxnStep,
     Value,
     Versioned,
     Written,
@@ -50,7 +50,7 @@ from kvstore.values import (
 
 Result = TypeVar("Result")
 
-LEAST_S = 0.001
+MIN_TIMEOUT_S = 0.001
 """For a step whose time is over: it is the store that says so."""
 
 
@@ -58,17 +58,17 @@ class AsyncKeys(ABC):
     """Each write takes `idempotency_key`: the same call with the same key, by anybody within ten minutes, gives the
     first result and changes nothing more."""
 
-    def __init__(self, consistency: Consistency | None, session: Versions | None = None) -> None:
-        self._consistency: Any = maybe(text_of, "consistency", consistency)
+    def __init__(self, consistency: Consistency | None, session: SessionVersions | None = None) -> None:
+        self._consistency: Any = optional(to_text, "consistency", consistency)
         self._session = session
-        self._default_terms = CallOptions(self._consistency, session=session)
+        self._default_options = CallOptions(self._consistency, session=session)
 
     async def get(
         self,
         key: str,
         *,
-        at_least: Found | str = None,
-        newer_than: Found | str = None,
+        at_least: MaybeVersioned | str = None,
+        newer_than: MaybeVersioned | str = None,
         fence: Fence | Fencing | None = None,
         consistency: Consistency | None = None,
         r: Count | None = None,
@@ -81,28 +81,28 @@ class AsyncKeys(ABC):
         at_least: a version of this key, or what has one: nothing older is shown, at any level. newer_than: the same;
         None, too, unless the value is newer.
         """
-        what = Get(text_of("a key", key), fence_of(fence))
-        terms = self._terms(consistency, timeout, r=r)
-        least = maybe(version_of, "at_least", at_least)
-        known = maybe(version_of, "newer_than", newer_than)
-        if least is not None or known is not None:
-            terms = replace(terms, at_least=least, newer_than=known)
-        return await (await self._opened()).read(what, terms)
+        operation = Get(to_text("a key", key), to_fence(fence))
+        options = self._call_options(consistency, timeout, r=r)
+        min_version = optional(to_version, "at_least", at_least)
+        known_version = optional(to_version, "newer_than", newer_than)
+        if min_version is not None or known_version is not None:
+            options = replace(options, at_least=min_version, newer_than=known_version)
+        return await (await self._open_store()).read(operation, options)
 
     async def exists(
         self, key: str, *, consistency: Consistency | None = None, r: Count | None = None, timeout: float | None = None
     ) -> bool:
         """Whether the key has a value, without fetching it."""
-        key = text_of("a key", key)
-        terms = self._terms(consistency, timeout, r=r)
-        return await (await self._opened()).exists(key, terms)
+        key = to_text("a key", key)
+        options = self._call_options(consistency, timeout, r=r)
+        return await (await self._open_store()).exists(key, options)
 
     async def put(
         self,
         key: str,
         value: Data,
         *,
-        if_match: Found | str | UnsetType = UNSET,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
         create: bool = False,
         fence: Fence | Fencing | None = None,
         ttl: float | None = None,
@@ -127,7 +127,7 @@ class AsyncKeys(ABC):
         self,
         key: str,
         *,
-        if_match: Found | str | UnsetType = UNSET,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
         fence: Fence | Fencing | None = None,
         consistency: Consistency | None = None,
         w: Count | None = None,
@@ -140,7 +140,7 @@ class AsyncKeys(ABC):
     async def compare_and_set(
         self,
         key: str,
-        expected: Found | Data,
+        expected: MaybeVersioned | Data,
         value: Data | None,
         *,
         fence: Fence | Fencing | None = None,
@@ -157,32 +157,32 @@ class AsyncKeys(ABC):
         if value is None and (ttl is not None or content_type is not None):
             raise ValueError("a deletion has no ttl and no content_type")
         if_match = expected if expected is None or isinstance(expected, Versioned) else UNSET
-        write: Put | Delete = checked(
+        write: Put | Delete = normalize_operation(
             Delete(key, if_match, fence)
             if value is None
             else Put(key, value, if_match, False, fence, ttl, content_type)
         )
-        terms = self._terms("strong", timeout, idempotency_key)
-        wanted = None if expected is None or isinstance(expected, Versioned) else bytes_of(expected)
-        store = await self._opened()
-        if wanted is None:
-            return await store.write(write, terms)
+        options = self._call_options("strong", timeout, idempotency_key)
+        expected_bytes = None if expected is None or isinstance(expected, Versioned) else to_bytes(expected)
+        store = await self._open_store()
+        if expected_bytes is None:
+            return await store.write(write, options)
         if idempotency_key is not None:
-            return await _compare_and_write(store, write, wanted, terms)
-        with as_one_of_several():
-            return await _write_over_value(store, write, wanted, terms)
+            return await _compare_and_write(store, write, expected_bytes, options)
+        with without_idempotency_key():
+            return await _write_if_value_equals(store, write, expected_bytes, options)
 
     async def update(
         self,
         key: str,
-        function: Change,
+        function: UpdateFunction,
         *,
         fence: Fence | Fencing | None = None,
         ttl: float | None = None,
         keep_ttl: bool = False,
         content_type: str | None = None,
         keep_content_type: bool = False,
-        timeout: float = UPDATE_S,
+        timeout: float = UPDATE_TIMEOUT_S,
     ) -> Written | None:
         """Writes what the function makes of the key's value, as one step: nobody else's write is lost. Always strong.
 
@@ -194,13 +194,13 @@ class AsyncKeys(ABC):
         old value would have, and with keep_content_type it has the old value's type. `ttl` and `content_type` then
         apply only if the key did not exist.
         """
-        tries = Tries(timeout)
+        attempts = UpdateAttempts(timeout)
         while True:
             found = await self.get(key, consistency="strong")
             if (value := function(found)) is None:
                 return None
             try:
-                with as_one_of_several():
+                with without_idempotency_key():
                     return await self.put(
                         key,
                         value,
@@ -212,7 +212,7 @@ class AsyncKeys(ABC):
                         consistency="strong",
                     )
             except VersionMismatch as error:
-                tries.lost(error)
+                attempts.record_conflict(error)
 
     async def incr(
         self,
@@ -222,7 +222,7 @@ class AsyncKeys(ABC):
         min: int | None = None,
         max: int | None = None,
         ttl: float | None = None,
-        if_match: Found | str | UnsetType = UNSET,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
         fence: Fence | Fencing | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
@@ -232,7 +232,9 @@ class AsyncKeys(ABC):
 
         min, max: a sum beyond them is OutOfRange. ttl: of a key that this makes; one that is there keeps its own.
         """
-        total: int = await self._edit(Incr(key, by, min, max, ttl, if_match, fence), w, idempotency_key, timeout)
+        total: int = await self._atomic_update(
+            Incr(key, by, min, max, ttl, if_match, fence), w, idempotency_key, timeout
+        )
         return total
 
     async def append(
@@ -242,15 +244,15 @@ class AsyncKeys(ABC):
         *,
         ttl: float | None = None,
         content_type: str | None = None,
-        if_match: Found | str | UnsetType = UNSET,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
         fence: Fence | Fencing | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Written:
         """Puts this behind the value. ttl, content_type: of a key that this makes."""
-        what = Append(key, value, ttl, content_type, if_match, fence)
-        written: Written = await self._edit(what, w, idempotency_key, timeout)
+        operation = Append(key, value, ttl, content_type, if_match, fence)
+        written: Written = await self._atomic_update(operation, w, idempotency_key, timeout)
         return written
 
     async def touch(
@@ -258,7 +260,7 @@ class AsyncKeys(ABC):
         key: str,
         ttl: float | None,
         *,
-        if_match: Found | str | UnsetType = UNSET,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
         fence: Fence | Fencing | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
@@ -266,7 +268,7 @@ class AsyncKeys(ABC):
     ) -> bool:
         """Lets the value last so many seconds from now, None for ever, under a new version; whether there is one."""
         try:
-            await self._edit(Touch(key, ttl, if_match, fence), w, idempotency_key, timeout)
+            await self._atomic_update(Touch(key, ttl, if_match, fence), w, idempotency_key, timeout)
         except NotFound:
             return False
         return True
@@ -279,20 +281,20 @@ class AsyncKeys(ABC):
         ttl: float | None = None,
         keep_ttl: bool = False,
         content_type: str | None = None,
-        if_match: Found | str | UnsetType = UNSET,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
         fence: Fence | Fencing | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Value | None:
         """Writes as put() does; the value that it replaces."""
-        what = GetSet(key, value, ttl, content_type, keep_ttl, if_match, fence)
-        old: Value | None = await self._edit(what, w, idempotency_key, timeout)
+        operation = GetSet(key, value, ttl, content_type, keep_ttl, if_match, fence)
+        old: Value | None = await self._atomic_update(operation, w, idempotency_key, timeout)
         return old
 
     async def txn(
         self,
-        operations: Iterable[Step],
+        operations: Iterable[TxnStep],
         compare: Iterable[Compare] = (),
         *,
         w: Count | None = None,
@@ -305,14 +307,14 @@ class AsyncKeys(ABC):
         an operation does not hold.
         """
         operations = [*operations]
-        terms = self._terms("strong", timeout, idempotency_key, w=w)
-        comparisons = [checked_comparison(one) for one in compare]
-        steps = [checked(one) for one in operations]
+        options = self._call_options("strong", timeout, idempotency_key, w=w)
+        comparisons = [normalize_comparison(one) for one in compare]
+        steps = [normalize_operation(one) for one in operations]
         try:
-            return await (await self._opened()).txn(comparisons, steps, terms)
+            return await (await self._open_store()).txn(comparisons, steps, options)
         except Exists as error:
-            place = error.fields.get("operation")
-            raise error if place is None else told(operations[place], error) from None
+            index = error.fields.get("operation")
+            raise error if index is None else exists_as_version_mismatch(operations[index], error) from None
 
     # ---------------------------------------------------------------------------------------------------------------
 
@@ -324,23 +326,25 @@ class AsyncKeys(ABC):
         idempotency_key: str | None,
         timeout: float | None,
     ) -> Written:
-        what = checked(operation)
-        needs_strong = what.if_match is not UNSET or (isinstance(what, Put) and what.keep_ttl)
-        terms = self._terms(consistency or ("strong" if needs_strong else None), timeout, idempotency_key, w=w)
+        normalized = normalize_operation(operation)
+        needs_strong = normalized.if_match is not UNSET or (isinstance(normalized, Put) and normalized.keep_ttl)
+        options = self._call_options(consistency or ("strong" if needs_strong else None), timeout, idempotency_key, w=w)
         try:
-            return await (await self._opened()).write(what, terms)
+            return await (await self._open_store()).write(normalized, options)
         except Exists as error:
-            raise told(operation, error) from None
+            raise exists_as_version_mismatch(operation, error) from None
 
-    async def _edit(self, edit: Edit, w: Count | None, idempotency_key: str | None, timeout: float | None) -> Any:
-        what = checked(edit)
-        terms = self._terms("strong", timeout, idempotency_key, w=w)
+    async def _atomic_update(
+        self, operation: AtomicUpdate, w: Count | None, idempotency_key: str | None, timeout: float | None
+    ) -> Any:
+        normalized = normalize_operation(operation)
+        options = self._call_options("strong", timeout, idempotency_key, w=w)
         try:
-            return await (await self._opened()).edit(what, terms)
+            return await (await self._open_store()).edit(normalized, options)
         except Exists as error:
-            raise told(edit, error) from None
+            raise exists_as_version_mismatch(operation, error) from None
 
-    def _terms(
+    def _call_options(
         self,
         consistency: Consistency | None,
         timeout: float | None,
@@ -350,57 +354,57 @@ class AsyncKeys(ABC):
         w: Count | None = None,
     ) -> CallOptions:
         if consistency is None and timeout is None and idempotency_key is None and r is None and w is None:
-            return self._default_terms
-        level: Any = maybe(text_of, "consistency", consistency or self._consistency)
+            return self._default_options
+        level: Any = optional(to_text, "consistency", consistency or self._consistency)
         return CallOptions(
             level,
-            maybe(count_of, "r", r),
-            maybe(count_of, "w", w),
-            maybe(seconds_of, "timeout", timeout),
-            maybe(idempotency_key_of, "idempotency_key", idempotency_key),
+            optional(to_replica_count, "r", r),
+            optional(to_replica_count, "w", w),
+            optional(to_seconds, "timeout", timeout),
+            optional(to_idempotency_key, "idempotency_key", idempotency_key),
             session=self._session,
         )
 
     @abstractmethod
-    async def _opened(self) -> Store:
+    async def _open_store(self) -> Store:
         """The store, opened if it was not."""
 
 
 class AsyncSession(AsyncKeys):
     """Calls whose reads never show less than they have written or seen. It lasts as long as its client."""
 
-    def __init__(self, opened: StoreOpener, consistency: Consistency | None, header: str | None) -> None:
+    def __init__(self, open_store: StoreOpener, consistency: Consistency | None, header: str | None) -> None:
         try:
-            versions = Versions(maybe(text_of, "header", header) or NEW)
-        except ValueError as wrong:
-            raise BadRequest(f"header: {wrong}.", code="bad-parameter", parameter="header") from None
+            versions = SessionVersions(optional(to_text, "header", header) or NEW)
+        except ValueError as error:
+            raise BadRequest(f"header: {error}.", code="bad-parameter", parameter="header") from None
         super().__init__(consistency, versions)
-        self._of_client = opened
+        self._open_client_store = open_store
 
     @property
     def header(self) -> str:
         """The session as it stands, for a cookie, for session() of any client, or for the header KV-Session."""
         return str(self._session)
 
-    async def _opened(self) -> Store:
-        return await self._of_client()
+    async def _open_store(self) -> Store:
+        return await self._open_client_store()
 
 
-async def _compare_and_write(store: Store, write: Put | Delete, expected: bytes, terms: CallOptions) -> Written:
+async def _compare_and_write(store: Store, write: Put | Delete, expected: bytes, options: CallOptions) -> Written:
     """Writes if the value equals this one, by one request, as an idempotency key needs it. Raises VersionMismatch."""
     try:
-        results: list[Written] = await store.txn([Compare(write.key, value=expected)], [write], terms)
+        results: list[Written] = await store.txn([Compare(write.key, value=expected)], [write], options)
     except ValueMismatch as error:
         raise VersionMismatch(error.detail, version=error.version) from None
     return results[0]
 
 
-async def _write_over_value(store: Store, write: Put | Delete, expected: bytes, terms: CallOptions) -> Written:
+async def _write_if_value_equals(store: Store, write: Put | Delete, expected: bytes, options: CallOptions) -> Written:
     """Writes if the value equals this one, whatever its version. Raises VersionMismatch."""
     now_s = time.monotonic
-    deadline_s = now_s() + (store.timeout_s if terms.timeout_s is None else terms.timeout_s)
+    deadline_s = now_s() + (store.timeout_s if options.timeout_s is None else options.timeout_s)
     while True:
-        found = await store.read(Get(write.key), replace(terms, timeout_s=max(deadline_s - now_s(), LEAST_S)))
+        found = await store.read(Get(write.key), replace(options, timeout_s=max(deadline_s - now_s(), MIN_TIMEOUT_S)))
         if found is None:
             raise VersionMismatch("The key has no value, which is not what was expected; nothing was written.")
         if found.value != expected:
@@ -408,16 +412,18 @@ async def _write_over_value(store: Store, write: Put | Delete, expected: bytes, 
                 f"The value is another than expected, version {found.version} now; nothing was written.",
                 version=found.version,
             )
-        over = replace(write, if_match=found.version)
+        conditional_write = replace(write, if_match=found.version)
         try:
-            return await store.write(over, replace(terms, timeout_s=max(deadline_s - now_s(), LEAST_S)))
+            return await store.write(
+                conditional_write, replace(options, timeout_s=max(deadline_s - now_s(), MIN_TIMEOUT_S))
+            )
         except VersionMismatch:
             # Somebody wrote in between: the same value maybe, under another version.
             if now_s() >= deadline_s:
                 raise
 
 
-def told(operation: Step, result: Result) -> Result | VersionMismatch:
+def exists_as_version_mismatch(operation: TxnStep, result: Result) -> Result | VersionMismatch:
     """The result; one error for all that if_match refuses, whether there was a value or not."""
     if not isinstance(result, Exists) or isinstance(operation, Get) or operation.if_match is not None:
         return result

@@ -17,9 +17,9 @@ from collections.abc import Callable
 
 from kvstore.backends.store import Store
 from kvstore.errors import KvstoreError, LockLost, NotAllowed
-from kvstore.values import Lease
+from kvstore.values import LockLease
 
-RENEWED_AFTER = 1 / 3
+RENEW_AFTER = 1 / 3
 """The share of the lease after which it is renewed. Two attempts may fail, and the third is still in time."""
 RETRY_AFTER = 1 / 20
 """The share of the lease after which a failed renewal is retried."""
@@ -30,11 +30,11 @@ Clock = Callable[[], float]
 log = logging.getLogger("kvstore.client")
 
 
-class LeaseKeeper:
+class LeaseRenewer:
     """Keeps one lease: knows when it is over, and renews it from when start() is called until stop()."""
 
     def __init__(
-        self, store: Store, lease: Lease, sent_s: float, on_lost: Callable[[], None], clock: Clock = time.monotonic
+        self, store: Store, lease: LockLease, sent_s: float, on_lost: Callable[[], None], clock: Clock = time.monotonic
     ) -> None:
         """sent_s is when the request for the lease was sent. The renewal task calls on_lost at most once."""
         self.lease = lease
@@ -43,7 +43,7 @@ class LeaseKeeper:
         self._on_lost = on_lost
         self._since_s = sent_s
         self._lost_because = ""
-        self._refusal: NotAllowed | None = None
+        self._permission_error: NotAllowed | None = None
         self._task: asyncio.Task[None] | None = None
         self._pid = os.getpid()
         self.is_refused = False
@@ -69,14 +69,14 @@ class LeaseKeeper:
     @property
     def due_in_s(self) -> float:
         """The seconds until the next renewal is due. Negative if it is overdue."""
-        return self._since_s + self.lease.ttl * RENEWED_AFTER - self._clock()
+        return self._since_s + self.lease.ttl * RENEW_AFTER - self._clock()
 
-    def lost(self) -> LockLost:
+    def lost_error(self) -> LockLost:
         """Return the error that tells the former holder why the lock was lost."""
-        why = self._lost_because or "its lease is over, and it was not renewed in time"
-        detail = f"The lock {self.lease.name!r} is no longer held: {why}. Others may hold it; stop what it guards."
+        reason = self._lost_because or "its lease is over, and it was not renewed in time"
+        detail = f"The lock {self.lease.name!r} is no longer held: {reason}. Others may hold it; stop what it guards."
         lost = LockLost(detail, fence=self.lease.fence)
-        lost.__cause__ = self._refusal
+        lost.__cause__ = self._permission_error
         return lost
 
     async def renew(self) -> None:
@@ -84,21 +84,21 @@ class LeaseKeeper:
         sent_s = self._clock()
         left_s = self.left_s
         if not self.is_held:
-            raise self.lost()
+            raise self.lost_error()
         try:
             async with asyncio.timeout(left_s):
                 await self._store.renew(self.lease.name, self.lease.token, timeout_s=min(left_s, self._store.timeout_s))
         except LockLost as error:
             self._lost_because = error.detail.rstrip(".")
             self.is_refused = True
-            raise self.lost() from error
+            raise self.lost_error() from error
         except TimeoutError:
-            raise self.lost() from None
+            raise self.lost_error() from None
         self._since_s = max(self._since_s, sent_s)
 
     def start(self) -> None:
         """Renews in the background."""
-        work = self._keep()
+        work = self._renew_until_lost()
         self._task = asyncio.get_running_loop().create_task(work, name=f"lease of {self.lease.name}")
 
     def stop(self) -> None:
@@ -119,11 +119,11 @@ class LeaseKeeper:
         is_ours = task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()
         return task if is_ours else None
 
-    async def _keep(self) -> None:
+    async def _renew_until_lost(self) -> None:
         pause_s = self.due_in_s
         while True:
             await asyncio.sleep(pause_s)
-            pause_s = await self._renewed()
+            pause_s = await self._try_renewal()
             if not self.is_held:
                 self._lost_because = self._lost_because or "its lease is over, and it could not be renewed in time"
                 log.warning("the lock %r is lost: %s", self.lease.name, self._lost_because)
@@ -131,7 +131,7 @@ class LeaseKeeper:
                 self._on_lost()
                 return
 
-    async def _renewed(self) -> float:
+    async def _try_renewal(self) -> float:
         """Tries once; returns the seconds until the next time."""
         try:
             await self.renew()
@@ -139,7 +139,7 @@ class LeaseKeeper:
             return 0.0
         except NotAllowed as error:  # asking again won't help
             self.is_refused = True
-            self._refusal, self._lost_because = error, f"its renewal was refused ({error.detail.rstrip('.')})"
+            self._permission_error, self._lost_because = error, f"its renewal was refused ({error.detail.rstrip('.')})"
             return 0.0
         except KvstoreError as error:
             log.info("the lock %r was not renewed and is tried again: %s", self.lease.name, error)

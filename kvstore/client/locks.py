@@ -26,11 +26,11 @@ from dataclasses import dataclass, field
 from typing import Any, Self, TypeVar
 
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX, Store, StoreOpener
-from kvstore.client.lease_renewer import Clock, LeaseKeeper
+from kvstore.client.lease_renewer import Clock, LeaseRenewer
 from kvstore.errors import KvstoreError, LockLost
-from kvstore.values import Fence, Leader, Lease
+from kvstore.values import Fence, Leader, LockLease
 
-GIVE_BACK_S = 1.0
+DISCARD_TIMEOUT_S = 1.0
 """The timeout for releasing a grant that cannot be used. If the release fails, the lease expires anyway."""
 RETRY_S = 0.2
 """The pause before a waiter tries again to confirm its grant."""
@@ -46,7 +46,7 @@ class Acquisition:
 
     caller: threading.Thread | asyncio.Task[Any] | None
     is_block: bool = False
-    keeper: LeaseKeeper | None = None
+    renewer: LeaseRenewer | None = None
     waiting: asyncio.Timeout | None = None
     """Set while it waits for the lock. Making this timeout expire ends the wait."""
     loop: asyncio.AbstractEventLoop | None = None
@@ -60,7 +60,7 @@ class Acquisition:
                 self.waiting.reschedule(0)
             await self.wait_ended.wait()
 
-    def is_used_by_another_than(self, other: Acquisition) -> bool:
+    def is_in_use_by_other_caller(self, other: Acquisition) -> bool:
         """Return whether this acquisition belongs to a thread or task that still runs, and is not `other`'s caller."""
         caller = self.caller
         if caller is None or caller is other.caller or self.pid != other.pid:
@@ -77,7 +77,7 @@ def _coroutine_function(function: Function) -> Function:
     return function
 
 
-class AsyncHold:
+class AsyncLeaseHolder:
     """What locks and elections have in common: taking, keeping and giving back a lease. A context manager.
 
     One object holds one grant at a time. It can be used again after a release, or after the lock was lost.
@@ -87,7 +87,7 @@ class AsyncHold:
 
     def __init__(
         self,
-        opened: StoreOpener,
+        open_store: StoreOpener,
         name: str,
         owner: str | None,
         *,
@@ -100,7 +100,7 @@ class AsyncHold:
         self.name = name
         self.owner = default_owner() if owner is None else owner
         """Who it is, for people who look."""
-        self._opened = opened
+        self._open_store = open_store
         self._clock = clock
         self._ttl_s = ttl_s
         self._permits = permits
@@ -118,26 +118,26 @@ class AsyncHold:
     @property
     def is_held(self) -> bool:
         """Whether it is surely held now: taken, and its lease not over."""
-        keeper = self._keeper
-        return keeper is not None and keeper.is_held
+        renewer = self._renewer
+        return renewer is not None and renewer.is_held
 
     @property
     def fenced(self) -> Fence:
         """The fence, for writes that only the holder may make. Raises LockLost when it is not held any more."""
-        return Fence(self.name, self._held().lease.fence)
+        return Fence(self.name, self._require_held().lease.fence)
 
     @property
     def token(self) -> str:
         """The secret that proves the holder. Raises LockLost when it is not held any more."""
-        return self._held().lease.token
+        return self._require_held().lease.token
 
     def check(self) -> None:
         """Raises LockLost when it is not held any more."""
-        self._held()
+        self._require_held()
 
     async def renew(self) -> None:
         """Begins the lease anew, now. The background does so by itself. Raises LockLost."""
-        await self._held().renew()
+        await self._require_held().renew()
 
     @_coroutine_function
     def take(self) -> Coroutine[Any, Any, None]:
@@ -154,13 +154,13 @@ class AsyncHold:
 
     async def until_lost(self, margin_s: float = 0.0) -> None:
         """Waits until it is held no more, or no renewal came through until so many seconds of the lease are left."""
-        keeper = self._held()
-        while keeper is self._keeper and keeper.is_held and keeper.left_s > margin_s:
+        renewer = self._require_held()
+        while renewer is self._renewer and renewer.is_held and renewer.left_s > margin_s:
             with suppress(TimeoutError):
-                async with asyncio.timeout(keeper.left_s - margin_s):
-                    await keeper.has_ended.wait()
-                if keeper is self._keeper and keeper.is_held:  # the client was closed, and the lease is running out
-                    await asyncio.sleep(keeper.left_s - margin_s)
+                async with asyncio.timeout(renewer.left_s - margin_s):
+                    await renewer.has_ended.wait()
+                if renewer is self._renewer and renewer.is_held:  # the client was closed, and the lease is running out
+                    await asyncio.sleep(renewer.left_s - margin_s)
 
     async def give_back(self) -> None:
         """Release the lock. This is what release() and resign() do. Raises LockLost, and what the store raises.
@@ -168,7 +168,7 @@ class AsyncHold:
         If the call is cancelled, the release goes on in the background, and a second call waits for it. In a forked
         child, the lock stays with the parent.
         """
-        if self._keeper is None and self._releasing is None:
+        if self._renewer is None and self._releasing is None:
             raise RuntimeError(f"{self.name!r} is not held by this object")
         await self._release()
 
@@ -176,27 +176,27 @@ class AsyncHold:
         """End the wait and the renewals, and let a release finish. The client calls this when it closes."""
         if self._current is not None:
             await self._current.end_wait()
-        if (keeper := self._keeper) is not None:
-            keeper.stop()
-            await keeper.stopped()
+        if (renewer := self._renewer) is not None:
+            renewer.stop()
+            await renewer.stopped()
         await self._wait_for_release()
 
     # -- acquiring --------------------------------------------------------------------------------------------------
 
     async def _acquire(self, acquisition: Acquisition) -> None:
         self._refuse_if_in_use(acquisition)
-        lost = self._keeper
+        lost = self._renewer
         self._current = acquisition
         acquisition.loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(None) as acquisition.waiting:
                 if lost is not None:
                     lost.stop()
-                store = await self._opened()
+                store = await self._open_store()
                 await self._wait_for_release()
                 if lost is not None and not lost.is_refused and not lost.is_inherited:
                     await self._discard(store, lost.lease)  # the store may count the old lease for longer than we did
-                acquisition.keeper = await self._wait_for_grant(store)
+                acquisition.renewer = await self._wait_for_grant(store)
         except BaseException as error:
             if self._current is acquisition:
                 self._current = None
@@ -208,7 +208,7 @@ class AsyncHold:
             acquisition.wait_ended.set()
         if acquisition.is_block:
             self._block = acquisition
-        acquisition.keeper.start()
+        acquisition.renewer.start()
 
     def _refuse_if_in_use(self, new: Acquisition) -> None:
         current = self._current
@@ -219,13 +219,13 @@ class AsyncHold:
             problem = "is being acquired through this object already"
         elif block is not None and block.pid == new.pid and (new.is_block or block.caller is not new.caller):
             problem = "is in use by a `with` block of this object that has not ended"
-        elif current is not None and current.is_used_by_another_than(new):
+        elif current is not None and current.is_in_use_by_other_caller(new):
             problem = "was lost by another thread or task, which has not released this object yet"
         else:
             return
         raise RuntimeError(f"{self.name!r} {problem}; create a separate object for each thread or task that needs it")
 
-    async def _wait_for_grant(self, store: Store) -> LeaseKeeper:
+    async def _wait_for_grant(self, store: Store) -> LeaseRenewer:
         """Wait until the lock is granted with most of its lease ahead."""
         end_s = self._clock() + self._wait_s
         wait_s = self._wait_s
@@ -234,9 +234,9 @@ class AsyncHold:
             lease = await store.acquire(
                 self.name, owner=self.owner, ttl_s=self._ttl_s, wait_s=wait_s, permits=self._permits, timeout_s=None
             )
-            keeper = LeaseKeeper(store, lease, sent_s, self._lost, self._clock)
-            if keeper.due_in_s > 0:
-                return keeper
+            renewer = LeaseRenewer(store, lease, sent_s, self._cancel_body, self._clock)
+            if renewer.due_in_s > 0:
+                return renewer
             try:
                 return await self._confirm(store, lease, end_s)
             except LockLost:  # the grant expired before we could use it, for example while this process was paused
@@ -246,10 +246,10 @@ class AsyncHold:
                 await self._in_background(self._discard(store, lease))
                 raise
 
-    async def _confirm(self, store: Store, lease: Lease, end_s: float) -> LeaseKeeper:
+    async def _confirm(self, store: Store, lease: LockLease, end_s: float) -> LeaseRenewer:
         """Renew a grant that came after a wait, because nobody knows how much of its lease is left."""
         while True:
-            keeper = LeaseKeeper(store, lease, self._clock(), self._lost, self._clock)
+            renewer = LeaseRenewer(store, lease, self._clock(), self._cancel_body, self._clock)
             try:
                 await store.renew(self.name, lease.token, timeout_s=min(lease.ttl, store.timeout_s))
             except TEMPORARY_ERRORS:
@@ -257,10 +257,10 @@ class AsyncHold:
                     raise
                 await asyncio.sleep(RETRY_S)
                 continue
-            if keeper.is_held:
-                return keeper
+            if renewer.is_held:
+                return renewer
             if self._clock() >= end_s:
-                raise keeper.lost()
+                raise renewer.lost_error()
 
     async def _undo(self, acquisition: Acquisition) -> None:
         """Leave nothing of an acquisition whose thread was interrupted. Other acquisitions are not affected."""
@@ -274,26 +274,26 @@ class AsyncHold:
 
     async def _release(self) -> None:
         """Release the current grant, or wait for the release that an earlier, cancelled call began."""
-        if (keeper := self._keeper) is not None:
+        if (renewer := self._renewer) is not None:
             self._current = None
-            keeper.stop()
-            await self._in_background(self._send_release(keeper))
+            renewer.stop()
+            await self._in_background(self._send_release(renewer))
         elif self._releasing is not None:
             await self._result_of(self._releasing)
 
-    async def _send_release(self, keeper: LeaseKeeper) -> None:
-        await keeper.stopped()
-        if keeper.is_inherited:
+    async def _send_release(self, renewer: LeaseRenewer) -> None:
+        await renewer.stopped()
+        if renewer.is_inherited:
             return
-        if not keeper.is_held:
-            raise keeper.lost()
-        store = await self._opened()
-        await store.release(self.name, keeper.lease.token, timeout_s=min(keeper.left_s, store.timeout_s))
+        if not renewer.is_held:
+            raise renewer.lost_error()
+        store = await self._open_store()
+        await store.release(self.name, renewer.lease.token, timeout_s=min(renewer.left_s, store.timeout_s))
 
-    async def _discard(self, store: Store, lease: Lease) -> None:
+    async def _discard(self, store: Store, lease: LockLease) -> None:
         """Try to release a grant that nobody uses."""
         try:
-            await store.release(self.name, lease.token, timeout_s=GIVE_BACK_S)
+            await store.release(self.name, lease.token, timeout_s=DISCARD_TIMEOUT_S)
         except KvstoreError as error:
             log.info("an unused grant of the lock %r was not released, and ends with its lease: %s", self.name, error)
 
@@ -317,17 +317,17 @@ class AsyncHold:
                 await self._result_of(self._releasing)
 
     @property
-    def _keeper(self) -> LeaseKeeper | None:
+    def _renewer(self) -> LeaseRenewer | None:
         current = self._current
-        return None if current is None else current.keeper
+        return None if current is None else current.renewer
 
-    def _held(self) -> LeaseKeeper:
-        keeper = self._keeper
-        if keeper is None:
+    def _require_held(self) -> LeaseRenewer:
+        renewer = self._renewer
+        if renewer is None:
             raise LockLost(f"The lock {self.name!r} is not held by this object: it was not taken, or given back.")
-        if not keeper.is_held:
-            raise keeper.lost()
-        return keeper
+        if not renewer.is_held:
+            raise renewer.lost_error()
+        return renewer
 
     # -- as a context manager ---------------------------------------------------------------------------------------
 
@@ -341,7 +341,7 @@ class AsyncHold:
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         body = self._body
         self._body = None
-        is_ours = self._uncancelled(body, error) if self._is_cancelling and body is not None else False
+        is_ours = self._uncancel_body(body, error) if self._is_cancelling and body is not None else False
         try:
             await self._exit_block(self._block)
         except LockLost as lost:
@@ -351,7 +351,7 @@ class AsyncHold:
 
     async def leave(self) -> None:
         """Gives it back at the end of a body, if that did not. Raises LockLost if it was lost; other failures pass."""
-        if self._keeper is None:
+        if self._renewer is None:
             return
         try:
             await self.give_back()
@@ -364,20 +364,20 @@ class AsyncHold:
             self._block = None
             await self.leave()
 
-    def _lost(self) -> None:
+    def _cancel_body(self) -> None:
         """Ends the body of an `async with`."""
         if self._body is not None and not self._is_cancelling:
             self._is_cancelling = True
             self._body.cancel(f"the lock {self.name!r} is lost")
 
-    def _uncancelled(self, body: asyncio.Task[object], error: BaseException | None) -> bool:
+    def _uncancel_body(self, body: asyncio.Task[object], error: BaseException | None) -> bool:
         """Takes our cancellation back. Whether the error is ours alone, and not somebody's who cancels as well."""
         self._is_cancelling = False
         is_ours_alone = body.uncancel() <= self._cancelling_before
         return is_ours_alone and isinstance(error, asyncio.CancelledError)
 
 
-class AsyncLock(AsyncHold):
+class AsyncLock(AsyncLeaseHolder):
     """A lock that several may want and one holds, or as many as it has permits."""
 
     @property
@@ -398,7 +398,7 @@ class AsyncLock(AsyncHold):
         await self.give_back()
 
 
-class AsyncElection(AsyncHold):
+class AsyncElection(AsyncLeaseHolder):
     """Who leads: the lock of the same name, seen as leadership. Its fence is the term."""
 
     _DEFAULT_WAIT_S = math.inf
@@ -429,7 +429,7 @@ class AsyncElection(AsyncHold):
 
     async def leader(self) -> Leader | None:
         """Who leads, whoever it is; None while nobody does."""
-        info = await (await self._opened()).lock_info(self.name, timeout_s=None)
+        info = await (await self._open_store()).lock_info(self.name, timeout_s=None)
         return None if info is None else Leader(info.name, info.holder, info.fence)
 
 

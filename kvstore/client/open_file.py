@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 
-from kvstore.backends.arguments import seconds_of
+from kvstore.backends.arguments import to_seconds
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.async_client import AsyncClient
@@ -24,11 +24,11 @@ def open(path: str | os.PathLike[str], *, timeout: float = TIMEOUT_S, consistenc
     `async with kvstore.open(...) as db` gives an AsyncClient. timeout: the deadline in seconds of calls that name
     none; consistency: their level, strong if None, though all levels promise the same here.
     """
-    return Client(FileStore(path, timeout_s=seconds_of("timeout", timeout)), consistency=consistency)
+    return Client(FileStore(path, timeout_s=to_seconds("timeout", timeout)), consistency=consistency)
 
 
 def open_async(
     path: str | os.PathLike[str], *, timeout: float = TIMEOUT_S, consistency: Consistency | None = None
 ) -> AsyncClient:
     """The same for code that awaits: to be used on one event loop, and closed with `async with` or close()."""
-    return AsyncClient(FileStore(path, timeout_s=seconds_of("timeout", timeout)), consistency=consistency)
+    return AsyncClient(FileStore(path, timeout_s=to_seconds("timeout", timeout)), consistency=consistency)

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvstore.api.addresses import kind_of, parse_endpoints, path_of, texts_of
+from kvstore.api.addresses import as_address_list, backend_kind, parse_endpoints, parse_file_address
 from kvstore.backends.credentials import NOBODY, Credentials
 from kvstore.backends.store import TIMEOUT_S, Store
 
 
-def store_at(
+def store_for_address(
     address: str | Iterable[str],
     credentials: Credentials = NOBODY,
     *,
@@ -28,12 +28,12 @@ def store_at(
 
     Raises ValueError for an address that is none, TypeError for what is no text.
     """
-    texts = texts_of(address)
-    if kind_of(texts) == "file":
+    texts = as_address_list(address)
+    if backend_kind(texts) == "file":
         from kvstore.backends.file.store import FileStore  # noqa: PLC0415 - only who opens a file pays for SQLite
 
-        return FileStore(path_of(texts), timeout_s=timeout_s)
-    if kind_of(texts) == "engine":
+        return FileStore(parse_file_address(texts), timeout_s=timeout_s)
+    if backend_kind(texts) == "engine":
         from kvstore.backends.engines.store import EngineStore  # noqa: PLC0415 - likewise
 
         return EngineStore(texts, credentials, timeout_s, idempotent or may_repeat, is_patient)
@@ -50,12 +50,12 @@ def store_at(
     )
 
 
-def members_of(address: str | Iterable[str], credentials: Credentials = NOBODY) -> tuple[str, ...]:
+def member_addresses(address: str | Iterable[str], credentials: Credentials = NOBODY) -> tuple[str, ...]:
     """An address for each node or member that it names, which leads to that one only. Raises ValueError."""
-    texts = texts_of(address)
-    if kind_of(texts) == "file":
-        return (f"file:{path_of(texts)}",)
-    if kind_of(texts) == "engine":
+    texts = as_address_list(address)
+    if backend_kind(texts) == "file":
+        return (f"file:{parse_file_address(texts)}",)
+    if backend_kind(texts) == "engine":
         from kvstore.backends.engines.address import resolve_engine  # noqa: PLC0415
 
         return resolve_engine(texts, credentials)[1].of_each_member()

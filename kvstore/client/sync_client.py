@@ -21,65 +21,65 @@ from msgspec import UNSET
 
 from kvstore.backends.store import CALLER, DirectReads, Store
 from kvstore.backends.unpatched import is_patched
-from kvstore.client.async_client import AsyncClient, Pages
+from kvstore.client.async_client import AsyncClient, KeyPager
 from kvstore.client.background_loop import BackgroundLoop
 from kvstore.client.calling_thread import CallingThread
 from kvstore.client.keys import AsyncKeys, AsyncSession
-from kvstore.client.locks import Acquisition, AsyncElection, AsyncHold, AsyncLock
-from kvstore.client.update import UPDATE_S, Change, Tries, as_one_of_several
+from kvstore.client.locks import Acquisition, AsyncElection, AsyncLeaseHolder, AsyncLock
+from kvstore.client.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
 from kvstore.client.watch import Watch
 from kvstore.errors import KvstoreError, LockLost, VersionMismatch
 from kvstore.values import Consistency, Entry, Fence, Fencing, Leader, Value, Written
 
-Given = ParamSpec("Given")
+Params = ParamSpec("Params")
 Result = TypeVar("Result")
 
-OnLoop = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
+RunOnLoop = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
 """Carries work out on the client's own loop."""
 
 
-class Hold:
+class LeaseHolder:
     """What locks and elections have in common: taking, keeping and giving back a lease. A context manager.
 
     One object holds one grant at a time. It can be used again after a release, or after the lock was lost.
     """
 
-    def __init__(self, run: OnLoop, hold: AsyncHold) -> None:
+    def __init__(self, run: RunOnLoop, holder: AsyncLeaseHolder) -> None:
         self._run = run
-        self._hold = hold
-        self.name = hold.name
+        self._holder = holder
+        self.name = holder.name
 
     @property
     def is_held(self) -> bool:
         """Whether it is surely held now: taken, and its lease not over."""
-        return self._hold.is_held
+        return self._holder.is_held
 
     @property
     def fenced(self) -> Fence:
         """The fence, for writes that only the holder may make. Raises LockLost when it is not held any more."""
-        return self._hold.fenced
+        return self._holder.fenced
 
     @property
     def token(self) -> str:
         """The secret that proves the holder. Raises LockLost when it is not held any more."""
-        return self._hold.token
+        return self._holder.token
 
     def check(self) -> None:
         """Raises LockLost when it is not held any more."""
-        self._hold.check()
+        self._holder.check()
 
     def renew(self) -> None:
         """Begins the lease anew, now. The background does so by itself. Raises LockLost."""
-        self._run(self._hold.renew)
+        self._run(self._holder.renew)
 
-    def _take(self, *, is_block: bool = False) -> None:
+    def _acquire(self, *, is_block: bool = False) -> None:
         acquisition = Acquisition(threading.current_thread(), is_block)
-        self._run_or_undo(partial(self._hold._acquire, acquisition), acquisition)
+        self._run_or_undo(partial(self._holder._acquire, acquisition), acquisition)
 
     def _release(self) -> None:
-        current = self._hold._current
-        is_granted = current is not None and current.keeper is not None
-        self._run_or_undo(self._hold.give_back, current if is_granted else None)
+        current = self._holder._current
+        is_granted = current is not None and current.renewer is not None
+        self._run_or_undo(self._holder.give_back, current if is_granted else None)
 
     def _run_or_undo(self, work: Callable[[], Coroutine[Any, Any, None]], acquisition: Acquisition | None) -> None:
         """Run the work. If this thread is interrupted, by Ctrl-C for example, release what the acquisition holds."""
@@ -90,27 +90,27 @@ class Hold:
         except BaseException:
             if acquisition is not None:
                 with contextlib.suppress(KvstoreError, RuntimeError):
-                    self._run(partial(self._hold._undo, acquisition))
+                    self._run(partial(self._holder._undo, acquisition))
             raise
 
     def __enter__(self) -> Self:
-        self._take(is_block=True)
+        self._acquire(is_block=True)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        block = self._hold._block
+        block = self._holder._block
         try:
-            self._run_or_undo(partial(self._hold._exit_block, block), block)
+            self._run_or_undo(partial(self._holder._exit_block, block), block)
         except LockLost as lost:
             if error is None:
                 raise
             error.add_note(f"Meanwhile: {lost.detail}")
 
 
-class Lock(Hold):
+class Lock(LeaseHolder):
     """A lock that several may want and one holds, or as many as it has permits."""
 
-    def __init__(self, run: OnLoop, lock: AsyncLock) -> None:
+    def __init__(self, run: RunOnLoop, lock: AsyncLock) -> None:
         super().__init__(run, lock)
         self.owner = lock.owner
         """Who it is, for people who look."""
@@ -122,17 +122,17 @@ class Lock(Hold):
 
     def acquire(self) -> None:
         """Takes it and renews it in the background until release(). Raises LockHeld when the wait is over."""
-        self._take()
+        self._acquire()
 
     def release(self) -> None:
         """Gives it back. Raises LockLost if it was lost."""
         self._release()
 
 
-class Election(Hold):
+class Election(LeaseHolder):
     """Who leads: the lock of the same name, seen as leadership. Its fence is the term."""
 
-    def __init__(self, run: OnLoop, election: AsyncElection) -> None:
+    def __init__(self, run: RunOnLoop, election: AsyncElection) -> None:
         super().__init__(run, election)
         self.candidate = election.candidate
         """Who stands."""
@@ -150,7 +150,7 @@ class Election(Hold):
 
     def campaign(self) -> None:
         """Wait to become the leader, and lead until resign(). Raises LockHeld if a limited wait ends first."""
-        self._take()
+        self._acquire()
 
     def resign(self) -> None:
         """Leads no more. Raises LockLost if that was so already."""
@@ -162,66 +162,70 @@ class Election(Hold):
         return found
 
 
-def _without_await(
-    method: Callable[Concatenate[Any, Given], Coroutine[Any, Any, Result]],
-) -> Callable[Concatenate[Keys, Given], Result]:
+def _blocking(
+    method: Callable[Concatenate[Any, Params], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[SyncKeys, Params], Result]:
     """The same method, with the same arguments, for who waits for its result."""
 
     @wraps(method)
-    def call(client: Keys, /, *args: Given.args, **named: Given.kwargs) -> Result:
-        return client._run(lambda: method(client._async, *args, **named))
+    def call(client: SyncKeys, /, *args: Params.args, **kwargs: Params.kwargs) -> Result:
+        return client._run(lambda: method(client._async, *args, **kwargs))
 
     return call
 
 
 def _key_call(
-    method: Callable[Concatenate[AsyncKeys, Given], Coroutine[Any, Any, Result]],
-) -> Callable[Concatenate[Keys, Given], Result]:
+    method: Callable[Concatenate[AsyncKeys, Params], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[SyncKeys, Params], Result]:
     """Return the synchronous form of a method of AsyncKeys, which may run on the calling thread."""
 
     @wraps(method)
-    def call(client: Keys, /, *args: Given.args, **named: Given.kwargs) -> Result:
-        return client._run_key_call(lambda keys: method(keys, *args, **named))
+    def call(client: SyncKeys, /, *args: Params.args, **kwargs: Params.kwargs) -> Result:
+        return client._run_key_call(lambda keys: method(keys, *args, **kwargs))
 
     return call
 
 
 def _direct_first(
-    get: Callable[Concatenate[Keys, Given], Value | None],
-) -> Callable[Concatenate[Client, Given], Value | None]:
+    get: Callable[Concatenate[SyncKeys, Params], Value | None],
+) -> Callable[Concatenate[Client, Params], Value | None]:
     """Return a get that first tries to read in the calling thread, if the store and the arguments allow that."""
     options = {"consistency", "timeout"}
 
     @wraps(get)
-    def call(client: Client, /, *args: Given.args, **named: Given.kwargs) -> Value | None:
+    def call(client: Client, /, *args: Params.args, **kwargs: Params.kwargs) -> Value | None:
         store = client._direct
         if store is not None and len(args) == 1 and type(key := args[0]) is str and not client._is_async:
             if is_patched():  # A direct read never lets other greenlets run.
-                return get(client, *args, **named)
-            given: dict[str, Any] = named
-            terms = client._async._terms(given.get("consistency"), given.get("timeout")) if given else client._plain
+                return get(client, *args, **kwargs)
+            given: dict[str, Any] = kwargs
+            terms = (
+                client._async._call_options(given.get("consistency"), given.get("timeout"))
+                if given
+                else client._default_options
+            )
             if (not given or given.keys() <= options) and (found := store.read_direct(key, terms)) is not UNSET:
                 return found
-        return get(client, *args, **named)
+        return get(client, *args, **kwargs)
 
     return call
 
 
-def _one_by_one(
-    pages: Callable[Concatenate[AsyncClient, Given], Pages],
-) -> Callable[Concatenate[Client, Given], Iterator[Entry]]:
+def _iterate_entries(
+    pages: Callable[Concatenate[AsyncClient, Params], KeyPager],
+) -> Callable[Concatenate[Client, Params], Iterator[Entry]]:
     """The same listing, entry by entry."""
 
     @wraps(pages)
-    def entries(client: Client, /, *args: Given.args, **named: Given.kwargs) -> Iterator[Entry]:
-        found = pages(client._async, *args, **named)
+    def entries(client: Client, /, *args: Params.args, **kwargs: Params.kwargs) -> Iterator[Entry]:
+        found = pages(client._async, *args, **kwargs)
         while not found.is_over:
             yield from client._run(found.next_page)
 
     return entries
 
 
-class Keys(ABC):
+class SyncKeys(ABC):
     """The calls for single keys and transactions, which AsyncKeys describes."""
 
     _async: AsyncKeys
@@ -240,23 +244,23 @@ class Keys(ABC):
     def update(
         self,
         key: str,
-        function: Change,
+        function: UpdateFunction,
         *,
         fence: Fence | Fencing | None = None,
         ttl: float | None = None,
         keep_ttl: bool = False,
         content_type: str | None = None,
         keep_content_type: bool = False,
-        timeout: float = UPDATE_S,
+        timeout: float = UPDATE_TIMEOUT_S,
     ) -> Written | None:
         """See AsyncKeys. The function runs in the caller's thread."""
-        tries = Tries(timeout)
+        attempts = UpdateAttempts(timeout)
         while True:
             found = self.get(key, consistency="strong")
             if (value := function(found)) is None:
                 return None
             try:
-                with as_one_of_several():
+                with without_idempotency_key():
                     return self.put(
                         key,
                         value,
@@ -268,7 +272,7 @@ class Keys(ABC):
                         consistency="strong",
                     )
             except VersionMismatch as error:
-                tries.lost(error)
+                attempts.record_conflict(error)
 
     def _run_key_call(self, work: Callable[[AsyncKeys], Coroutine[Any, Any, Result]]) -> Result:
         """Run a call on the client's event loop. A session always does, because its versions are not thread-safe."""
@@ -279,7 +283,7 @@ class Keys(ABC):
         """Carries work out on the client's own loop."""
 
 
-class Session(Keys):
+class Session(SyncKeys):
     """Calls whose reads never show less than they have written or seen. It lasts as long as its client."""
 
     def __init__(self, client: Client, session: AsyncSession) -> None:
@@ -295,7 +299,7 @@ class Session(Keys):
         return self._client._run(work)
 
 
-class Client(Keys):
+class Client(SyncKeys):
     """A client of a cluster or a file. Usable at once, by any thread; `with` closes it.
 
     Entered with `async with` it gives an AsyncClient instead, whose methods are to be awaited. Otherwise its work is
@@ -310,14 +314,14 @@ class Client(Keys):
         self._calling_thread = CallingThread(self._async, self._background, store, consistency)
         self._is_async = False
         self._direct = cast(DirectReads, store) if hasattr(store, "read_direct") else None
-        self._plain = self._async._terms(None, None)
+        self._default_options = self._async._call_options(None, None)
         """The terms of a call that has no options."""
-        weakref.finalize(self, self._background.leave).atexit = False
-        self._made_of = partial(Client, consistency=consistency), (store,)
+        weakref.finalize(self, self._background.start_closing).atexit = False
+        self._pickled_as = partial(Client, consistency=consistency), (store,)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles as a client like this one, for a process that is given it."""
-        return self._made_of
+        return self._pickled_as
 
     def __enter__(self) -> Self:
         return self
@@ -344,12 +348,12 @@ class Client(Keys):
         """The calls for keys, whose reads at any level never show less than they have written or seen."""
         return Session(self, self._async.session(header, consistency=consistency))
 
-    get = _direct_first(Keys.get)
-    count = _without_await(AsyncClient.count)
-    delete_prefix = _without_await(AsyncClient.delete_prefix)
-    batch = _without_await(AsyncClient.batch)
+    get = _direct_first(SyncKeys.get)
+    count = _blocking(AsyncClient.count)
+    delete_prefix = _blocking(AsyncClient.delete_prefix)
+    batch = _blocking(AsyncClient.batch)
 
-    list = _one_by_one(AsyncClient.pages)
+    list = _iterate_entries(AsyncClient.pages)
 
     def watch(
         self,
@@ -372,10 +376,10 @@ class Client(Keys):
         """A lock, for `with` or acquire() and release(). Nothing is sent yet."""
         return Lock(self._run, self._async.lock(name, ttl=ttl, wait=wait, owner=owner, permits=permits))
 
-    locks = _without_await(AsyncClient.locks)
-    lock_info = _without_await(AsyncClient.lock_info)
-    vote = _without_await(AsyncClient.vote)
-    vote_result = _without_await(AsyncClient.vote_result)
+    locks = _blocking(AsyncClient.locks)
+    lock_info = _blocking(AsyncClient.lock_info)
+    vote = _blocking(AsyncClient.vote)
+    vote_result = _blocking(AsyncClient.vote_result)
 
     def election(
         self, name: str, *, candidate: str | None = None, ttl: float = 10.0, wait: float | None = None

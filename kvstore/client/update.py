@@ -6,25 +6,25 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from kvstore.backends.arguments import seconds_of
+from kvstore.backends.arguments import to_seconds
 from kvstore.errors import OutcomeUnknown, VersionMismatch
 from kvstore.values import Data, Value
 
-Change = Callable[[Value | None], Data | None]
+UpdateFunction = Callable[[Value | None], Data | None]
 """Told what the key holds, None where that is nothing; returns what it is to hold. None leaves it as it is."""
-UPDATE_S = 30.0
+UPDATE_TIMEOUT_S = 30.0
 """For all tries together. Many may want the same key; who has tried for longest is next."""
 
 
-class Tries:
+class UpdateAttempts:
     """Those of one call."""
 
     def __init__(self, timeout_s: float) -> None:
-        self._timeout_s = seconds_of("timeout", timeout_s)
+        self._timeout_s = to_seconds("timeout", timeout_s)
         self._end_s = time.monotonic() + self._timeout_s
         self._count = 0
 
-    def lost(self, error: VersionMismatch) -> None:
+    def record_conflict(self, error: VersionMismatch) -> None:
         """Somebody else wrote in between. Raises VersionMismatch when the time is over."""
         self._count += 1
         if time.monotonic() >= self._end_s:
@@ -34,7 +34,7 @@ class Tries:
 
 
 @contextmanager
-def as_one_of_several() -> Iterator[None]:
+def without_idempotency_key() -> Iterator[None]:
     """Around a write that follows from a read: the same call again would be another write, so its key is of no use."""
     try:
         yield

@@ -18,9 +18,9 @@ from kvstore.backends.events import Event, EventBatch
 from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.outage import Outage
 from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
-from kvstore.values import Entry, Page
+from kvstore.values import Entry, ListPage
 
-GONE_MAX = 100_000
+DELETED_KEYS_MAX = 100_000
 """Deleted keys that are remembered: more than a node's log has, so none of their values can still be on its way."""
 NO_ID = "0"
 """Of what a listing has found: who goes on from there is told to read anew."""
@@ -28,63 +28,63 @@ RETRY_S = 0.2
 log = logging.getLogger("kvstore.client")
 
 
-class _View:
+class _PrefixView:
     """What is known of a prefix, and how more is learned."""
 
-    def __init__(self, opened: StoreOpener, prefix: str, values: bool, outage: Outage) -> None:
-        self._opened = opened
+    def __init__(self, open_store: StoreOpener, prefix: str, values: bool, outage: Outage) -> None:
+        self._open_store = open_store
         self._prefix = prefix
         self._values = values
         self._outage = outage
-        self._there: dict[str, str] = {}
-        self._gone: OrderedDict[str, str] = OrderedDict()
-        self._untold: dict[str, str] = {}
+        self._present: dict[str, str] = {}
+        self._deleted: OrderedDict[str, str] = OrderedDict()
+        self._unreported: dict[str, str] = {}
         """Versions, by key. Untold: there when it resumed, and maybe news to who watches."""
         self._was_reset = False
 
-    async def news(self, after: str | None, initial: bool) -> AsyncGenerator[EventBatch]:
+    async def batches(self, after: str | None, initial: bool) -> AsyncGenerator[EventBatch]:
         """Yield empty news once the watch has begun. All later news has events or is a reset."""
-        store = await self._opened()
+        store = await self._open_store()
         try:
             async with aclosing(store.changes(self._prefix, after, with_values=self._values)) as changes:
-                told = await anext(changes)
+                batch = await anext(changes)
                 if not initial:
-                    async for entries in self._pages(store, with_values=False, is_patient=False):
-                        (self._untold if after else self._there).update((one.key, one.version) for one in entries)
+                    async for entries in self._pages(store, with_values=False, retry=False):
+                        (self._unreported if after else self._present).update((one.key, one.version) for one in entries)
                 yield EventBatch(())
                 while True:
-                    events = [] if initial else await self._new(store, told.events)
-                    if told.is_reset:
+                    events = [] if initial else await self._filter_new(store, batch.events)
+                    if batch.is_reset:
                         self._was_reset = True
                         log.warning("the watch of %r may have missed changes, and reads the prefix again", self._prefix)
-                    if events or told.is_reset:
-                        yield EventBatch(events, told.is_reset)
-                    if initial or told.is_reset:
-                        async for events in self._read_anew(store, reports_all=told.reuses_versions):
+                    if events or batch.is_reset:
+                        yield EventBatch(events, batch.is_reset)
+                    if initial or batch.is_reset:
+                        async for events in self._relist(store, reports_all=batch.reuses_versions):
                             if events:
                                 yield EventBatch(events)
-                    told = await self._next(changes)
+                    batch = await self._next_batch(changes)
                     initial = False
         finally:
             self._outage.cancel_warning()
 
-    async def _next(self, changes: AsyncIterator[EventBatch]) -> EventBatch:
+    async def _next_batch(self, changes: AsyncIterator[EventBatch]) -> EventBatch:
         """Wait for the store's next news, through any outage that stays within the limit."""
-        while (news := await self._outage.within_limit(anext(changes))).error is not None:
-            self._outage.failed(news.error)
+        while (batch := await self._outage.within_limit(anext(changes))).error is not None:
+            self._outage.failed(batch.error)
         self._outage.succeeded()
-        return news
+        return batch
 
-    async def _new(self, store: Store, events: Iterable[Event]) -> list[Event]:
+    async def _filter_new(self, store: Store, events: Iterable[Event]) -> list[Event]:
         """Drop the events that repeat or precede what is known of their key, and remember the others."""
         new = []
         for event in events:
             key = event.key
-            is_gone = event.kind != "put"
-            known = (self._gone[key], True) if key in self._gone else (self._there.get(key, ""), False)
+            is_deleted = event.kind != "put"
+            known = (self._deleted[key], True) if key in self._deleted else (self._present.get(key, ""), False)
             # After a reset, the deletion that is remembered may belong to a history that the store has lost.
-            may_be_back = self._was_reset and key in self._gone and not is_gone
-            if (event.version, is_gone) > known or (may_be_back and await self._is_stored(store, event)):
+            may_be_back = self._was_reset and key in self._deleted and not is_deleted
+            if (event.version, is_deleted) > known or (may_be_back and await self._is_stored(store, event)):
                 new.append(self._remember(event))
         return new
 
@@ -93,31 +93,31 @@ class _View:
         return any((entry.key, entry.version) == (event.key, event.version) for entry in page.entries)
 
     def _remember(self, event: Event) -> Event:
-        for versions in (self._there, self._gone, self._untold):
+        for versions in (self._present, self._deleted, self._unreported):
             versions.pop(event.key, None)
-        (self._there if event.kind == "put" else self._gone)[event.key] = event.version
-        if len(self._gone) > GONE_MAX:
-            self._gone.popitem(last=False)
+        (self._present if event.kind == "put" else self._deleted)[event.key] = event.version
+        if len(self._deleted) > DELETED_KEYS_MAX:
+            self._deleted.popitem(last=False)
         return event
 
-    async def _read_anew(self, store: Store, *, reports_all: bool) -> AsyncIterator[list[Event]]:
+    async def _relist(self, store: Store, *, reports_all: bool) -> AsyncIterator[list[Event]]:
         """Yield the differences between a strong listing and what is known.
 
         The listing also wins where its version is lower. That happens only if the store went back in time.
         """
-        missing = self._untold | self._there
-        async for entries in self._pages(store, with_values=self._values, is_patient=True):
+        missing = self._unreported | self._present
+        async for entries in self._pages(store, with_values=self._values, retry=True):
             for entry in entries:
                 missing.pop(entry.key, None)
-            changed = [entry for entry in entries if reports_all or entry.version != self._there.get(entry.key)]
+            changed = [entry for entry in entries if reports_all or entry.version != self._present.get(entry.key)]
             yield [self._remember(Event(entry.key, "put", entry.version, entry.value, NO_ID)) for entry in changed]
         yield [self._remember(Event(key, "delete", version, None, NO_ID)) for key, version in missing.items()]
         if reports_all:
-            self._gone.clear()
+            self._deleted.clear()
 
-    async def _pages(self, store: Store, *, with_values: bool, is_patient: bool) -> AsyncIterator[tuple[Entry, ...]]:
+    async def _pages(self, store: Store, *, with_values: bool, retry: bool) -> AsyncIterator[tuple[Entry, ...]]:
         after = None
-        read = self._page_with_retries if is_patient else _page
+        read = self._page_with_retries if retry else _read_page
         while True:
             page = await read(store, self._prefix, after, LIST_LIMIT_MAX, with_values=with_values)
             yield page.entries
@@ -126,10 +126,10 @@ class _View:
 
     async def _page_with_retries(
         self, store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool
-    ) -> Page:
-        async def attempt() -> Page | None:
+    ) -> ListPage:
+        async def attempt() -> ListPage | None:
             try:
-                return await _page(store, prefix, after, limit, with_values=with_values)
+                return await _read_page(store, prefix, after, limit, with_values=with_values)
             except (Unavailable, NoNodeReachable, ReadFailed) as error:
                 self._outage.failed(error)
                 await asyncio.sleep(RETRY_S)
@@ -141,7 +141,7 @@ class _View:
         return page
 
 
-async def _page(store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool) -> Page:
+async def _read_page(store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool) -> ListPage:
     return await store.page(prefix, after, limit, CallOptions("strong"), with_values=with_values)
 
 
@@ -153,7 +153,7 @@ class AsyncWatch:
 
     def __init__(
         self,
-        opened: StoreOpener,
+        open_store: StoreOpener,
         prefix: str,
         *,
         values: bool,
@@ -162,8 +162,8 @@ class AsyncWatch:
         max_outage: float | None = None,
     ) -> None:
         self._outage = Outage(prefix, max_outage)
-        self._news = _View(opened, prefix, values, self._outage).news(after, initial)
-        self._coming: asyncio.Future[EventBatch] | None = None
+        self._batches = _PrefixView(open_store, prefix, values, self._outage).batches(after, initial)
+        self._next_batch: asyncio.Future[EventBatch] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = os.getpid()
         self.ready: deque[Event] = deque()
@@ -175,8 +175,8 @@ class AsyncWatch:
     @property
     def is_connected(self) -> bool:
         """Whether the watch receives changes now. It is False during an outage, and once the watch has ended."""
-        coming = self._coming
-        has_failed = coming is not None and coming.done() and _has_failed(coming)
+        next_batch = self._next_batch
+        has_failed = next_batch is not None and next_batch.done() and _has_failed(next_batch)
         return self._has_begun and not self.is_closed and not has_failed and self._outage.duration_s is None
 
     @property
@@ -200,27 +200,27 @@ class AsyncWatch:
 
     async def _fetch(self) -> None:
         self._loop = asyncio.get_running_loop()
-        coming = self._coming or self._read_ahead()
-        if not coming.done():  # a wait would let a timeout of 0 expire, although events are there
-            await asyncio.wait([coming])
-        if coming is self._coming and not self.is_closed:
-            self._coming = None
+        next_batch = self._next_batch or self._read_ahead()
+        if not next_batch.done():  # a wait would let a timeout of 0 expire, although events are there
+            await asyncio.wait([next_batch])
+        if next_batch is self._next_batch and not self.is_closed:
+            self._next_batch = None
             self._has_begun = True
-            self.is_closed = _has_failed(coming)
-            self.ready += coming.result().events
-            self.resets += coming.result().is_reset
+            self.is_closed = _has_failed(next_batch)
+            self.ready += next_batch.result().events
+            self.resets += next_batch.result().is_reset
             self._read_ahead()
 
     def _read_ahead(self) -> asyncio.Future[EventBatch]:
-        self._coming = asyncio.ensure_future(anext(self._news))
-        self._coming.add_done_callback(_has_failed)  # keeps asyncio from logging an error that nobody has asked for
-        return self._coming
+        self._next_batch = asyncio.ensure_future(anext(self._batches))
+        self._next_batch.add_done_callback(_has_failed)  # keeps asyncio from logging an error that nobody has asked for
+        return self._next_batch
 
     def __del__(self) -> None:
         """Stop the background task of a watch that was dropped without close()."""
-        if (coming := self._coming) is not None and not coming.done() and self._pid == os.getpid():
+        if (next_batch := self._next_batch) is not None and not next_batch.done() and self._pid == os.getpid():
             with suppress(RuntimeError):  # the event loop is closed
-                coming.get_loop().call_soon_threadsafe(coming.cancel)
+                next_batch.get_loop().call_soon_threadsafe(next_batch.cancel)
 
     async def close(self) -> None:
         """Ends it, and the loop of who waits for its events."""
@@ -230,9 +230,9 @@ class AsyncWatch:
         self.ready.clear()
         if self._loop is not asyncio.get_running_loop():  # it has not begun, or is a parent process's
             return
-        if self._coming is not None and self._coming.cancel():
-            await asyncio.wait([self._coming])
-        await self._news.aclose()
+        if self._next_batch is not None and self._next_batch.cancel():
+            await asyncio.wait([self._next_batch])
+        await self._batches.aclose()
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.begin().__await__()

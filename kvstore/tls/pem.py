@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from kvstore.api.text_files import read_text, shown_path
+from kvstore.api.text_files import read_text, redact_path
 
 AS_SERVER = ExtendedKeyUsageOID.SERVER_AUTH
 AS_CLIENT = ExtendedKeyUsageOID.CLIENT_AUTH
@@ -73,7 +73,7 @@ def _blocks(path: Path, kind: str) -> list[bytes]:
     try:
         text = "\n".join(line.strip() for line in _text_of(path).split("\n"))
     except OSError as error:
-        raise ValueError(f"{shown_path(str(path))} can't be read ({error.strerror})") from None
+        raise ValueError(f"{redact_path(str(path))} can't be read ({error.strerror})") from None
     except ValueError:
         raise ValueError(f"{path} is not PEM, the text with -----BEGIN: openssl converts DER and PKCS#12") from None
     blocks = list(_BLOCK.finditer(text))

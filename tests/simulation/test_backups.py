@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.api.snapshot_pages import Settling
+from kvstore.api.snapshot_pages import SnapshotIntentResolver
 from kvstore.cluster.model.intents import intent_of
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.snapshots.preimages import Cut
@@ -16,7 +16,7 @@ BUSY = Options(clients=0, transactors=6, backups=0.15, think_s=0.02, duration_s=
 MISTAKES = {
     "nothing old is kept": (Cut, "keep", lambda *_: None),
     "verdicts are ignored": (
-        Settling,
+        SnapshotIntentResolver,
         "_ended",
         lambda _, one: SnapshotEntry.from_record(one.key, intent_of(one.to_record(1)).before),
     ),

@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.api.snapshot_pages import Settling
+from kvstore.api.snapshot_pages import SnapshotIntentResolver
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.operations import (
@@ -205,7 +205,7 @@ class Transactor(Client):
         async def read(node: ClusterNode) -> None:
             with suppress(Refusal):
                 page, _ = await node.snapshots.page(snapshot.name, b"")
-                entries = Settling(snapshot.moment_ms).settled(
+                entries = SnapshotIntentResolver(snapshot.moment_ms).resolve(
                     SnapshotEntry.from_record(*one) for one in page.records.items()
                 )
                 if page.last is None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from click.core import ParameterSource
 
-from kvstore.api.addresses import Address, parse_address
+from kvstore.api.addresses import HostPort, parse_address
 from kvstore.api.paths import PLACEMENT
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.commands.check.diagnosis import Diagnosis
@@ -105,7 +105,7 @@ async def _find_http_endpoint(member: Member, topology: Topology, scheme: str) -
     reply = await fetch_identity(member.peer_host, member.peer_port, caller)
     if reply is not None and reply.cluster_id == topology.cluster_id:
         with suppress(ValueError):
-            return f"{scheme}://{Address(member.peer_host, parse_address(reply.http).port)}"
+            return f"{scheme}://{HostPort(member.peer_host, parse_address(reply.http).port)}"
     return None
 
 

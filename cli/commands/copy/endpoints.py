@@ -11,11 +11,11 @@ from typing import Literal
 
 import click
 
-from kvstore.api.addresses import kind_of, path_of
+from kvstore.api.addresses import backend_kind, parse_file_address
 from kvstore.backends.credentials import NOBODY, VARIABLES, Credentials
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import Store
-from kvstore.client.stores import store_at
+from kvstore.client.stores import store_for_address
 from kvstore.tools.backup.file import is_backup
 
 BACKUP_SUFFIXES = (".kvbackup", ".backup", ".kvb")
@@ -56,19 +56,19 @@ class Place:
         """Of all but a backup. Raises ValueError."""
         if self.is_local:
             return FileStore(self.address)
-        return store_at(self.address, self.credentials, routing=False, idempotent=False)
+        return store_for_address(self.address, self.credentials, routing=False, idempotent=False)
 
 
 def place_of(role: str, text: str, files: Mapping[str, str], *, is_read: bool) -> Place:
     """files: the credentials that options name. is_read: it must be there. Raises UsageError, OSError."""
     try:
-        if kind_of(text) == "file":
-            return _local(role, path_of(text), "file", is_read)
+        if backend_kind(text) == "file":
+            return _local(role, parse_file_address(text), "file", is_read)
         if re.match(r"backup:(?!\d+(,|$))", text):
-            return _local(role, path_of(text.replace("backup", "file", 1)), "backup", is_read)
+            return _local(role, parse_file_address(text.replace("backup", "file", 1)), "backup", is_read)
         if not _SERVERS.match(text) or os.path.isfile(text):
             return _local(role, os.path.expanduser(text), None, is_read)
-        place = Place(role, kind_of(text), text, _credentials(role, files))
+        place = Place(role, backend_kind(text), text, _credentials(role, files))
         place.store()
     except ValueError as fault:
         raise click.UsageError(f"{role}: {fault}") from None

@@ -38,7 +38,7 @@ from kvstore.errors import LockHeld
 
 if TYPE_CHECKING:
     from kvstore.backends.store import Store
-    from kvstore.values import Decision, Holder, Lease, LockInfo
+    from kvstore.values import Decision, Holder, LockInfo, LockLease
 
 _on_store = combine_options([timeout_option, store_options])
 _of_holder = combine_options([name_argument, token_argument, _on_store])
@@ -104,11 +104,11 @@ def campaign_command(choices: CliOptions, /, *, name: str, candidate: str | None
 
 def _taken(
     choices: CliOptions, what: str, name: str, owner: str | None, *, ttl: float, wait: float, permits: int
-) -> Lease:
+) -> LockLease:
     """what: `the lock` or `the lead of`. Raises CommandFailed where others hold it."""
     who = default_owner(os.getppid()) if owner is None else owner  # who called us goes on; we don't
 
-    async def take(store: Store) -> Lease:
+    async def take(store: Store) -> LockLease:
         grant = store.acquire(name, owner=who, ttl_s=ttl, wait_s=wait, permits=permits, timeout_s=choices.timeout)
         return await track_change(f"taking {what} {escape_unprintable(name)!r} for {ttl:g} s", grant)
 

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.api.durations import seconds_of
+from kvstore.api.durations import parse_duration
 from kvstore.backends.credentials import VARIABLES
 from kvstore.cli.common.child_process import CannotStart, CommandProcess, refuse_what_is_missing, take_signals
 from kvstore.cli.common.connect import create_store
@@ -70,7 +70,7 @@ def _wait_seconds(text: str) -> float:
     if text.lower() in ("forever", "inf"):
         return math.inf
     try:
-        return seconds_of(text)
+        return parse_duration(text)
     except ValueError as error:
         raise ValueError(f"{error}, or `forever` to wait without limit") from None
 

@@ -8,7 +8,7 @@ from textwrap import wrap
 from rich.filesize import decimal
 from rich.text import Text
 
-from kvstore.api.stats_report import MemberStats, Report, State
+from kvstore.api.stats_report import MemberStats, StatsReport, StatsStatus
 from kvstore.cli.common.output import escape_unprintable
 from kvstore.cli.common.table import Row, table_lines, table_width
 from kvstore.cluster.model.stats import LatencyStats, TrafficStats
@@ -17,14 +17,14 @@ BAR_CELLS = 12
 COLUMNS_MIN = 4
 _TRAFFIC = ("req/s", "errors", "p50", "p99")
 _MEMBERS = ("node", "state", *_TRAFFIC, "commit", "link", "lag", "cpu", "free")
-_NO_FIGURES: Mapping[State, str] = {
+_NO_FIGURES: Mapping[StatsStatus, str] = {
     "down": "is down, or cut off",
     "older": "runs an older version, which tells no figures",
     "changing": "is entering another epoch",
 }
 
 
-def page(report: Report, width: int) -> Text:
+def page(report: StatsReport, width: int) -> Text:
     """What matters most comes first, for a screen may be too short."""
     title = f"The last 10 s, through {report.node}. Times in ms."
     words = [(title, "dim"), *_findings(report)]
@@ -43,7 +43,7 @@ def page(report: Report, width: int) -> Text:
     return Text("\n").join(lines)
 
 
-def _findings(report: Report) -> Iterator[tuple[str, str]]:
+def _findings(report: StatsReport) -> Iterator[tuple[str, str]]:
     """Sentences, with their styles."""
     for slow in report.slow:
         yield f"{slow.detail} {slow.advice}", "bold red"

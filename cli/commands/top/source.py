@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from kvstore.api.paths import STATS
-from kvstore.api.stats_report import Report
+from kvstore.api.stats_report import StatsReport
 from kvstore.cli.common.admin_client import QUERY_TIMEOUT_S, AdminClient, NodeFailure, all_failed_error
 from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
 from kvstore.errors import KvstoreError, Unavailable
@@ -25,7 +25,7 @@ class StatsSource:
         self._addresses = list(nodes.endpoints)
         """All known addresses, in the order in which they are tried. An address that fails moves to the end."""
 
-    async def fetch_report(self) -> Report:
+    async def fetch_report(self) -> StatsReport:
         """Return the statistics from the first node that provides them. Raises NoNodeReachable or NotAllowed."""
         failures: dict[str, NodeFailure] = {}
         while address := next((address for address in self._addresses if address not in failures), None):
@@ -38,7 +38,7 @@ class StatsSource:
             return report
         raise all_failed_error(list(failures.values()))
 
-    async def _fetch_from(self, address: str) -> Report:
+    async def _fetch_from(self, address: str) -> StatsReport:
         """Return one node's statistics report, and remember the members that the node lists. Raises KvstoreError."""
         overview = await self._admin.fetch_overview(address)
         self._addresses = list(dict.fromkeys([*self._addresses, *self._admin.member_endpoints(overview).values()]))
@@ -46,4 +46,4 @@ class StatsSource:
             raise Unavailable("the node is not a member of a cluster")
         if any(member.state == "self" and (member.protocol or 0) < SNAPSHOT_PROTOCOL for member in overview.members):
             raise Unavailable("the node runs an older version that reports no statistics; upgrade it")
-        return msgspec.convert(await self._nodes.look(STATS, only=address, timeout_s=QUERY_TIMEOUT_S), Report)
+        return msgspec.convert(await self._nodes.look(STATS, only=address, timeout_s=QUERY_TIMEOUT_S), StatsReport)

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import structs
 
-from kvstore.api.addresses import kind_of, without_user
+from kvstore.api.addresses import backend_kind, without_user
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import WHOAMI
 from kvstore.backends.cluster.nodes import LOOK_TIMEOUT_S, Nodes
@@ -26,7 +26,7 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.output import note, print_table
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.signals import run
-from kvstore.client.stores import store_at
+from kvstore.client.stores import store_for_address
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
 from kvstore.server.auth.rights import Grant, Right, Rights
 from kvstore.tools.local.cluster import ClusterFailed
@@ -97,7 +97,7 @@ def _folder(data: Path | None, run_id: str) -> Path:
 
 
 async def _against(plan: Plan, endpoints: Sequence[str], watcher: Watcher) -> Result:
-    survey = _survey_nodes if kind_of(endpoints) == "cluster" else _survey_store
+    survey = _survey_nodes if backend_kind(endpoints) == "cluster" else _survey_store
     named, skipped = await survey(plan, endpoints)
     for why in dict.fromkeys(skipped.values()):
         watcher.say(f"skipped, since {why}: {', '.join(name for name in skipped if skipped[name] == why)}")
@@ -115,7 +115,7 @@ async def _survey_store(plan: Plan, members: Sequence[str]) -> Survey:
         raise next(refusals, NoNodeReachable(" ".join(silent), **combined_problem_fields(troubles.values())))
     for reason in silent:
         note(f"kvstore verify: {reason}")
-    skipped = await lacking(store_at(serving, plan.credentials, idempotent=False), plan.workloads, plan.prefix)
+    skipped = await lacking(store_for_address(serving, plan.credentials, idempotent=False), plan.workloads, plan.prefix)
     if NEEDS_COPIES in plan.workloads:
         skipped[NEEDS_COPIES] = "only kvstore's own nodes show their replicas"
     return {without_user(member): member for member in members}, skipped

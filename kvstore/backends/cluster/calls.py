@@ -8,7 +8,7 @@ from urllib.parse import quote, urlencode
 from kvstore.api import request_ids
 from kvstore.api.durations import duration_text
 from kvstore.api.limits import TTL_S_MIN
-from kvstore.api.paths import BATCH, LISTING, RANDOM_KEY
+from kvstore.api.paths import BATCH, GENERATED_KEY_PREFIX, LISTING
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.connections import current_trace
 from kvstore.backends.cluster.node_request import Request
@@ -57,7 +57,7 @@ def _kind_of_key(key: str) -> str:
     """Return the `idempotency` parameter for this key."""
     if key.startswith(request_ids.PREFIX):
         return request_ids.LOGGED
-    return "auto" if key.startswith(RANDOM_KEY) else "required"
+    return "auto" if key.startswith(GENERATED_KEY_PREFIX) else "required"
 
 
 @lru_cache(256)

@@ -27,7 +27,7 @@ from kvstore.backends.cluster.nodes import GIVE_BACK_S, AppliedBefore, Nodes, Re
 from kvstore.backends.cluster.requests import JSON
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX
 from kvstore.errors import KvstoreError, LockHeld, LockLost
-from kvstore.values import Lease
+from kvstore.values import LockLease
 
 RETRY_S = 0.2
 """The pause after a request has failed on every node."""
@@ -60,7 +60,7 @@ class HttpLocks:
 
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float
-    ) -> Lease:
+    ) -> LockLease:
         """Acquire the lock, and wait for up to `wait_s` seconds, which may be infinite.
 
         An outage does not end the wait, unless this client has never reached a node: then the address is probably
@@ -104,7 +104,7 @@ class HttpLocks:
             answer = await self._nodes.ask(request, timeout_s)
             responses.read(answer, lambda answer: convert(answer.json()["fence"], int), is_read=False)
 
-    async def _ask(self, name: str, ttl_s: float, request: Request, timeout_s: float) -> Lease:
+    async def _ask(self, name: str, ttl_s: float, request: Request, timeout_s: float) -> LockLease:
         """Send one acquire request with its retries, and release every grant but the one that is returned."""
         request = replace(request, lock_tokens={})
         tokens = request.lock_tokens
@@ -112,7 +112,7 @@ class HttpLocks:
         assert tokens is not None
         try:
             answer = await self._nodes.ask(request, timeout_s)
-            lease = responses.read(answer, lambda answer: convert({**answer.json(), **known}, Lease), is_read=False)
+            lease = responses.read(answer, lambda answer: convert({**answer.json(), **known}, LockLease), is_read=False)
             tokens = {token: response for token, response in tokens.items() if response is not answer}
             return lease
         finally:

@@ -14,12 +14,12 @@ import msgspec
 from kvstore.api import paths
 from kvstore.api.durations import duration_text
 from kvstore.api.operation_json import BatchBody, BatchOperation, TxnBody, TxnComparison, TxnOperation
-from kvstore.api.paths import value_members
-from kvstore.backends.arguments import bytes_of
+from kvstore.api.paths import value_fields
+from kvstore.backends.arguments import to_bytes
 from kvstore.backends.cluster.nodes import Request
 from kvstore.backends.cluster.requests import JSON, WITH_VALUE, fence_text, query_of, specific_fields
 from kvstore.backends.store import CallOptions
-from kvstore.values import Compare, Delete, Fence, Get, Step
+from kvstore.values import Compare, Delete, Fence, Get, TxnStep
 
 _CONTROL_BYTES = bytes(set(range(32)) - set(b"\b\t\n\f\r"))
 """The control characters that JSON writes as six bytes each."""
@@ -35,12 +35,12 @@ _ValueEncoder = Callable[[bytes], dict[str, str]]
 _encode = msgspec.json.Encoder(enc_hook=str.__str__).encode
 
 
-def transaction_of(compare: Sequence[Compare], steps: Sequence[Step], options: CallOptions) -> Request:
+def transaction_of(compare: Sequence[Compare], steps: Sequence[TxnStep], options: CallOptions) -> Request:
     """Build the request for a transaction. A read-only transaction is marked as safe to retry. Raises TooLarge."""
     from kvstore.api.size_limits import check_sent  # noqa: PLC0415 - it loads parts of the node, which a batch avoids
 
     values = (getattr(part, "value", None) for part in (*compare, *steps))
-    check_sent(sum(len(bytes_of(value)) for value in values if value is not None))
+    check_sent(sum(len(to_bytes(value)) for value in values if value is not None))
     operations = tuple(_operation_json(TxnOperation, step, _shortest_fields) for step in steps)
     body = _encode(TxnBody(tuple(map(_comparison_json, compare)), operations))
     only_reads = all(isinstance(step, Get) for step in steps)
@@ -48,7 +48,7 @@ def transaction_of(compare: Sequence[Compare], steps: Sequence[Step], options: C
     return Request("POST", paths.TXN, query_of(options), JSON, body, only_reads, lowest_key=lowest_key)
 
 
-def batch_body(operations: Sequence[Step]) -> bytes:
+def batch_body(operations: Sequence[TxnStep]) -> bytes:
     """Encode the body of a batch request.
 
     A node computes the idempotency fingerprint from the body. So the body is the one that an older client would send
@@ -59,22 +59,22 @@ def batch_body(operations: Sequence[Step]) -> bytes:
         return body
     if len(body) > _OLDER_BODY_BYTES_MAX:  # the older encoding is never shorter
         return body
-    older = _encode_batch(operations, value_members)
+    older = _encode_batch(operations, value_fields)
     return older if len(older) <= _OLDER_BODY_BYTES_MAX else body
 
 
-def _encode_batch(operations: Sequence[Step], encode_value: _ValueEncoder) -> bytes:
+def _encode_batch(operations: Sequence[TxnStep], encode_value: _ValueEncoder) -> bytes:
     return _encode(BatchBody([_operation_json(BatchOperation, step, encode_value) for step in operations]))
 
 
-def _operation_json(json_type: type[OperationT], step: Step, encode_value: _ValueEncoder) -> OperationT:
+def _operation_json(json_type: type[OperationT], step: TxnStep, encode_value: _ValueEncoder) -> OperationT:
     """Convert an operation of the Python API to its JSON form."""
     op = cast(Any, type(step).__name__.lower())
     operation = json_type(op, step.key, **cast(Any, specific_fields(step)))
     if not isinstance(step, (Get, Delete)) and step.ttl is not None:
         operation.ttl = duration_text(step.ttl)
     if isinstance(step, WITH_VALUE):
-        for name, text in encode_value(bytes_of(step.value)).items():
+        for name, text in encode_value(to_bytes(step.value)).items():
             setattr(operation, name, text)
         if step.content_type is not None:
             operation.content_type = step.content_type
@@ -91,7 +91,7 @@ def _operation_json(json_type: type[OperationT], step: Step, encode_value: _Valu
 def _comparison_json(comparison: Compare) -> TxnComparison:
     """Convert a validated comparison of the Python API to its JSON form."""
     if comparison.value is not None:
-        return TxnComparison(comparison.key, **cast(Any, _shortest_fields(bytes_of(comparison.value))))
+        return TxnComparison(comparison.key, **cast(Any, _shortest_fields(to_bytes(comparison.value))))
     if comparison.version == "*":
         return TxnComparison(comparison.key, exists=True)
     return TxnComparison(comparison.key, version=cast("str | None", comparison.version))
@@ -101,7 +101,7 @@ def _shortest_fields(value: bytes) -> dict[str, str]:
     """Encode a value for JSON. Text with many control characters, such as zero bytes, is shorter in base64."""
     if len(value) > _SHORT_VALUE_BYTES and _escape_bytes(value) > len(value) // 3:
         return {"value_base64": b64encode(value).decode()}
-    return value_members(value)
+    return value_fields(value)
 
 
 def _escape_bytes(value: bytes) -> int:

@@ -93,7 +93,7 @@ class RequestIds:
             series.unfinished[number] = None
         # Writes on the calling thread run one at a time, so all earlier ones have ended or were interrupted.
         lowest = next(iter(series.unfinished), number)
-        return Issued(request_ids.text_of(series.client, number, series.created_ms, lowest), series, number)
+        return Issued(request_ids.to_idempotency_key(series.client, number, series.created_ms, lowest), series, number)
 
     def finish(self, issued: Issued, *, is_known: bool) -> None:
         """End a write. If its outcome is unknown, its series ends too, so that nodes keep its result for a retry."""

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from kvstore.api import paths
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
-from kvstore.backends.arguments import bytes_of
+from kvstore.backends.arguments import to_bytes
 from kvstore.backends.cluster.nodes import Request
 from kvstore.backends.store import CallOptions
 from kvstore.errors import ConditionFailed
-from kvstore.values import Append, Delete, Fence, Get, GetSet, Incr, Put, Step, Touch
+from kvstore.values import Append, Delete, Fence, Get, GetSet, Incr, Put, Touch, TxnStep
 
 JSON = {"Content-Type": "application/json"}
 _NEEDS_NO_QUOTING = re.compile(r"[A-Za-z0-9_.~/-]*").fullmatch
@@ -40,7 +40,7 @@ def query_of(terms: CallOptions, **more: str | int | None) -> dict[str, str]:
     return {name: str(value) for name, value in told.items() if value is not None}
 
 
-def request_of(step: Step, terms: CallOptions, *, may_repeat: bool = False) -> Request:
+def request_of(step: TxnStep, terms: CallOptions, *, may_repeat: bool = False) -> Request:
     """What reads or writes one key."""
     method, before = _ROUTES[type(step)]
     path = before + (step.key if _NEEDS_NO_QUOTING(step.key) else quote(step.key, safe="/"))
@@ -52,7 +52,7 @@ def request_of(step: Step, terms: CallOptions, *, may_repeat: bool = False) -> R
     for name, value in specific_fields(step).items():
         query[name.replace("_", "-")] = str(value).lower()
     if isinstance(step, WITH_VALUE):
-        headers["Content-Type"], body = step.content_type or DEFAULT_CONTENT_TYPE, bytes_of(step.value)
+        headers["Content-Type"], body = step.content_type or DEFAULT_CONTENT_TYPE, to_bytes(step.value)
     # Over one version it is made once at most, however often it is sent: that version is gone for good then.
     may_repeat = may_repeat or (isinstance(step.if_match, str) and step.if_match != "*")
     ttl_s = None if isinstance(step, Delete) else step.ttl
@@ -66,7 +66,7 @@ def keyed(request: Request, terms: CallOptions, *, by_itself: bool = True) -> Re
     if terms.idempotency_key is not None:
         return replace(request, idempotency_key=terms.idempotency_key)
     if by_itself and terms.consistency in (None, "strong"):
-        return replace(request, idempotency_key=paths.RANDOM_KEY + os.urandom(16).hex(), is_key_optional=True)
+        return replace(request, idempotency_key=paths.GENERATED_KEY_PREFIX + os.urandom(16).hex(), is_key_optional=True)
     return request
 
 
@@ -75,7 +75,7 @@ def fence_text(fence: Fence) -> str:
     return f"{quote(fence.lock, safe='')}={fence.fence}"
 
 
-def _conditions(operation: Step) -> dict[str, str]:
+def _conditions(operation: TxnStep) -> dict[str, str]:
     """What it depends on, as headers."""
     headers = {}
     if not isinstance(operation, Get):
@@ -88,7 +88,7 @@ def _conditions(operation: Step) -> dict[str, str]:
     return headers
 
 
-def specific_fields(step: Step) -> dict[str, int | str]:
+def specific_fields(step: TxnStep) -> dict[str, int | str]:
     """Return the fields that only some operations have, under their JSON names."""
     if isinstance(step, (Put, GetSet)):
         return {"keep_ttl": True} if step.keep_ttl else {}

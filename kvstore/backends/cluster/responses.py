@@ -13,12 +13,25 @@ from typing import Any, TypeVar
 import msgspec
 
 from kvstore import errors
-from kvstore.api.durations import seconds_of
+from kvstore.api.durations import parse_duration
 from kvstore.api.paths import UNKNOWN_PATH_DETAIL
 from kvstore.backends.cluster.connections import NodeAnswer, hints
 from kvstore.cluster.runtime.clock import SystemClock
-from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied, OutcomeUnknown, ReadFailed
-from kvstore.values import Decision, Get, GetSet, Incr, LockInfo, Operation, Page, Receipt, Step, Touch, Value, Written
+from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied, OutcomeUnknown, ReadFailed
+from kvstore.values import (
+    Decision,
+    Get,
+    GetSet,
+    Incr,
+    ListPage,
+    LockInfo,
+    Operation,
+    Receipt,
+    Touch,
+    TxnStep,
+    Value,
+    Written,
+)
 
 Result = TypeVar("Result")
 Reader = Callable[[NodeAnswer], Result]
@@ -115,7 +128,7 @@ def result_of(operation: Operation, result: Mapping[str, Any], receipt: Receipt 
     return Written(operation.key, result["version"], receipt.level or "", result["acks"], receipt.n or 0, receipt)
 
 
-def edited(step: Step, result: Mapping[str, Any], receipt: Receipt | None) -> Value | Written | int | None:
+def edited(step: TxnStep, result: Mapping[str, Any], receipt: Receipt | None) -> Value | Written | int | None:
     """What became of an edit, or of a step of a transaction."""
     version = result["version"]
     match step:
@@ -146,11 +159,11 @@ def part_of(counted: str, answer: NodeAnswer) -> tuple[int, str | None]:
     return msgspec.convert(body[counted], int), body.get("next")
 
 
-def page_of(answer: NodeAnswer) -> Page:
+def page_of(answer: NodeAnswer) -> ListPage:
     """A part of a listing."""
     body = answer.json()
     keys = [{**item, "value": _value_in(item)} for item in body["keys"]]
-    return msgspec.convert({"entries": keys, "next": body.get("next"), "receipt": receipt_of(answer.headers)}, Page)
+    return msgspec.convert({"entries": keys, "next": body.get("next"), "receipt": receipt_of(answer.headers)}, ListPage)
 
 
 def _value_in(item: Mapping[str, Any]) -> bytes | None:
@@ -162,8 +175,8 @@ def _value_in(item: Mapping[str, Any]) -> bytes | None:
 
 def lock_info_of(item: Mapping[str, Any]) -> LockInfo:
     """A lock as a node shows it."""
-    holders = [{**holder, "ttl": seconds_of(holder["lease"])} for holder in item.get("holders", ())]
-    told = {"expires_in": None, "waiters": 0, **item, "ttl": seconds_of(item["lease"]), "holders": holders}
+    holders = [{**holder, "ttl": parse_duration(holder["lease"])} for holder in item.get("holders", ())]
+    told = {"expires_in": None, "waiters": 0, **item, "ttl": parse_duration(item["lease"]), "holders": holders}
     return msgspec.convert(told, LockInfo)
 
 
@@ -222,7 +235,7 @@ def error_of_fields(status: int, fields: Mapping[str, Any], headers: Mapping[str
 
 
 def _kind(status: int, code: str, outcome: str, is_read: bool) -> type[KvstoreError]:
-    kind = KIND_OF_CODE.get(code) or _KIND_OF_STATUS.get(status)
+    kind = ERROR_CLASS_BY_CODE.get(code) or _KIND_OF_STATUS.get(status)
     if kind is not None:
         says_otherwise = outcome == "unknown" and issubclass(kind, NotApplied)
         return OutcomeUnknown if says_otherwise else kind

@@ -19,7 +19,7 @@ import math
 
 from kvstore.api import request_ids
 from kvstore.api.connection_problems import combined_problem_fields
-from kvstore.api.paths import APPEND, BATCH, LISTING, RANDOM_KEY, TXN
+from kvstore.api.paths import APPEND, BATCH, GENERATED_KEY_PREFIX, LISTING, TXN
 from kvstore.backends.cluster.node_pool import NodePool
 from kvstore.backends.cluster.node_request import AppliedBefore, Request
 from kvstore.backends.store import TIMEOUT_S
@@ -73,7 +73,7 @@ class RetryPolicy:
         self.error: KvstoreError | None = None
         self.key = key = request.idempotency_key
         """The idempotency key of the current attempt. After a lost response it does not change any more."""
-        self.was_lost = key is not None and not request.is_key_optional and key.startswith(RANDOM_KEY)
+        self.was_lost = key is not None and not request.is_key_optional and key.startswith(GENERATED_KEY_PREFIX)
         """Whether an attempt may have been applied. A random key from the caller comes from an OutcomeUnknown."""
 
     def patience_s(self) -> float:

@@ -107,13 +107,13 @@ class HttpStore:
         """Puts or deletes."""
         return await self._changed(what, terms, responses.written_of)
 
-    async def edit(self, what: values.Edit, terms: CallOptions) -> Any:
+    async def edit(self, what: values.AtomicUpdate, terms: CallOptions) -> Any:
         """One that depends on the value."""
         return await self._changed(
             what, terms, lambda answer: responses.edited(what, answer.json(), responses.receipt_of(answer.headers))
         )
 
-    async def _changed(self, what: values.Step, terms: CallOptions, reader: Reader[Result]) -> Result:
+    async def _changed(self, what: values.TxnStep, terms: CallOptions, reader: Reader[Result]) -> Result:
         request = keyed(request_of(what, terms, may_repeat=self._may_repeat), terms, by_itself=self._idempotent)
         if "If-Match" not in request.headers:
             return await self._about([what.key], request, terms, reader)
@@ -127,7 +127,7 @@ class HttpStore:
             raise
 
     async def txn(
-        self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: CallOptions
+        self, compare: Sequence[values.Compare], steps: Sequence[values.TxnStep], terms: CallOptions
     ) -> list[Any]:
         """All or nothing."""
         from kvstore.backends.cluster.operation_bodies import transaction_of  # noqa: PLC0415 - for a fast CLI start
@@ -157,7 +157,7 @@ class HttpStore:
 
     async def page(
         self, prefix: str, after: str | None, limit: int, terms: CallOptions, *, with_values: bool
-    ) -> values.Page:
+    ) -> values.ListPage:
         """A part of the keys with this prefix."""
         query = query_of(terms, prefix=prefix or None, values="true" if with_values else None, after=after, limit=limit)
         return await self._answered(Request("GET", LISTING, query), terms.timeout_s, responses.page_of)
@@ -194,7 +194,7 @@ class HttpStore:
 
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
-    ) -> values.Lease:
+    ) -> values.LockLease:
         """Acquire the lock. If the call is cancelled or fails, a grant that it may have caused is released."""
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         return await self._locks.acquire(
@@ -286,7 +286,7 @@ def _results_of(operations: Sequence[values.Operation], answer: NodeAnswer) -> B
     return results
 
 
-def _results_of_txn(steps: Sequence[values.Step], answer: NodeAnswer) -> list[Any]:
+def _results_of_txn(steps: Sequence[values.TxnStep], answer: NodeAnswer) -> list[Any]:
     receipt = responses.receipt_of(answer.headers)
     return [
         responses.edited(step, result, receipt) for step, result in zip(steps, answer.json()["results"], strict=True)

@@ -71,7 +71,7 @@ class Etcd:
     def __init__(self, address: Address) -> None:
         self._address = address
         scheme = "https" if address.has_tls else "http"
-        self._members = [f"{scheme}://{addresses.Address(host, port or PORT)}" for host, port in address.members]
+        self._members = [f"{scheme}://{addresses.HostPort(host, port or PORT)}" for host, port in address.members]
         """The URLs of the members. Requests go to the first URL."""
         self._is_chosen = False
         self._choosing = asyncio.Lock()

@@ -16,7 +16,7 @@ from itertools import groupby, takewhile
 
 import msgspec
 
-from kvstore.api.error_mapping import lock_held
+from kvstore.api.error_mapping import lock_held_error
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import PAUSE_S_MAX, RETRYABLE_ERRORS, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, Write
@@ -165,9 +165,11 @@ class EngineLockWaiter:
     async def _lock_held_error(self, lock: LockSnapshot) -> LockHeld:
         permits = self._request.permits
         if not lock.held:
-            return lock_held(None, permits, permits, 0)
+            return lock_held_error(None, permits, permits, 0)
         info = await lock.info(self._call)
-        return lock_held(info.holder, info.permits, permits, min(holder.expires_in or 0 for holder in info.holders))
+        return lock_held_error(
+            info.holder, info.permits, permits, min(holder.expires_in or 0 for holder in info.holders)
+        )
 
     async def _wait_for_change(self, claim_keys: list[bytes]) -> None:
         """Wait until one of the claims changes, but at most WAITER_RENEW_S, in case the watch has failed."""

@@ -17,7 +17,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.errors import NotAllowed, OutcomeUnknown
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
-from kvstore.values import Entry, Page
+from kvstore.values import Entry, ListPage
 
 FIRST_SCAN_KEYS = BATCH_BYTES_MAX // VALUE_BYTES_MAX
 """The number of keys in the first scan for a page. This many values fit into a page even at the maximum value size."""
@@ -88,7 +88,7 @@ class PageScanner:
             keys += [cell.key.decode() for cell in self._advance(found, metadata_cells)]
         return keys, self._last_key if self._ranges else None
 
-    async def page(self, limit: int, with_values: bool) -> Page:
+    async def page(self, limit: int, with_values: bool) -> ListPage:
         """Return the entries of the page. The page ends early once it has used half of the call's timeout.
 
         Values are fetched even without `with_values`, because each entry includes the size of its value.
@@ -104,7 +104,7 @@ class PageScanner:
             entries += [_entry(key, record, with_values, now_ms) for key, record in records.items()]
             size += sum(len(record.value or b"") for record in records.values())
             keys_that_fit = (BATCH_BYTES_MAX - size) * len(entries) // size if entries else keys_that_fit
-        return Page(tuple(entries), self._last_key if self._ranges else None, call.receipt(self._level))
+        return ListPage(tuple(entries), self._last_key if self._ranges else None, call.receipt(self._level))
 
     @property
     def _should_stop(self) -> bool:

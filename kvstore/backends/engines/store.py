@@ -15,7 +15,7 @@ import msgspec
 
 from kvstore import values
 from kvstore.api import validation
-from kvstore.api.error_mapping import lock_lost
+from kvstore.api.error_mapping import lock_lost_error
 from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends import local_ops
@@ -109,7 +109,7 @@ class EngineStore(LocalStore):
 
     async def page(
         self, prefix: str, after: str | None, limit: int, options: CallOptions, *, with_values: bool
-    ) -> values.Page:
+    ) -> values.ListPage:
         """Return one page of the keys with a prefix."""
         return await self._scanner(prefix, after, options).page(validation.limit(limit), with_values)
 
@@ -269,7 +269,7 @@ class EngineStore(LocalStore):
         """Restart the lease of a held lock. Raise LockLost if the token no longer holds the lock."""
         call = self._call(timeout_s)
         if not await call.retry(call.engine.renew, await _holder_lease(call, name, token)):
-            raise lock_lost()
+            raise lock_lost_error()
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Release a held lock by revoking its lease. Raise LockLost if the token no longer holds the lock."""
@@ -338,7 +338,7 @@ async def _holder_lease(call: EngineCall, name: str, token: str) -> int:
     claim_key = layout.lock_key(validation.lock_name(name.encode()), token_digest(validation.token(token)))
     claim = await call.read_cell(claim_key)
     if claim is None or claim.value != locks.HOLDS:
-        raise lock_lost()
+        raise lock_lost_error()
     return claim.lease
 
 

@@ -174,7 +174,7 @@ def _sweep(file: WriteTransaction, now_ms: int) -> None:
 
 def page(
     file: ReadTransaction, prefix: bytes, after: bytes | None, limit: int, with_values: bool, now_ms: int
-) -> values.Page:
+) -> values.ListPage:
     """Return one page of the keys with a prefix.
 
     Raise NeedsWriteTransaction if `file` is a read transaction and a value on the page has expired.
@@ -197,7 +197,7 @@ def page(
         for key, record, size in found
         if not record.is_expired(now_ms)
     )
-    return values.Page(entries, None if is_last_page else found[-1].key.decode())
+    return values.ListPage(entries, None if is_last_page else found[-1].key.decode())
 
 
 def delete_page(prefix: bytes, after: bytes | None, file: WriteTransaction, now_ms: int) -> list[int | str | None]:

@@ -10,7 +10,7 @@ import asyncio
 import random
 from contextlib import suppress
 
-from kvstore.api.error_mapping import lock_held
+from kvstore.api.error_mapping import lock_held_error
 from kvstore.backends.file.register import LockRegister
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.lock import RegisterLock
@@ -119,4 +119,4 @@ class FileLockWaiter:
             (waiter.owner for waiter in queue if waiter.token != self._request.token), None
         )
         permits = state.permits if state is not None and state.grants else self._request.permits
-        return lock_held(owner, permits, self._request.permits, self._leases.next_expiry_s(self._lock.key) or 0.0)
+        return lock_held_error(owner, permits, self._request.permits, self._leases.next_expiry_s(self._lock.key) or 0.0)

@@ -19,7 +19,7 @@ from msgspec import UNSET, UnsetType
 
 from kvstore import values
 from kvstore.api import validation
-from kvstore.api.error_mapping import lock_lost
+from kvstore.api.error_mapping import lock_lost_error
 from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.api.limits import LIST_LIMIT_MAX
@@ -157,7 +157,7 @@ class FileStore(LocalStore):
 
     async def page(
         self, prefix: str, after: str | None, limit: int, options: CallOptions, *, with_values: bool
-    ) -> values.Page:
+    ) -> values.ListPage:
         """Return one page of the keys with a prefix."""
         self._consistency_level(options)
         encoded_prefix, encoded_after = local_ops.validate_page_bounds(prefix, after)
@@ -273,7 +273,7 @@ class FileStore(LocalStore):
         digest = token_digest(validation.token(token))
         lock, _ = self._lock(name)
         if await _with_client_errors(method(lock, digest, self._timeout_or_default(timeout_s))) is None:
-            raise lock_lost()
+            raise lock_lost_error()
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """Return the holders of a lock and the number of its waiters, or None if the lock is free."""

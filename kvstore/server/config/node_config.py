@@ -12,15 +12,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from kvstore.api.addresses import Address, MemberAddress
-from kvstore.api.text_files import read_toml, shown_path
-from kvstore.api.text_values import bare
+from kvstore.api.addresses import HostPort, MemberAddress
+from kvstore.api.text_files import read_toml, redact_path
+from kvstore.api.text_values import strip_quotes
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import shortest_purge_after_s
 from kvstore.server.config.settings import SETTINGS, NodeConfig, Setting
 from kvstore.server.tls.files import FLAGS, NotYetValid, files_by_port
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 
-__all__ = ["Address", "ConfigError", "MemberAddress", "NodeConfig", "load_config"]
+__all__ = ["ConfigError", "HostPort", "MemberAddress", "NodeConfig", "load_config"]
 
 _NEAR_MISS = 0.8  # a letter or two away from a setting's name; measured on KVSTORE_ENDPOINTS and its like
 _PREFIX = re.compile(r"\W*(export\s+)?KVSTORE_", re.IGNORECASE)
@@ -83,7 +83,7 @@ def _parse_all(
     flags: Mapping[str, str | None], environ: Mapping[str, str], file: Mapping[str, str], path: str, faults: list[str]
 ) -> dict[str, Any]:
     values: dict[str, Any] = {}
-    joins = bare(flags.get("join") or environ.get("KVSTORE_JOIN") or file.get("join") or "")
+    joins = strip_quotes(flags.get("join") or environ.get("KVSTORE_JOIN") or file.get("join") or "")
     for setting in SETTINGS:
         sources = (
             (setting.flag, flags.get(setting.name)),
@@ -102,26 +102,26 @@ def _parse_all(
                 _refuse_unexpanded_variable(text)
             values[setting.name] = setting.read(text)
         except ValueError as wrong:
-            shown = shown_path(text) if setting.is_secret else repr(text)
+            shown = redact_path(text) if setting.is_secret else repr(text)
             faults.append(f"{origin} is {shown}, which can't be used: it must be {wrong}")
     return values
 
 
 def _refuse_unexpanded_variable(path: str) -> None:
     """Env files and TOML files do not expand `$HOME/kv`. Raise ValueError rather than create a directory `$HOME`."""
-    if bare(path).startswith("$") and not os.path.exists(path):
+    if strip_quotes(path).startswith("$") and not os.path.exists(path):
         raise ValueError("a path that does not begin with '$', because variables are not expanded here")
 
 
 def _variable(setting: Setting, environ: Mapping[str, str]) -> str | None:
     """What the environment says. Compose and env files write an empty variable for what nobody has set."""
     text = environ.get(setting.variable)
-    return text if text is None or bare(text) or setting.default == "" else None
+    return text if text is None or strip_quotes(text) or setting.default == "" else None
 
 
 def _read_file(file: Path, faults: list[str]) -> dict[str, str]:
     try:
-        table = read_toml(file if os.path.exists(file) else Path(os.path.expanduser(bare(str(file)))))
+        table = read_toml(file if os.path.exists(file) else Path(os.path.expanduser(strip_quotes(str(file)))))
     except OSError as error:
         raise ConfigError([f"{file} can't be read ({error.strerror}): give the path of a TOML file"]) from None
     except ValueError as error:
@@ -201,7 +201,7 @@ def _suggestion(name: str) -> str:
 
 def _plain(name: str) -> str:
     """The name of a setting that may be spelled like a variable, or like a flag."""
-    return bare(_PREFIX.sub("", name)).lower().replace("-", "_")
+    return strip_quotes(_PREFIX.sub("", name)).lower().replace("-", "_")
 
 
 def _membership(values: dict[str, Any]) -> list[str]:

@@ -17,10 +17,21 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from kvstore.api.addresses import Address, MemberAddress, parse_address, parse_host, parse_members, parse_name
-from kvstore.api.limits import VALUE_BYTES_MAX_MAX
+from kvstore.api.addresses import HostPort, MemberAddress, parse_address, parse_host, parse_members, parse_name
+from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.api.text_files import read_token
-from kvstore.api.text_values import any_path, bare, one_of, parts, path, seconds, secret, size, switch, whole_number
+from kvstore.api.text_values import (
+    any_path,
+    one_of,
+    path,
+    seconds,
+    secret,
+    size,
+    split_list,
+    strip_quotes,
+    switch,
+    whole_number,
+)
 from kvstore.cluster.model.consistency import Level
 
 PARTITIONS_MAX = 4_096
@@ -46,7 +57,7 @@ class Setting:
     def read(self, text: str) -> Any:
         """The value that this text means, with whatever a file or a program left around it."""
         is_path = self.metavar in ("DIR", "FILE")  # something of just this name, blanks and all, may be there
-        return self.parse(text if is_path else bare(text))
+        return self.parse(text if is_path else strip_quotes(text))
 
     @property
     def flag(self) -> str:
@@ -61,13 +72,13 @@ class Setting:
 
 def _hosts(text: str) -> tuple[str, ...]:
     try:
-        return tuple(map(parse_host, parts(text))) if text else ()
+        return tuple(map(parse_host, split_list(text))) if text else ()
     except ValueError:
         raise ValueError("host names or IP addresses, joined by commas, without https:// and ports") from None
 
 
-def _seeds(text: str) -> tuple[Address, ...]:
-    return tuple(parse_address(re.sub("^https?://|/+$", "", one)) for one in parts(text)) if text else ()
+def _seeds(text: str) -> tuple[HostPort, ...]:
+    return tuple(parse_address(re.sub("^https?://|/+$", "", one)) for one in split_list(text)) if text else ()
 
 
 def _zone(text: str) -> str:
@@ -81,7 +92,7 @@ def _url(text: str) -> str:
 
 
 def _file(text: str) -> Path | None:
-    return path(text) if bare(text) else None
+    return path(text) if strip_quotes(text) else None
 
 
 def _token_file(text: str) -> Path | None:
@@ -109,17 +120,17 @@ class NodeConfig:
     # fmt: off
     name: str = _setting("NAME", None, "this node's name: one of --members, or a new one with --join", parse_name)
     data: Path = _setting("DIR", None, "folder for this node's data; made when it is not there", any_path)
-    http: Address = _setting("HOST:PORT", None, "where applications reach this node; port 0 takes a free one",
+    http: HostPort = _setting("HOST:PORT", None, "where applications reach this node; port 0 takes a free one",
                              lambda text: parse_address(text, port_min=0))
-    peer: Address = _setting("HOST:PORT", None, "where the other nodes reach this node", parse_address)
-    peer_listen: Address | None = _setting(
+    peer: HostPort = _setting("HOST:PORT", None, "where the other nodes reach this node", parse_address)
+    peer_listen: HostPort | None = _setting(
         "HOST:PORT", "", "where this node listens for them, if something between forwards to it",
         lambda text: parse_address(text) if text else None)
     members: tuple[MemberAddress, ...] = _setting(
         "NAME=HOST:PORT[@ZONE],...", None, "every first member's peer address, this node too; the same on every node",
-        lambda text: parse_members(",".join(parts(text))))
+        lambda text: parse_members(",".join(split_list(text))))
     """Ignored once the folder knows its cluster. With `join` it is this node alone."""
-    join: tuple[Address, ...] = _setting(
+    join: tuple[HostPort, ...] = _setting(
         "HOST:PORT,...", "", "in place of --members: a member of a running cluster, which is to admit this node",
         _seeds)
     replicas: int = _setting("COUNT", "3", "how many nodes hold each key (N)", whole_number(1, REPLICAS_MAX))
@@ -155,13 +166,13 @@ class NodeConfig:
         "HOST,...", "", "more names that may stand in a request's Host header", _hosts)
     consistency: Level = _setting("LEVEL", "strong", "the level of requests that name none",
                                   lambda text: Level(one_of(*Level)(text)))
-    value_bytes_max: int = _setting("BYTES", "1MiB", "the largest value", size(1, VALUE_BYTES_MAX_MAX))
+    value_bytes_max: int = _setting("BYTES", "1MiB", "the largest value", size(1, VALUE_BYTES_CEILING))
     cache_bytes_max: int = _setting("BYTES", "128MiB", "records kept in memory", size(1 << 20, 1 << 40))
     connections_max: int = _setting("COUNT", "16384", "HTTP connections open at once", whole_number(1, 1_000_000))
     requests_in_flight_max: int = _setting("COUNT", "4096", "requests worked on at once; more are told to come back",
                                            whole_number(1, 1_000_000))
     body_bytes_in_flight_max: int = _setting("BYTES", "128MiB", "request bodies in memory at once",
-                                             size(VALUE_BYTES_MAX_MAX, 1 << 40))
+                                             size(VALUE_BYTES_CEILING, 1 << 40))
     """The next is told to come back."""
     disk_reserve_bytes: int = _setting("BYTES", "64MiB", "room that is left on the disk when writes are refused",
                                        size(0, 1 << 40))
@@ -195,7 +206,7 @@ class NodeConfig:
     # fmt: on
 
     @property
-    def reached_at(self) -> Address:
+    def reached_at(self) -> HostPort:
         """Where the other nodes call this one: `peer` may be all addresses of its machine."""
         return next(member.peer for member in self.members if member.name == self.name)
 

@@ -14,7 +14,7 @@ from typing import Any, Literal, Protocol, TypeVar
 
 import msgspec
 
-from kvstore.api.stats_report import Report
+from kvstore.api.stats_report import StatsReport
 from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.membership.topology import Topology
@@ -123,7 +123,7 @@ class NodeBackend(Protocol):
         A question to each replica, not a read: nothing is settled or repaired by it.
         """
 
-    async def stats(self) -> Report:
+    async def stats(self) -> StatsReport:
         """How each member has been doing in the last seconds, and which is slow."""
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:

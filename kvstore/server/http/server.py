@@ -21,7 +21,7 @@ from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.auth.audit import AuditLog
 from kvstore.server.auth.keyring import Keyring
-from kvstore.server.config.node_config import Address, NodeConfig
+from kvstore.server.config.node_config import HostPort, NodeConfig
 from kvstore.server.http.access.authorization import AccessControl
 from kvstore.server.http.access.guard import RequestGuard, host_name
 from kvstore.server.http.admission.overload import OverloadController
@@ -147,11 +147,11 @@ class HttpServer:
         self._accept: Callable[[], asyncio.Protocol] = self._listener
 
     @property
-    def address(self) -> Address:
+    def address(self) -> HostPort:
         """Where it listens; raises RuntimeError before start()."""
         if self._sockets is None:
             raise RuntimeError("the HTTP server does not listen")
-        return Address(self._config.http.host, self._sockets.port)
+        return HostPort(self._config.http.host, self._sockets.port)
 
     def tell_stories(self, stories: RequestTracer) -> None:
         """From now on slow and traced requests are told of."""

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 import structlog
 from msgspec import structs
 
-from kvstore.api.addresses import Address
+from kvstore.api.addresses import HostPort
 from kvstore.cluster.link.discovery import DiscoveryFailure
 from kvstore.cluster.membership.membership import (
     PeerAddresses,
@@ -26,7 +26,7 @@ from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch, StorageEngine
 
-Ask = Callable[[Topology, list[Address]], Awaitable[Topology | DiscoveryFailure]]
+Ask = Callable[[Topology, list[HostPort]], Awaitable[Topology | DiscoveryFailure]]
 """(what the folder knows, peer addresses) -> the newest topology of the members there, or why none tells."""
 MEMBER = "member"
 """The fact that says whose folder it is."""
@@ -111,8 +111,8 @@ def _is_started_elsewhere(name: str, known: Topology, told: PeerAddresses, is_co
     """
     own = known.by_name[name]
     (host, port) = told[name]
-    stored = Address(own.peer_host, own.peer_port)
-    given = Address(host, port)
+    stored = HostPort(own.peer_host, own.peer_port)
+    given = HostPort(host, port)
     if len(known.members) == 1 or stored == given:
         return False
     is_same_socket = stored.port == given.port and stored.is_loopback and given.is_loopback
@@ -127,7 +127,7 @@ async def _refuse_unless_changed(config: NodeConfig, known: Topology, told: Peer
     This asks only the members on whose addresses the data directory and the settings agree.
     """
     agreed = [one for one in known.members if told.get(one.name) == (one.peer_host, one.peer_port)]
-    newest = None if ask is None else await ask(known, [Address(one.peer_host, one.peer_port) for one in agreed])
+    newest = None if ask is None else await ask(known, [HostPort(one.peer_host, one.peer_port) for one in agreed])
     if not (isinstance(newest, Topology) and newest.is_changed):
         raise DataDirectoryUnusable(
             f"{config.data} belongs to a cluster whose members can't be changed by settings: "

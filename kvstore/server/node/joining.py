@@ -10,7 +10,7 @@ import aiohttp
 import structlog
 from aiohttp.abc import AbstractResolver, ResolveResult
 
-from kvstore.api.addresses import Address, parse_address
+from kvstore.api.addresses import HostPort, parse_address
 from kvstore.api.paths import CLUSTER
 from kvstore.cluster.link.discovery import DISCOVERY_TIMEOUT_S, DiscoveryFailure, fetch_topology
 from kvstore.cluster.link.handshake import NodeIdentity
@@ -61,7 +61,7 @@ class Joining:
                     )
             await asyncio.sleep(CALL_EVERY_S)
 
-    async def ask_seeds(self, waits_at: Address | None = None) -> Topology | DiscoveryFailure:
+    async def ask_seeds(self, waits_at: HostPort | None = None) -> Topology | DiscoveryFailure:
         """ask() at the addresses of --join, which may as well be those that applications use, where they need no
         token: the root token is sent to nobody."""
         seeds = self._config.join
@@ -72,7 +72,7 @@ class Joining:
             return await self.ask(peers, waits_at) if peers else told
         return told
 
-    async def ask(self, peers: Iterable[Address], waits_at: Address | None = None) -> Topology | DiscoveryFailure:
+    async def ask(self, peers: Iterable[HostPort], waits_at: HostPort | None = None) -> Topology | DiscoveryFailure:
         """The newest topology of the members at these addresses, or why none of them tells."""
         config = self._config
         own = None if waits_at is None else (waits_at.host, waits_at.port)
@@ -94,9 +94,9 @@ class Joining:
             log.warning("this node is no member of a cluster", state=state)
 
 
-def peers_of(topology: Topology) -> list[Address]:
+def peers_of(topology: Topology) -> list[HostPort]:
     """Where its members are."""
-    return [Address(member.peer_host, member.peer_port) for member in topology.members]
+    return [HostPort(member.peer_host, member.peer_port) for member in topology.members]
 
 
 class _Resolver(AbstractResolver):
@@ -121,7 +121,7 @@ class _Resolver(AbstractResolver):
         """There is nothing to release."""
 
 
-async def _peers_told_at(scheme: str, seed: Address, tls: TlsProvider | None) -> list[Address]:
+async def _peers_told_at(scheme: str, seed: HostPort, tls: TlsProvider | None) -> list[HostPort]:
     """The members' peer addresses, if a node serves HTTP there."""
     try:
         timeout, trust = aiohttp.ClientTimeout(DISCOVERY_TIMEOUT_S), tls is None or tls.context(listens=False)

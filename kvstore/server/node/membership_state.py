@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 
-from kvstore.api.addresses import Address
+from kvstore.api.addresses import HostPort
 from kvstore.cluster.link.discovery import DiscoveryFailure
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, NodeIdentity
 from kvstore.cluster.link.tls import TlsProvider
@@ -88,7 +88,7 @@ class Standing:
         )
         return topology, {name for name, zone in zones.items() if config.zone and not zone}
 
-    async def _ask_members(self, known: Topology, peers: list[Address]) -> Topology | DiscoveryFailure:
+    async def _ask_members(self, known: Topology, peers: list[HostPort]) -> Topology | DiscoveryFailure:
         return await Joining(self._config, lambda: self.identity(known), self._tls).ask(peers)
 
     async def _refuse_if_apart(self) -> None:

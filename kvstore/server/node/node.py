@@ -19,7 +19,7 @@ from typing import Any
 
 import structlog
 
-from kvstore.api.stats_report import Report
+from kvstore.api.stats_report import StatsReport
 from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.link.handshake import HandshakeRejected
@@ -369,7 +369,7 @@ class Node:
         answers = await self._cluster.versions(key, timeout_s)
         return {by_node_id[node_id].name: version_of(answer) for node_id, answer in answers.items()}
 
-    async def stats(self) -> Report:
+    async def stats(self) -> StatsReport:
         """See Backend."""
         return await survey(self._config.name, self._membership.topology.members, self._cluster.context)
 

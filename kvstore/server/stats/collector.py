@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.api.stats_report import MemberStats, Report, State
+from kvstore.api.stats_report import MemberStats, StatsReport, StatsStatus
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Member
@@ -18,11 +18,11 @@ ANSWER_S = 1.5
 """A member that takes longer is silent."""
 
 
-async def survey(node: str, members: Sequence[Member], context: ProtocolContext) -> Report:
+async def survey(node: str, members: Sequence[Member], context: ProtocolContext) -> StatsReport:
     """What this node finds within ANSWER_S."""
     protocols = context.peer_health.protocols
     requests: dict[int, StatsRequest] = {}
-    states: dict[int, tuple[State, StatsSample | None]] = {}
+    states: dict[int, tuple[StatsStatus, StatsSample | None]] = {}
     for member in members:
         protocol = protocols.get(member.node_id, 0)
         if protocol >= SNAPSHOT_PROTOCOL:
@@ -35,10 +35,10 @@ async def survey(node: str, members: Sequence[Member], context: ProtocolContext)
     for node_id, result in (await broadcast(context.transport, requests, ANSWER_S)).items():
         states[node_id] = _state_of(result)
     found = [MemberStats(member.name, member.zone, *states[member.node_id]) for member in members]
-    return Report(node, found, judge(found))
+    return StatsReport(node, found, judge(found))
 
 
-def _state_of(result: PeerResult) -> tuple[State, StatsSample | None]:
+def _state_of(result: PeerResult) -> tuple[StatsStatus, StatsSample | None]:
     """Return the state of a member, and its statistics if it sent any, from the result of the request to it."""
     match result:
         case StatsReply(figures):

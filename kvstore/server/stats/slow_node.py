@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import median_low
 
-from kvstore.api.stats_report import Cause, MemberStats, Slow
+from kvstore.api.stats_report import MemberStats, SlowCause, SlowMember
 from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.server.stats.windows import NOW_S
 
@@ -25,7 +25,7 @@ STALLED_PAUSED = 0.3
 """So much counts even as one stop, which no percentile shows; the heartbeats that it held up look like a slow link."""
 BUSY_MS = 100
 """A loop that is so far behind by its own work."""
-ADVICE: Mapping[Cause, str] = {
+ADVICE: Mapping[SlowCause, str] = {
     "process": "Look for a CPU limit, swapping, or another program on its machine.",
     "busy": "Spread the clients over all nodes, or add nodes.",
     "disk": "Look for what else uses that disk, or move the data folder to a faster one.",
@@ -34,7 +34,7 @@ ADVICE: Mapping[Cause, str] = {
 }
 
 
-def judge(members: Sequence[MemberStats]) -> list[Slow]:
+def judge(members: Sequence[MemberStats]) -> list[SlowMember]:
     """Empty for a healthy cluster. A member that is down is not slow."""
     told = {member.name: member.figures for member in members if member.figures}
     processes = list(_processes(told))
@@ -48,7 +48,7 @@ def judge(members: Sequence[MemberStats]) -> list[Slow]:
     return [*processes, *_disks(running), *_links(running, zones), *silent]
 
 
-def _processes(told: Mapping[str, StatsSample]) -> Iterator[Slow]:
+def _processes(told: Mapping[str, StatsSample]) -> Iterator[SlowMember]:
     for name, figures in told.items():
         if (lag := figures.loop_lag) is None:
             continue
@@ -61,7 +61,7 @@ def _processes(told: Mapping[str, StatsSample]) -> Iterator[Slow]:
             yield _slow(name, "busy", f"has too much to do: all that comes waits {lag.now_ms:.0f} ms for its turn")
 
 
-def _disks(told: Mapping[str, StatsSample]) -> Iterator[Slow]:
+def _disks(told: Mapping[str, StatsSample]) -> Iterator[SlowMember]:
     commits = {name: figures.commit.now_ms for name, figures in told.items() if figures.commit}
     for name, ms in commits.items():
         others = [other_ms for other, other_ms in commits.items() if other != name]
@@ -69,7 +69,7 @@ def _disks(told: Mapping[str, StatsSample]) -> Iterator[Slow]:
             yield _slow(name, "disk", f"has a slow disk: a commit takes {_beside(ms, others)}")
 
 
-def _links(told: Mapping[str, StatsSample], zones: Mapping[str, str]) -> Iterator[Slow]:
+def _links(told: Mapping[str, StatsSample], zones: Mapping[str, str]) -> Iterator[SlowMember]:
     """A member all of whose links are slow; else single links, but not those between zones, which are far by design."""
     links = _round_trips(told)
 
@@ -115,5 +115,5 @@ def _beside(ms: float, others: Collection[float]) -> str:
     return f"{ms:.0f} ms" + (f", against {median_low(others):.1f} ms elsewhere" if others else "")
 
 
-def _slow(name: str, cause: Cause, what: str) -> Slow:
-    return Slow(name, cause, f"{name} {what}.", ADVICE[cause])
+def _slow(name: str, cause: SlowCause, what: str) -> SlowMember:
+    return SlowMember(name, cause, f"{name} {what}.", ADVICE[cause])

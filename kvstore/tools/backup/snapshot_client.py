@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.api.paths import ACCEPT_PARTIAL, RESTORE, SNAPSHOTS
-from kvstore.api.snapshot_pages import Page, Settling
+from kvstore.api.snapshot_pages import SnapshotIntentResolver, SnapshotPage
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import ask_past_older
 from kvstore.backends.cluster.responses import read
@@ -51,12 +51,12 @@ class Reading:
 
     async def entries(self, on_progress: OnProgress) -> AsyncIterator[SnapshotEntry]:
         """In the order of their keys. The share is an estimate."""
-        settling = Settling(self.snapshot.moment_ms)
+        settling = SnapshotIntentResolver(self.snapshot.moment_ms)
         passed = 0
         after: bytes | None = b""
         while after is not None:
-            page = await _post(self._nodes, self._path, {"after": after}, Page, STEP_S)
-            for entry in settling.settled(page.entries):
+            page = await _post(self._nodes, self._path, {"after": after}, SnapshotPage, STEP_S)
+            for entry in settling.resolve(page.entries):
                 yield entry
             self.lacks.update(page.lacks)
             after = page.next

@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from kvstore.api.text_files import read_toml
-from kvstore.api.text_values import bare
+from kvstore.api.text_values import strip_quotes
 from kvstore.backends.credentials import Credentials
 from kvstore.backends.tls_errors import handshake_fault
 
@@ -70,13 +70,13 @@ class OwnNode:
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._environ = environ
         self._file = {}
-        if config := bare(environ.get("KVSTORE_CONFIG", "")):
+        if config := strip_quotes(environ.get("KVSTORE_CONFIG", "")):
             with suppress(OSError, ValueError):  # the node says what is wrong with it
                 self._file = read_toml(Path(config).expanduser())
 
     def setting(self, name: str) -> str:
         """As it is written; empty where it is not."""
-        return bare(self._environ.get(f"KVSTORE_{name.upper()}", "")) or str(self._file.get(name, ""))
+        return strip_quotes(self._environ.get(f"KVSTORE_{name.upper()}", "")) or str(self._file.get(name, ""))
 
     def tls(self) -> ssl.SSLContext | None:
         """Knows it by its certificate, whatever names that has; None where it has none. Raises ValueError.

@@ -16,12 +16,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from kvstore.api.addresses import kind_of, without_user
+from kvstore.api.addresses import backend_kind, without_user
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.store import HttpStore
 from kvstore.backends.credentials import NOBODY, Credentials
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.stores import store_at
+from kvstore.client.stores import store_for_address
 from kvstore.errors import KvstoreError
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.cluster import FaultyCluster, SmallDisk
@@ -104,7 +104,7 @@ class Load:
         addresses = list(nodes.values())
         self._members = Members(
             {without_user(address): self._client([address], TIMEOUT_S) for address in addresses},
-            Nodes(addresses, plan.credentials, is_patient=False) if kind_of(addresses) == "cluster" else None,
+            Nodes(addresses, plan.credentials, is_patient=False) if backend_kind(addresses) == "cluster" else None,
         )
         self._workers: list[tuple[Workload, Worker]] = []
         for place, name in enumerate(plan.workloads):
@@ -224,7 +224,7 @@ class Load:
             await workload.step(worker)
 
     def _client(self, addresses: Sequence[str], timeout_s: float) -> AsyncClient:
-        return AsyncClient(store_at(addresses, self.plan.credentials, timeout_s=timeout_s, idempotent=False))
+        return AsyncClient(store_for_address(addresses, self.plan.credentials, timeout_s=timeout_s, idempotent=False))
 
     def _worker(self, workload: str, place: int, number: int) -> Worker:
         """Of three workers two keep to a node; of those that write on both sides of a partition, all."""

@@ -20,7 +20,7 @@ REQUEST = RequestId(1, 2, 3, 2, 4)
 
 def test_the_text_of_a_request_id_is_written_and_read_as_before() -> None:
     text = "kv-auto-id-123456789abcdef-1f-1a3185c5000-1c"
-    assert request_ids.text_of(0x123456789ABCDEF, 31, 1_800_000_000_000, 28) == text
+    assert request_ids.to_idempotency_key(0x123456789ABCDEF, 31, 1_800_000_000_000, 28) == text
     assert request_ids.parse(text, checksum=7) == RequestId(0x123456789ABCDEF, 31, 1_800_000_000_000, 28, 7)
 
 

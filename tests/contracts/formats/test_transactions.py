@@ -5,8 +5,8 @@ from __future__ import annotations
 import lzma
 from pathlib import Path
 
-from kvstore.api.paths import RANDOM_KEY
-from kvstore.api.sessions import Versions
+from kvstore.api.paths import GENERATED_KEY_PREFIX
+from kvstore.api.sessions import SessionVersions
 from kvstore.backends.file.store import FileStore
 from kvstore.client.sync_client import Client
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
@@ -88,11 +88,11 @@ def test_intents_and_decisions_are_read_as_they_were_written() -> None:
 
 def test_precedence_and_random_keys_are_known_by_what_they_always_were() -> None:
     numbers = [intents.TxnAttempt(b"r", number, 0, 0).has_priority for number in (6, 7)]
-    assert (numbers, PRECEDENCE, RANDOM_KEY) == ([False, True], b"\0precedence", "kv-auto-")
+    assert (numbers, PRECEDENCE, GENERATED_KEY_PREFIX) == ([False, True], b"\0precedence", "kv-auto-")
 
 
 def test_a_session_is_read_as_it_was_written() -> None:
-    assert Versions("v1.O2W90zQgAAAAAAAAAAc").reserve(b"k") == 7
+    assert SessionVersions("v1.O2W90zQgAAAAAAAAAAc").reserve(b"k") == 7
 
 
 def test_a_file_remembers_its_changes_and_answers(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ import pytest
 import kvstore
 from kvstore import Append, Client, Compare, Delete, Fence, Get, GetSet, Incr, Put, Touch
 from kvstore.api.limits import VALUE_BYTES_MAX
-from kvstore.client.stores import kind_of, path_of
+from kvstore.client.stores import backend_kind, parse_file_address
 from tests.support.cli_runner import Cli, Ended
 from tests.support.cluster_harness import kvstore_command, wait_until
 
@@ -25,7 +25,11 @@ WITHOUT_NODES = Cli(["no://address"])
 
 @pytest.fixture
 def cli(address: str) -> Run:
-    return partial(WITHOUT_NODES, "--file", path_of(address)) if kind_of(address) == "file" else Cli([address])
+    return (
+        partial(WITHOUT_NODES, "--file", parse_file_address(address))
+        if backend_kind(address) == "file"
+        else Cli([address])
+    )
 
 
 @pytest.fixture

@@ -164,7 +164,7 @@ async def test_a_lock_is_held_by_one_and_its_fence_grows(db: AsyncClient) -> Non
     assert await db.lock_info("l") is None
     async with db.lock("l") as lock:
         assert lock.fence > first
-    store = await db._opened()
+    store = await db._open_store()
     for late in (store.renew, store.release):
         with pytest.raises(kvstore.LockLost):
             await late("l", "x" * 32, timeout_s=None)

@@ -119,7 +119,7 @@ async def test_waiters_keep_their_order_when_a_wait_takes_several_requests(clien
 
 async def lose(client, lock):
     """Take the grant away behind the object's back, as an expired lease does."""
-    await (await client._opened()).release(lock.name, lock.token, timeout_s=None)
+    await (await client._open_store()).release(lock.name, lock.token, timeout_s=None)
     with pytest.raises(kvstore.LockLost):
         await lock.renew()
 

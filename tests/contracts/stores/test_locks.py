@@ -60,7 +60,7 @@ def test_permits(db: Client, key: str) -> None:
 
 
 async def test_a_dead_leader_is_followed_when_its_lease_is_over(client: AsyncClient, key: str, brief: float) -> None:
-    store = await client._opened()
+    store = await client._open_store()
     dead = await store.acquire(key, owner="dead", ttl_s=max(1, brief), wait_s=0, permits=1, timeout_s=None)
     async with client.election(key, candidate="next") as election:
         assert await election.leader() == kvstore.Leader(key, "next", election.term)

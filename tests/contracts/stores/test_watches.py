@@ -10,7 +10,7 @@ import pytest
 
 import kvstore
 from kvstore import Client, Compare, Delete, Event, Get, Incr, Put, Watch
-from kvstore.client.stores import kind_of
+from kvstore.client.stores import backend_kind
 from tests.support.cluster_harness import wait_until
 
 
@@ -44,7 +44,7 @@ def test_each_write_is_an_event(db: Client) -> None:
 
 
 def test_what_changes_nothing_is_no_event(db: Client, address: str) -> None:
-    db.put("b/there", "1", w="all" if kind_of(address) == "cluster" else None)
+    db.put("b/there", "1", w="all" if backend_kind(address) == "cluster" else None)
     with db.watch("") as watch:
         with pytest.raises(kvstore.ConditionFailed):
             db.txn([Put("b/there", "2"), Put("b/new", "2")], [Compare("b/z", exists=True)])

@@ -129,7 +129,7 @@ def test_a_restored_etcd_gives_a_known_version_to_another_value(backend: Backend
             (event,) = take(watch)
             # The watch reads only one batch ahead, so this unread event keeps it from seeing the restore too early.
             db.put("app/key", "unread")
-            wait_until(watch._watch._coming.done, "the event to be read ahead")
+            wait_until(watch._watch._next_batch.done, "the event to be read ahead")
             backend.put_back()
             assert db.put("app/key", "other").version == lost.version
             db.put("app/key", "newest")

@@ -144,9 +144,9 @@ def test_a_refusal_is_repeated_too_and_a_key_is_for_one_request(ask: Ask) -> Non
 
 
 def test_a_session_that_is_full_goes_on_at_the_strong_level(ask: Ask) -> None:
-    full = sessions.Versions(ask("PUT kv/s?consistency=weak", b"1", {"KV-Session": "new"}).headers["kv-session"])
+    full = sessions.SessionVersions(ask("PUT kv/s?consistency=weak", b"1", {"KV-Session": "new"}).headers["kv-session"])
     for number in range(sessions.KEYS_MAX):
-        full.note(b"%d" % number, 1)
+        full.record(b"%d" % number, 1)
     levels = [ask(f"GET kv/{key}?consistency=weak", None, {"KV-Session": str(full)}) for key in ("s", "other")]
     assert [(one.status, one.receipt["consistency"]) for one in levels] == [(200, "weak"), (404, "strong")]
     assert ask("GET kv/s", None, {"KV-Session": "v1.cut"}).status == 400

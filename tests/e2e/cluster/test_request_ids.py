@@ -25,7 +25,7 @@ def new_id(cluster: ClusterHarness, ahead_ms: int = 0) -> str:
     with closing(Client(cluster.http_address("n1"))) as client:
         wait_until(lambda: "kv-time" in client.call("GET", "/livez").headers, "the node to offer request ids")
         now_ms = int(client.call("GET", "/livez").headers["kv-time"])
-    return request_ids.text_of(secrets.randbits(60), 0, now_ms + ahead_ms, 0)
+    return request_ids.to_idempotency_key(secrets.randbits(60), 0, now_ms + ahead_ms, 0)
 
 
 @pytest.mark.parametrize("line", ["PUT kv/a", "DELETE kv/b", "POST incr/c", "POST append/d", "POST touch/e?ttl=1h"])

@@ -14,7 +14,7 @@ import pytest
 import kvstore
 from kvstore import errors, values
 from kvstore.server.http.responses.response import CODES
-from kvstore.values import Lease, Receipt
+from kvstore.values import LockLease, Receipt
 
 NOT_REFUSALS = {"not-found", "not-held", "internal"}
 """Codes that are no error of their own to a client: None, or by outcome."""
@@ -30,7 +30,7 @@ def test_every_name_is_there(name: str) -> None:
 
 
 def test_all_is_all() -> None:
-    assert sorted(kvstore.__all__) == sorted(kvstore._HOME_OF)
+    assert sorted(kvstore.__all__) == sorted(kvstore._MODULE_BY_NAME)
     assert set(kvstore.__all__) <= set(dir(kvstore))
     stub = Path(kvstore.__file__).with_suffix(".pyi").read_text()
     assert sorted(re.findall(r"import (\w+) as \1$", stub, re.MULTILINE)) == kvstore.__all__
@@ -40,7 +40,7 @@ def test_all_is_all() -> None:
             for name, kind in vars(module).items()
             if inspect.isclass(kind) and kind.__module__ == module.__name__ and not name.startswith("_")
         }
-        assert public - set(kvstore.__all__) <= {"Page", "Lease", "Fencing"}, "what only stores handle"
+        assert public - set(kvstore.__all__) <= {"ListPage", "LockLease", "Fencing"}, "what only stores handle"
     with pytest.raises(AttributeError, match="nonsense"):
         kvstore.nonsense  # noqa: B018
 
@@ -69,11 +69,11 @@ def test_the_tree_of_errors_is_as_it_is_drawn() -> None:
 
 @pytest.mark.parametrize("code", CODES)
 def test_every_code_of_the_api_has_its_error(code: str) -> None:
-    assert code in errors.KIND_OF_CODE or code in NOT_REFUSALS | PLAIN_REFUSALS
+    assert code in errors.ERROR_CLASS_BY_CODE or code in NOT_REFUSALS | PLAIN_REFUSALS
 
 
 def test_codes_of_errors_are_those_of_the_api() -> None:
-    for code, kind in errors.KIND_OF_CODE.items():
+    for code, kind in errors.ERROR_CLASS_BY_CODE.items():
         if kind not in (errors.BadRequest, errors.NotAllowed, errors.Unavailable, errors.ConditionFailed):
             assert kind.code == code.removeprefix("token-")
 
@@ -89,4 +89,4 @@ def test_errors_can_be_handed_to_other_processes() -> None:
 
 
 def test_a_lease_does_not_show_its_secret() -> None:
-    assert "secret" not in repr(Lease("l", "me", "secret", 7, 10.0))
+    assert "secret" not in repr(LockLease("l", "me", "secret", 7, 10.0))

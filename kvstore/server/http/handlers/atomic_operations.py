@@ -16,10 +16,10 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from kvstore.api import validation
-from kvstore.api.error_mapping import refusal_of_edit, rfc3339, verb_of
+from kvstore.api.error_mapping import operation_error, outcome_verb, rfc3339
 from kvstore.api.idempotency.fingerprints import Fingerprints
-from kvstore.api.paths import value_members
-from kvstore.api.validation import bad
+from kvstore.api.paths import value_fields
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import (
     AddAction,
@@ -83,7 +83,7 @@ _OPERATION_NAMES = {SetAction: b"set", AddAction: b"add", AppendAction: b"append
 async def incr(context: RequestContext) -> Response:
     """Handle POST /v1/incr/{key}, which adds to a counter."""
     if await context.read_body(context.service.value_bytes_max):
-        raise bad("body", "an increment takes no request body; give the amount in the query, as in ?by=5")
+        raise invalid_parameter("body", "an increment takes no request body; give the amount in the query, as in ?by=5")
     return await write(context, validation.addition(context.params.by, context.params.min, context.params.max))
 
 
@@ -238,17 +238,17 @@ async def transact(
             reason = f"an older release is running on {', '.join(members)}"
             detail = f"Not supported yet: {reason}. Nothing was written. Upgrade all nodes first."
             raise (
-                bad("idempotency", f"{reason}; retry without an Idempotency-Key")
+                invalid_parameter("idempotency", f"{reason}; retry without an Idempotency-Key")
                 if is_optional
                 else Problem("not-yet-supported", detail)
             )
         case NoDiskSpace() if is_optional and request.only_deletes:
-            raise bad(
+            raise invalid_parameter(
                 "idempotency",
                 "the disk is too full for an idempotency record; retry the delete without an Idempotency-Key",
             )
         case failure:
-            verb = verb_of(edit for _, edit in edits) if isinstance(failure, InvalidFence) else "written"
+            verb = outcome_verb(edit for _, edit in edits) if isinstance(failure, InvalidFence) else "written"
             problem = failure_problem(
                 failure,
                 verb,
@@ -260,7 +260,7 @@ async def transact(
         raise _failure_of_operation(context, edits, answer, ended, locations[answer.index])
     if context.session is not None:
         for (key, _), result in zip(edits, answer.results, strict=True):
-            context.session.note(key, result.version)
+            context.session.record(key, result.version)
     return answer.results, ended
 
 
@@ -269,7 +269,9 @@ def _failure_of_operation(
 ) -> Problem:
     """Build the error response for a transaction in which one comparison or operation failed."""
     reason = failed.reason
-    problem = Problem.from_error(refusal_of_edit(edits[failed.index][1], reason, verb_of(edit for _, edit in edits)))
+    problem = Problem.from_error(
+        operation_error(edits[failed.index][1], reason, outcome_verb(edit for _, edit in edits))
+    )
     problem.receipt = _receipt(context, ended.replicas)
     problem.headers = REPLAYED * ended.is_replay
     if isinstance(reason, Conflict) and reason.queue_ticket:
@@ -297,7 +299,7 @@ def result_fields(key: bytes, edit: AtomicOperation, result: OperationResult) ->
     found: JsonObject | None = None
     if (record := result.returned_value) is not None:
         found = {"version": version_text(record.version), "content_type": record.content_type}
-        found |= value_members(record.value or b"") | _expiry_field(record.expires_at_ms)
+        found |= value_fields(record.value or b"") | _expiry_field(record.expires_at_ms)
     match edit.action:
         case GetAction():
             return fields | (found or {"version": None})

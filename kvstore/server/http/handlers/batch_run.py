@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.api.operation_json import BatchOperation
-from kvstore.api.paths import value_members
+from kvstore.api.paths import value_fields
 from kvstore.api.size_limits import check_sent
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
@@ -332,7 +332,7 @@ class BatchRun:
             raise _response_too_large()
         result: Result = {"status": 200, "key": request.key.decode(), "version": version_text(record.version)}
         result |= {"acks": outcome.acks, "content_type": record.content_type}
-        return result | expires_in_field(record, self._service.wall_ms()) | value_members(record.value)
+        return result | expires_in_field(record, self._service.wall_ms()) | value_fields(record.value)
 
 
 def _response_too_large() -> Problem:

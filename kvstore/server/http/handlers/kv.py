@@ -273,7 +273,7 @@ class KeyHandlers:
                 problem.fields = {**problem.fields, "turn": outcome.queue_ticket}
             raise problem
         if context.session is not None:
-            context.session.note(write.key, outcome.version)
+            context.session.record(write.key, outcome.version)
         version = version_text(outcome.version)
         receipt = format_receipt(view, level, write.needed, outcome.acks, outcome.replicas)
         if outcome.hinted:
@@ -297,7 +297,7 @@ class KeyHandlers:
         if record is not None and level is not Level.STRONG:
             receipt += age_field(unix_ms_of(record.version), now_ms)
         if record is not None and context.session is not None:
-            context.session.note(read.key, record.version)
+            context.session.record(read.key, record.version)
         version = record.version if record is not None and record.value is not None else None
         try:
             if record is not None and record.value is not None:  # 406 takes precedence over conditional headers

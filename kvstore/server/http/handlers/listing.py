@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.api.error_mapping import expires_in_s
-from kvstore.api.paths import value_members
+from kvstore.api.paths import value_fields
 from kvstore.cluster.model.requests import (
     ListOk,
     ListRequest,
@@ -83,5 +83,5 @@ def _list_item(entry: ScanEntry, values: bool, now_ms: int) -> ListItem:
         **expires_in_field(record, now_ms),
     }
     if values and record.value is not None:
-        item |= value_members(record.value)
+        item |= value_fields(record.value)
     return item

@@ -15,8 +15,8 @@ from typing import Any, cast
 from msgspec import Raw
 
 from kvstore.api.durations import duration_text
-from kvstore.api.error_mapping import lock_held, lock_lost, rfc3339
-from kvstore.api.validation import bad
+from kvstore.api.error_mapping import lock_held_error, lock_lost_error, rfc3339
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.locks import outcomes
 from kvstore.cluster.model.locks.state import LockRequest, token_digest
 from kvstore.cluster.model.locks.vote import VoteDecision, VoteOutcome
@@ -93,7 +93,7 @@ class LeaseHandlers:
         lock_request = LockRequest(body.owner, token_digest(token), body.ttl_ms, body.permits)
         context.has_waited = body.wait_s > 0
         if context.has_waited and context.is_call:
-            raise bad("wait", "a call in /v1/calls cannot wait for a lock; send it as a separate request")
+            raise invalid_parameter("wait", "a call in /v1/calls cannot wait for a lock; send it as a separate request")
         with track_client(cast(ServerConnection, context.client.connection), context.has_waited) as client:
             outcome = await self._acquire_and_measure(context, lock_request, body.wait_s, client)
             try:
@@ -116,7 +116,7 @@ class LeaseHandlers:
         token = await context.read_json(bodies.LOCK_BODY_BYTES_MAX, bodies.parse_token)
         outcome = await context.service.locks.renew(context.name, token_digest(token), context.params.timeout_s)
         if isinstance(outcome, outcomes.LockNotHeld):
-            raise lock_lost()
+            raise lock_lost_error()
         if not isinstance(outcome, outcomes.LockGranted):
             raise failure_problem(outcome, "changed", unknown_advice=RENEW_UNKNOWN)
         return json_response(self._grant_fields(context.name, outcome))
@@ -127,7 +127,7 @@ class LeaseHandlers:
         await context.read_body(0)
         outcome = await context.service.locks.release(context.name, token_digest(token), context.params.timeout_s)
         if isinstance(outcome, outcomes.LockNotHeld):
-            raise lock_lost()
+            raise lock_lost_error()
         if not isinstance(outcome, outcomes.LockReleased):
             raise failure_problem(outcome, "changed", unknown_advice=RELEASE_UNKNOWN)
         return json_response({"name": context.name, self.fence_field: outcome.fence})
@@ -185,7 +185,7 @@ class LeaseHandlers:
 
 def _lock_held_problem(outcome: outcomes.LockBusy, permits: int) -> Problem:
     """Build the 409 response for a lock that another client holds."""
-    held = lock_held(outcome.owner, outcome.permits, permits, outcome.retry_after_s)
+    held = lock_held_error(outcome.owner, outcome.permits, permits, outcome.retry_after_s)
     retry_after_s = held.fields["retry_after"]
     return Problem(
         "lock-held",

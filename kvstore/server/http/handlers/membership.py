@@ -12,7 +12,7 @@ from typing import TypeVar
 from msgspec import UNSET, Struct, UnsetType
 
 from kvstore.api.addresses import parse_address, parse_name
-from kvstore.api.validation import bad
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.membership import steps
 from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
 from kvstore.server.config.settings import REPLICAS_MAX
@@ -72,7 +72,7 @@ class AddressBody(EmptyBody):
         name = _parse_field("name", self.name, parse_name)
         address = _parse_field("address", self.address, parse_address)
         if address.is_wildcard:
-            raise bad(
+            raise invalid_parameter(
                 "address", f"{address} is a wildcard address; give the address at which other members reach {name}"
             )
         return steps.SetAddress(name, address.host, address.port)
@@ -99,7 +99,7 @@ class ReplicasBody(EmptyBody):
     def step(self) -> steps.MembershipStep:
         """Return the step that changes the number of replicas. Raises BadRequest."""
         if not 1 <= self.replicas <= REPLICAS_MAX:
-            raise bad("replicas", f"the number of replicas must be from 1 to {REPLICAS_MAX}")
+            raise invalid_parameter("replicas", f"the number of replicas must be from 1 to {REPLICAS_MAX}")
         return steps.SetReplicas(self.replicas)
 
 
@@ -188,7 +188,7 @@ def _parse_field(field: str, text: str, parse: Callable[[str], T]) -> T:
     try:
         return parse(text)
     except ValueError as error:
-        raise bad(field, f"{text!a:.80} is not valid; it must be {error}") from None
+        raise invalid_parameter(field, f"{text!a:.80} is not valid; it must be {error}") from None
 
 
 def _optional_id(field: str, value: str | UnsetType) -> str | None:
@@ -197,7 +197,7 @@ def _optional_id(field: str, value: str | UnsetType) -> str | None:
     An empty id is rejected. It usually comes from an unset variable in a script, and must not mean "any plan".
     """
     if value == "":
-        raise bad(field, "the field is empty; give the `id` from the earlier response, or omit the field")
+        raise invalid_parameter(field, "the field is empty; give the `id` from the earlier response, or omit the field")
     return None if value is UNSET else value
 
 

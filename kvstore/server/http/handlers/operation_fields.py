@@ -8,7 +8,7 @@ from msgspec import UNSET, UnsetType
 
 from kvstore.api import validation
 from kvstore.api.operation_json import BatchOperation
-from kvstore.api.validation import bad
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
     ALWAYS,
@@ -21,13 +21,15 @@ from kvstore.server.http.parsing.conditions import IF_ABSENT, parse_fence, parse
 def parse_value(text: str | UnsetType, encoded: str | UnsetType, value_bytes_max: int) -> bytes:
     """Return the bytes given in the field `value` or `value_base64`. Raises BadRequest unless exactly one is set."""
     if (text is UNSET) == (encoded is UNSET):
-        raise bad("value", "give exactly one of the fields value (for text) and value_base64 (for binary data)")
+        raise invalid_parameter(
+            "value", "give exactly one of the fields value (for text) and value_base64 (for binary data)"
+        )
     try:
         value = (
             b64decode(encoded, validate=True) if encoded is not UNSET else text.encode() if text is not UNSET else b""
         )
     except ValueError:
-        raise bad("value_base64", "the field must contain base64 (RFC 4648, with padding)") from None
+        raise invalid_parameter("value_base64", "the field must contain base64 (RFC 4648, with padding)") from None
     validation.value_size(len(value), value_bytes_max)
     return value
 
@@ -37,11 +39,15 @@ def parse_condition(operation: BatchOperation) -> Condition:
     if operation.if_match is UNSET:
         return IF_ABSENT if operation.create is True else ALWAYS
     if operation.create is True:
-        raise bad("create", "a write can have only one condition, so create cannot be combined with if_match")
+        raise invalid_parameter(
+            "create", "a write can have only one condition, so create cannot be combined with if_match"
+        )
     try:
         return parse_if_match(operation.if_match)
     except ValueError as error:
-        raise bad("if_match", f"{error}; send the version that a read returned, or * for any version") from None
+        raise invalid_parameter(
+            "if_match", f"{error}; send the version that a read returned, or * for any version"
+        ) from None
 
 
 def parse_fence_field(operation: BatchOperation, level: Level) -> FencingToken | None:
@@ -55,4 +61,4 @@ def reject_fields(operation: BatchOperation, names: tuple[str, ...]) -> None:
     """Raise BadRequest if the operation sets one of the named fields, which do not apply to its type."""
     for name in names:
         if getattr(operation, name) is not UNSET:
-            raise bad(name, f"this field is not allowed in a {operation.op} operation")
+            raise invalid_parameter(name, f"this field is not allowed in a {operation.op} operation")

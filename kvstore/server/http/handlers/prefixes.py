@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.operation_json import BatchOperation
-from kvstore.api.validation import bad
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.errors import Outcome
 from kvstore.server.http.handlers.batch_run import prepare_run
@@ -36,7 +36,9 @@ async def count(context: RequestContext) -> Response:
 async def delete(context: RequestContext) -> Response:
     """Delete the keys that start with the requested prefix."""
     if not context.params.prefix and not context.params.all:
-        raise bad("prefix", "the prefix is empty, so nothing was deleted; to delete every key, add all=true")
+        raise invalid_parameter(
+            "prefix", "the prefix is empty, so nothing was deleted; to delete every key, add all=true"
+        )
     reject_conditions(context.request.headers)
     await context.read_body(0)
     scan = _PrefixScan(context)

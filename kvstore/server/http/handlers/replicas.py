@@ -7,7 +7,7 @@ from hashlib import sha256
 from typing import Any
 
 from kvstore.api.error_mapping import rfc3339
-from kvstore.api.paths import value_members
+from kvstore.api.paths import value_fields
 from kvstore.cluster.coordination.reading.replica_inspector import KeyComparison, ReplicaCopy, ReplicaInspector
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.access.authorization import Page, fetch_permitted_page
@@ -88,4 +88,4 @@ def _value_preview(value: bytes) -> dict[str, str]:
     try:
         return {"value": getincrementaldecoder("utf-8")().decode(shown, final=len(shown) == len(value))}
     except UnicodeDecodeError:
-        return value_members(shown)
+        return value_fields(shown)

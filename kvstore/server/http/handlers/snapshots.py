@@ -10,7 +10,7 @@ from msgspec import Meta, MsgspecError, Struct
 
 from kvstore.api import validation
 from kvstore.api.limits import BATCH_BYTES_MAX
-from kvstore.api.snapshot_pages import Page
+from kvstore.api.snapshot_pages import SnapshotPage
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, txn_record_of
 from kvstore.cluster.model.keys import KEY_BYTES_MAX, REGISTER_PREFIX, TOKENS_KEY
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
@@ -68,7 +68,7 @@ async def read(context: RequestContext) -> Response:
         if _is_included(key, record, permitted)
     ]
     return json_response(
-        Page(entries, page.last, sum(item.value is not None for item in page.records.values()), omitted)
+        SnapshotPage(entries, page.last, sum(item.value is not None for item in page.records.values()), omitted)
     )
 
 
@@ -155,7 +155,9 @@ def _validate_part(part: Part, value_bytes_max: int) -> list[tokens.Token]:
     Raises KvstoreError if the part contains anything that an application could not have written to this cluster.
     """
     if part.is_last and part.entries:  # the last part can be rejected late, and then must have written nothing
-        raise validation.bad("entries", "the last part of a restore must have no entries; send them in an earlier part")
+        raise validation.invalid_parameter(
+            "entries", "the last part of a restore must have no entries; send them in an earlier part"
+        )
     largest = max([part.value_bytes, *(len(item.value or b"") for item in part.entries if item.is_user_value)])
     if largest > value_bytes_max:
         detail = (
@@ -172,4 +174,4 @@ def _validate_part(part: Part, value_bytes_max: int) -> list[tokens.Token]:
     try:
         return tokens.decode(next((item.value for item in part.entries if item.key == TOKENS_KEY), None))
     except MsgspecError as error:
-        raise validation.bad("entries", f"the token table in the backup is corrupt: {error}") from None
+        raise validation.invalid_parameter("entries", f"the token table in the backup is corrupt: {error}") from None

@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 
 from kvstore.api.error_mapping import rfc3339
 from kvstore.api.limits import TTL_S_MAX
-from kvstore.api.validation import bad
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.server.auth import tokens
@@ -51,7 +51,7 @@ async def create(context: RequestContext) -> Response:
     try:
         grants = tuple(dict.fromkeys(map(Grant.parse, new.allow)))
     except ValueError as error:
-        raise bad("allow", str(error)) from None
+        raise invalid_parameter("allow", str(error)) from None
     context.audit_entries = [{"name": name, "allow": list(map(str, grants))}]
     if access is not None and (unmanaged := _first_unmanaged_grant(caller, grants)) is not None:
         raise access.permission_denied(caller, Grant(Right.ADMIN, unmanaged.prefix))
@@ -117,18 +117,20 @@ def _first_unmanaged_grant(caller: Caller, grants: tuple[Grant, ...]) -> Grant |
 def _validate_name(name: str) -> str:
     """Return the name of a token if it is valid. The error omits the name, which could be a secret sent by mistake."""
     if name == tokens.ROOT:
-        raise bad(
+        raise invalid_parameter(
             "name", "root is reserved for the token in --root-token-file; to change it, replace that file on every node"
         )
     if not _NAME.fullmatch(name):
-        raise bad("name", "a token name has 1 to 63 letters, digits or . _ @ -, and starts with a letter or digit")
+        raise invalid_parameter(
+            "name", "a token name has 1 to 63 letters, digits or . _ @ -, and starts with a letter or digit"
+        )
     return name
 
 
 def _lifetime_ms(text: str) -> int:
     lifetime_ms = duration_ms("expires", text)
     if not 0 < lifetime_ms <= TTL_S_MAX * 1000:
-        raise bad(
+        raise invalid_parameter(
             "expires", "the lifetime must be above 0 and at most ten years; omit it for a token that never expires"
         )
     return lifetime_ms

@@ -11,7 +11,7 @@ from kvstore.api import validation
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX, DEFAULT_CONTENT_TYPE
 from kvstore.api.operation_json import TxnBody, TxnComparison, TxnOperation
 from kvstore.api.size_limits import bytes_sent, check_sent
-from kvstore.api.validation import bad
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, SetAction, TouchAction
 from kvstore.cluster.model.requests import ALWAYS
@@ -44,7 +44,9 @@ _FORBIDDEN_FIELDS = {
 
 def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> AtomicOperation:
     if [comparison.version, comparison.exists, comparison.value, comparison.value_base64].count(UNSET) != 3:
-        raise bad("compare", "a comparison must have exactly one of version, exists, value and value_base64")
+        raise invalid_parameter(
+            "compare", "a comparison must have exactly one of version, exists, value and value_base64"
+        )
     if comparison.exists is not UNSET or comparison.version is None:
         return AtomicOperation(None, IF_EXISTS if comparison.exists is True else IF_ABSENT)
     if comparison.version is UNSET:
@@ -52,7 +54,7 @@ def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> Atomic
     try:
         return AtomicOperation(None, parse_if_match(comparison.version))
     except ValueError as error:
-        raise bad("version", f"{error}; send the version that a read returned") from None
+        raise invalid_parameter("version", f"{error}; send the version that a read returned") from None
 
 
 def _parse_operation(operation: TxnOperation, value_bytes_max: int) -> AtomicOperation:
@@ -71,7 +73,9 @@ def _parse_action(
         case "delete":
             return SetAction(None)
         case "touch" if operation.ttl is UNSET:
-            raise bad("ttl", "a touch operation requires a ttl, either a duration such as 30s or the word never")
+            raise invalid_parameter(
+                "ttl", "a touch operation requires a ttl, either a duration such as 30s or the word never"
+            )
         case "touch":
             return TouchAction()
         case "incr":

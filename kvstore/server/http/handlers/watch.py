@@ -14,7 +14,7 @@ from typing import cast
 import msgspec
 from aiohttp import HttpVersion11
 
-from kvstore.api.paths import value_members
+from kvstore.api.paths import value_fields
 from kvstore.cluster.watching.events import Blind, Event
 from kvstore.cluster.watching.service import Watch
 from kvstore.server.auth.rights import Right
@@ -101,7 +101,7 @@ class WatchStreams:
             record = event.record
             data = {"key": event.key.decode(), "kind": event.kind, "version": version_text(record.version)}
             if values and record.value is not None:
-                data |= {"content_type": record.content_type, **value_members(record.value)}
+                data |= {"content_type": record.content_type, **value_fields(record.value)}
             self._encoded[values] = b"id: %b\ndata: %b\n\n" % (event.id.encode(), msgspec.json.encode(data))
         return self._encoded[values]
 

@@ -9,8 +9,8 @@ from msgspec import msgpack
 
 from kvstore.api import request_ids
 from kvstore.api.idempotency.fingerprints import Fingerprints
-from kvstore.api.paths import GETSET, RANDOM_KEY
-from kvstore.api.validation import bad
+from kvstore.api.paths import GENERATED_KEY_PREFIX, GETSET
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.transactions.outcomes import Once
 from kvstore.server.http.access.authorization import secret_from_authorization
@@ -35,8 +35,10 @@ def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO
     """Return the idempotency key of a request, scoped to the caller's access token. Raises BadRequest."""
     keys = context.request.headers.getall(IDEMPOTENCY_KEY, ())
     if len(keys) != 1 or not _KEY.fullmatch(key := keys[0].strip('"')):
-        raise bad(IDEMPOTENCY_KEY, "send this header once, with 1 to 255 ASCII characters, such as a UUID")
-    is_unique = context.params.idempotency == "auto" or key.startswith(RANDOM_KEY)
+        raise invalid_parameter(
+            IDEMPOTENCY_KEY, "send this header once, with 1 to 255 ASCII characters, such as a UUID"
+        )
+    is_unique = context.params.idempotency == "auto" or key.startswith(GENERATED_KEY_PREFIX)
     # Use the token's secret, not its name, so that a node with authentication still off computes the same key.
     secret = secret_from_authorization(context.request.headers.get("Authorization", ""))
     if context.request.raw_path.startswith(GETSET) and request_ids.parse(key, 0) is not None:
@@ -59,7 +61,7 @@ def request_id_of(context: RequestContext, operation: bytes, value: bytes | None
         reject_weak_automatic_key(context)
         context.params = context.params.at_strong_level(view.topology.majority)
     if not view.supports_request_ids():
-        raise bad(
+        raise invalid_parameter(
             "idempotency",
             "a member runs an older release that does not support request ids; use another Idempotency-Key",
         )
@@ -72,4 +74,6 @@ def reject_weak_automatic_key(context: RequestContext) -> None:
     Storing an idempotency record takes a majority, which the application did not ask for.
     """
     if context.params.idempotency in ("auto", request_ids.LOGGED) and context.params.level is not Level.STRONG:
-        raise bad("idempotency", "automatic idempotency keys require a strong write; retry without an Idempotency-Key")
+        raise invalid_parameter(
+            "idempotency", "automatic idempotency keys require a strong write; retry without an Idempotency-Key"
+        )

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from kvstore.api.idempotency import legacy
 from kvstore.api.idempotency.fingerprints import FingerprintMatch, Fingerprints, http_request_fingerprint
 from kvstore.api.paths import BATCH, LISTING
-from kvstore.api.validation import bad
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model import requests
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS, TXN_RECORD_TYPE
@@ -162,7 +162,9 @@ class _IdempotentRun:
             claimed = requests.ReplicasUnavailable(claimed.needed, claimed.got, claimed.replicas)
         if not isinstance(claimed, requests.WriteOk):
             if context.params.idempotency == "auto" and not isinstance(claimed, requests.NodeOverloaded):
-                raise bad("idempotency", "the idempotency record could not be stored; retry without an Idempotency-Key")
+                raise invalid_parameter(
+                    "idempotency", "the idempotency record could not be stored; retry without an Idempotency-Key"
+                )
             raise failure_problem(claimed, "changed")
         self._claimed = requests.Condition(requests.ConditionKind.IF_VERSION, claimed.version)
         return None

@@ -352,7 +352,7 @@ def token_from_header(headers: Headers) -> str:
     tokens = headers.getall(KV_LOCK_TOKEN, [])
     if len(tokens) != 1:
         why = "it stands there more than once" if tokens else "it is missing; it proves the holder"
-        raise validation.bad(KV_LOCK_TOKEN, why)
+        raise validation.invalid_parameter(KV_LOCK_TOKEN, why)
     return validation.token(tokens[0], KV_LOCK_TOKEN)
 
 
@@ -360,7 +360,9 @@ def new_token(headers: Headers) -> str:
     """That of a grant which is asked for: the client's own, or one by chance. Raises BadRequest."""
     tokens = headers.getall(KV_NEW_TOKEN, None) or [secrets.token_hex(TOKEN_BYTES)]
     if len(tokens) != 1 or not _NEW_TOKEN.fullmatch(tokens[0]):
-        raise validation.bad(KV_NEW_TOKEN, "give one, of 32 to 256 hexadecimal digits in lower case, drawn by chance")
+        raise validation.invalid_parameter(
+            KV_NEW_TOKEN, "give one, of 32 to 256 hexadecimal digits in lower case, drawn by chance"
+        )
     return tokens[0]
 
 
@@ -368,7 +370,7 @@ def waited_s(headers: Headers) -> float:
     """Return how long the client has waited for the lock in earlier requests. Raises BadRequest."""
     given = headers.getall(KV_WAITED, ["0s"])
     if len(given) != 1:
-        raise validation.bad(KV_WAITED, "send this header only once")
+        raise validation.invalid_parameter(KV_WAITED, "send this header only once")
     return duration_ms(KV_WAITED, given[0]) / 1000
 
 

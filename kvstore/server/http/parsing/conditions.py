@@ -18,7 +18,7 @@ from aiohttp import hdrs
 from multidict import CIMultiDictProxy, istr
 
 from kvstore.api import validation
-from kvstore.api.validation import bad
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, FencingToken, WriteOutcome
 from kvstore.errors import BadFence
@@ -100,7 +100,7 @@ def parse_preconditions(headers: Headers, *, is_read: bool) -> Preconditions | N
 def write_condition(headers: Headers, level: Level) -> tuple[Condition, Preconditions | None]:
     """The condition of a PUT or DELETE, and what narrowed() needs where the store can't check it. Raises BadRequest."""
     if hdrs.CONTENT_RANGE in headers:
-        raise bad(hdrs.CONTENT_RANGE, "a value is written whole; nothing was written")
+        raise invalid_parameter(hdrs.CONTENT_RANGE, "a value is written whole; nothing was written")
     asked = parse_preconditions(headers, is_read=False)
     if asked is None:
         return ALWAYS, None
@@ -163,7 +163,7 @@ def queue_ticket_from_headers(headers: Headers) -> int | None:
     if text is None:
         return None
     if not _TURN.fullmatch(text):
-        raise bad(KV_TURN, f"{text!a:.40} is not what an answer gave")
+        raise invalid_parameter(KV_TURN, f"{text!a:.40} is not what an answer gave")
     return int(text)
 
 
@@ -180,7 +180,7 @@ def reject_conditions(headers: Headers) -> None:
     """For a write of several keys, which would go through whatever they say. Raises BadRequest."""
     for name in (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH, hdrs.IF_UNMODIFIED_SINCE):
         if name in headers:
-            raise bad(name, "it is for one key, and nothing was written; a transaction has `compare`")
+            raise invalid_parameter(name, "it is for one key, and nothing was written; a transaction has `compare`")
 
 
 def _versions(headers: Headers, name: str) -> ETags | None:
@@ -198,7 +198,7 @@ def _listed(name: str, text: str) -> Iterator[int]:
         tag = _TAG.match(text, place)
         if tag is None:
             shown = text[place:].strip()
-            raise bad(name, f"{shown!a:.40} is no ETag; ETags stand in double quotes, joined by commas")
+            raise invalid_parameter(name, f"{shown!a:.40} is no ETag; ETags stand in double quotes, joined by commas")
         place = tag.end()
         if tag[2] and not (tag[1] and name == hdrs.IF_MATCH):
             with suppress(ValueError):

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from kvstore.api import validation
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.validation import bad
+from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
@@ -43,9 +43,9 @@ def decode_name(raw: str) -> str:
 def percent_decode(raw: str, name: str, code: str = "bad-parameter") -> bytes:
     """The bytes that the text stands for; a plus is a plus. Raises BadRequest for an escape that is none."""
     if "#" in raw:
-        raise bad(name, "'#' must be written as %23", code)
+        raise invalid_parameter(name, "'#' must be written as %23", code)
     if (wrong := _NO_ESCAPE.search(raw)) is not None:
-        raise bad(name, f"{wrong[0]!a} is no escape; write '%' as %25", code)
+        raise invalid_parameter(name, f"{wrong[0]!a} is no escape; write '%' as %25", code)
     return unquote_to_bytes(raw.encode("utf-8", "surrogateescape"))
 
 
@@ -67,7 +67,9 @@ def duration_ms(name: str, text: object, units_ms: Mapping[str, int] = LONG_UNIT
     parts = _DURATION.fullmatch(text) if isinstance(text, str) else None
     if parts is None or parts[2] not in units_ms:
         units = ", ".join(units_ms)
-        raise bad(name, f"{text!a:.40} is no duration; write a whole number and one of {units}, such as 250ms or 2s")
+        raise invalid_parameter(
+            name, f"{text!a:.40} is no duration; write a whole number and one of {units}, such as 250ms or 2s"
+        )
     return int(parts[1]) * units_ms[parts[2]]
 
 
@@ -171,9 +173,9 @@ class QueryParser:
         for name in fields:
             if name not in self._names:
                 known = ", ".join(self._names) if self._names else "none at all"
-                raise bad(_shown(name), f"{self._what} does not take it; known are: {known}")
+                raise invalid_parameter(_shown(name), f"{self._what} does not take it; known are: {known}")
         if self._needed and self._needed not in fields:
-            raise bad(self._needed, f"{self._what} needs it")
+            raise invalid_parameter(self._needed, f"{self._what} needs it")
         if self._needed == "ttl" and fields["ttl"] == NEVER:
             del fields["ttl"]
         values = {name: _PARSERS[name](text) for name, text in fields.items()}
@@ -224,9 +226,9 @@ def _split(query: str) -> dict[str, str]:
     for part in query.split("&") if query else ():
         name, equals, text = part.partition("=")
         if not equals:
-            raise bad(_shown(name), "it has no value; write name=value")
+            raise invalid_parameter(_shown(name), "it has no value; write name=value")
         if name in fields:
-            raise bad(_shown(name), "it stands there more than once")
+            raise invalid_parameter(_shown(name), "it stands there more than once")
         code = "bad-key" if name == "key" else "bad-parameter"
         coded = percent_decode(text.replace("+", " "), _shown(name), code)
         fields[name] = validation.text(_shown(name), coded, KEY_BYTES_MAX, bytes_min=0, code=code).decode()
@@ -259,26 +261,26 @@ def parse_ttl(text: str, *, may_be_never: bool = False) -> int:
 def _whole(name: str, text: str) -> int:
     if _WHOLE.fullmatch(text):
         return int(text)
-    raise bad(name, f"{text!a:.40} is no whole number, from 0 on")
+    raise invalid_parameter(name, f"{text!a:.40} is no whole number, from 0 on")
 
 
 def _number(name: str, text: str) -> int:
     if re.fullmatch("[-+ ]?(0|[1-9][0-9]*)", text):  # a plus that was not escaped has become a space
         return int(text)
-    raise bad(name, f"{text!a:.40} is no whole number")
+    raise invalid_parameter(name, f"{text!a:.40} is no whole number")
 
 
 def _version(name: str, text: str) -> int:
     try:
         return parse_version(text.strip('"'))
     except ValueError as wrong:
-        raise bad(name, str(wrong)) from None
+        raise invalid_parameter(name, str(wrong)) from None
 
 
 def _idempotency(text: str) -> str:
     if text in ("required", "auto", "logged"):
         return text
-    raise bad("idempotency", f"{text!a:.40} is neither required nor auto nor logged")
+    raise invalid_parameter("idempotency", f"{text!a:.40} is neither required nor auto nor logged")
 
 
 def _count(text: str) -> int | str:
@@ -288,7 +290,7 @@ def _count(text: str) -> int | str:
 def _switch(name: str, text: str) -> bool:
     if text in ("true", "false"):
         return text == "true"
-    raise bad(name, f"{text!a:.40} is neither true nor false")
+    raise invalid_parameter(name, f"{text!a:.40} is neither true nor false")
 
 
 _PARSERS: dict[str, Callable[[str], Any]] = {

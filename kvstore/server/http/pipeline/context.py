@@ -22,7 +22,7 @@ from aiohttp import web
 from multidict import CIMultiDictProxy, istr
 
 from kvstore.api import request_ids, sessions
-from kvstore.api.limits import VALUE_BYTES_MAX_MAX
+from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.api.paths import BATCH, KEYS, LISTING, TOKENS, UNKNOWN_PATH_DETAIL
 from kvstore.cluster.admission.controller import SHORT_QUEUE, AdmissionController
 from kvstore.cluster.locks.service import ClusterLocks
@@ -557,7 +557,7 @@ class RequestContext:
         """Whether it may only be replayed; whether it has an idempotency record; whether that was compared."""
         self.is_call = False
         """True for a call of a shared request, which has no connection of its own."""
-        self.session: sessions.Versions | None = None
+        self.session: sessions.SessionVersions | None = None
         given = head.headers.get(REQUEST_ID)
         self.request_id = given if given is not None and _SANE_ID.fullmatch(given) else dispatcher.next_request_id()
         dispatcher.in_flight += 1
@@ -570,7 +570,7 @@ class RequestContext:
     @property
     def value_bytes_max(self) -> int:
         """The size limit of a value in the request. A replay accepts what any node could have accepted."""
-        return VALUE_BYTES_MAX_MAX if self.is_replay_only else self.service.value_bytes_max
+        return VALUE_BYTES_CEILING if self.is_replay_only else self.service.value_bytes_max
 
     @property
     def aiohttp_request(self) -> web.BaseRequest:

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from kvstore.api.sessions import HEADER, Versions
-from kvstore.api.validation import bad
+from kvstore.api.sessions import HEADER, SessionVersions
+from kvstore.api.validation import invalid_parameter
 from kvstore.server.http.pipeline.context import RequestContext
 
 
@@ -17,9 +17,9 @@ def attach(visit: RequestContext, key: bytes | None = None) -> None:
     if text is None:
         return
     try:
-        session = visit.session = Versions(text)
+        session = visit.session = SessionVersions(text)
     except ValueError as wrong:
-        raise bad(HEADER, str(wrong)) from None
+        raise invalid_parameter(HEADER, str(wrong)) from None
     if key is not None:
         version = session.reserve(key)
         if version is None:
@@ -30,6 +30,6 @@ def attach(visit: RequestContext, key: bytes | None = None) -> None:
 def reject(visit: RequestContext) -> None:
     """For many keys at once, where to ignore it would break its promise. Raises BadRequest."""
     if HEADER in visit.request.headers:
-        raise bad(
+        raise invalid_parameter(
             HEADER, "a session is for single keys and transactions; leave it out here, and ask at the strong level"
         )

@@ -21,9 +21,9 @@ from aiohttp import ClientConnectionResetError, HttpVersion11
 from aiohttp.web import BaseRequest
 from multidict import CIMultiDictProxy
 
-from kvstore.api.error_mapping import refusal_of
+from kvstore.api.error_mapping import conflict_error
 from kvstore.api.idempotency.fingerprints import VERSION
-from kvstore.api.sessions import version_lost
+from kvstore.api.sessions import version_lost_error
 from kvstore.cluster.model import requests
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.http.backend import ClusterView
@@ -341,7 +341,7 @@ def failure_problem(
         case Exception():
             raise outcome
         case requests.Conflict() | requests.InvalidFence():
-            return Problem.from_error(refusal_of(outcome, verb, condition))
+            return Problem.from_error(conflict_error(outcome, verb, condition))
         case requests.NodeOverloaded(retry_after_s=wait_s):
             detail = f"Too much waits already for this to be done in time; nothing was {verb}. Try again later."
             problem = overloaded(detail, wait_s)
@@ -388,7 +388,7 @@ def version_lost_problem(
     A read with `at-least` is documented to get 503 if no replica has the version. It keeps that status unless a restore
     explains the loss, and `lost_version` tells newer clients not to retry.
     """
-    error = version_lost(asked.at_least)
+    error = version_lost_error(asked.at_least)
     code = error.code if has_session or outcome.is_before_restore else "quorum-unavailable"
     problem = Problem(code, error.detail, outcome="none", needed=outcome.needed, got=outcome.got, **error.fields)
     problem.receipt = format_receipt(view, asked.level, asked.needed, outcome.got, outcome.replicas)

@@ -18,7 +18,7 @@ from typing import Any
 
 import orjson
 
-from kvstore.api.addresses import Address
+from kvstore.api.addresses import HostPort
 from kvstore.api.paths import CLUSTER
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.errors import KvstoreError
@@ -140,7 +140,7 @@ class FaultyCluster(LocalCluster):
         self.small_disk = small_disk
         posts = {
             name: Post(
-                Address(HOST, layout.peer_port(index)), Address(HOST, layout.base_port + PROXIED_PORT_OFFSET + index)
+                HostPort(HOST, layout.peer_port(index)), HostPort(HOST, layout.base_port + PROXIED_PORT_OFFSET + index)
             )
             for index, name in enumerate(layout.names())
         }

@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
-from kvstore.api.addresses import Address
+from kvstore.api.addresses import HostPort
 from kvstore.cluster.link.frames import FRAME_BYTES_MAX, LENGTH_BYTES, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, decode_handshake
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
@@ -74,8 +74,8 @@ CALM = Weather()
 class Post:
     """Where a node is dialled by the others, and where it listens itself."""
 
-    peer: Address
-    behind: Address
+    peer: HostPort
+    behind: HostPort
 
 
 def between(ones: Sequence[str], others: Sequence[str]) -> list[Pair]:

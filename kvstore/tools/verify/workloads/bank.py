@@ -9,7 +9,7 @@ from typing import Any
 from kvstore.errors import KvstoreError
 from kvstore.tools.verify.history import Kind
 from kvstore.tools.verify.workloads.worker import Rotating, Told, Worker
-from kvstore.values import Append, Compare, Get, Incr, Put, Step
+from kvstore.values import Append, Compare, Get, Incr, Put, TxnStep
 
 ACCOUNTS = "abcde"
 AMOUNT_MAX = 60
@@ -56,7 +56,7 @@ async def _transfer(worker: Worker, name: str, source: str, target: str, amount:
     await worker.client.txn([*steps, Append(f"{source}/book", f"{name} ")], compare, idempotency_key=once)
 
 
-async def _by_compare(worker: Worker, changes: Mapping[str, int]) -> tuple[Sequence[Step], Sequence[Compare]] | None:
+async def _by_compare(worker: Worker, changes: Mapping[str, int]) -> tuple[Sequence[TxnStep], Sequence[Compare]] | None:
     """Puts over what is read now; None where that can't be read, or does not cover it."""
     puts = []
     compare = []

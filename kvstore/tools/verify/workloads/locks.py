@@ -12,7 +12,7 @@ from functools import partial
 from kvstore.tools.verify.history import Kind
 from kvstore.tools.verify.workloads.keys import version_of
 from kvstore.tools.verify.workloads.worker import Looks, Told, Worker, Workload
-from kvstore.values import Decision, Fence, Lease
+from kvstore.values import Decision, Fence, LockLease
 
 LOCKS = 2
 LEASE_S = 2.0
@@ -43,7 +43,7 @@ class Locks(Workload):
         if taken.result is not None:
             await self._hold(worker, lock, f"{self._prefix}guarded-{number}", taken.result)
 
-    async def _hold(self, worker: Worker, lock: str, guarded: str, lease: Lease) -> None:
+    async def _hold(self, worker: Worker, lock: str, guarded: str, lease: LockLease) -> None:
         await self._write(worker, lock, guarded, lease)
         if worker.dice.random() < SLEEPS:
             await asyncio.sleep(SLEEP_S)
@@ -55,7 +55,7 @@ class Locks(Workload):
         request = partial(worker.store.release, lock, lease.token, timeout_s=None)
         await worker.call(Kind.RELEASE, lock, request, fence=lease.fence)
 
-    async def _write(self, worker: Worker, lock: str, guarded: str, lease: Lease) -> None:
+    async def _write(self, worker: Worker, lock: str, guarded: str, lease: LockLease) -> None:
         value = worker.new_value()
         fence = Fence(lock, lease.fence)
         request = partial(worker.client.put, guarded, value, fence=fence, consistency="strong")

@@ -26,7 +26,7 @@ from typing import Any, Generic, TypeVar
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.credentials import NOBODY, Credentials
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.stores import store_at
+from kvstore.client.stores import store_for_address
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost, NotApplied, OutcomeUnknown
 from kvstore.tools.verify.history import Kind, Outcome, Recorder
 from kvstore.values import Consistency
@@ -103,7 +103,7 @@ class Worker:
         self.dice = dice
         self._weak_copies = weak_copies
         self.process = next(journal.numbers)
-        self.store = store_at(endpoints, credentials, timeout_s=timeout_s, idempotent=idempotent)
+        self.store = store_for_address(endpoints, credentials, timeout_s=timeout_s, idempotent=idempotent)
         self.client = AsyncClient(self.store)
         self.endpoints = endpoints
         self.was_in_vain = False

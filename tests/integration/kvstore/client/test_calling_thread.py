@@ -50,7 +50,7 @@ def test_a_lone_call_does_not_need_the_event_loop(serve, patient):
         client.get("k")
         may_go_on = threading.Event()
         gave_up = []
-        background_loop._serving.loop.call_soon_threadsafe(lambda: gave_up.append(not may_go_on.wait(20)))
+        background_loop._loop_thread.loop.call_soon_threadsafe(lambda: gave_up.append(not may_go_on.wait(20)))
         try:
             assert client.get("k").text == "v"
             assert client.get("missing") is None

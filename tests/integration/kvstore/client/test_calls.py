@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore.api.durations import seconds_of
+from kvstore.api.durations import parse_duration
 from kvstore.backends.cluster import attempts, retry_policy
 from kvstore.backends.cluster import nodes as asking
 from kvstore.client.async_client import AsyncClient
@@ -103,7 +103,7 @@ async def test_a_read_that_was_answered_by_no_node_failed(asked: str, number: in
 async def test_a_lease_is_not_renewed_by_what_is_no_node() -> None:
     node = Node(GRANTED, NOT_THE_API[0])
     async with nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
-        store = await client._opened()
+        store = await client._open_store()
         lease = await store.acquire("l", owner="me", ttl_s=10, wait_s=0, permits=1, timeout_s=None)
         with pytest.raises(kvstore.OutcomeUnknown):
             await store.renew("l", lease.token, timeout_s=None)
@@ -208,7 +208,7 @@ async def test_a_read_does_not_wait_for_who_is_silent(monkeypatch: pytest.Monkey
     other = Node(VALUE)
     async with nodes(silent, other) as urls, kvstore.connect(urls) as client:
         assert await client.get("k") is not None
-        told = [seconds_of(node.heard[0].query["timeout"]) for node in (silent, other)]
+        told = [parse_duration(node.heard[0].query["timeout"]) for node in (silent, other)]
         assert (told[0], told[1] < told[0]) == (4.4, True), "who is asked later has less time"
 
 
@@ -269,7 +269,7 @@ async def test_one_deadline_holds_for_all_tries_and_the_nodes_are_told_of_it() -
     async with nodes(node) as urls, kvstore.connect(urls) as client:
         await client.put("k", "v", timeout=2)
         await client.put("k", "v", timeout=300)
-        told = [seconds_of(heard.query["timeout"]) for heard in node.heard[:4]]
+        told = [parse_duration(heard.query["timeout"]) for heard in node.heard[:4]]
         assert told[0] == 1.7
         assert told == sorted(told, reverse=True)
         assert told[-1] < told[0]
@@ -417,7 +417,7 @@ async def test_a_lock_travels_as_the_api_has_it() -> None:
         await lock.release()
     acquire, renew, put, release = node.heard
     assert acquire.json() | {"wait": ""} == {"owner": "me", "ttl": "10s", "wait": "", "permits": 2}
-    assert 29 < seconds_of(acquire.json()["wait"]) <= 30
+    assert 29 < parse_duration(acquire.json()["wait"]) <= 30
     assert (acquire.path, acquire.query["timeout"]) == ("/v1/locks/a/l", "4500ms")
     assert (renew.method, renew.json()) == ("PUT", {"token": "secret"})
     assert put.headers["KV-Fence"] == "a%2Fl=7"
@@ -437,7 +437,7 @@ async def test_a_wait_goes_on_elsewhere_with_what_is_left_of_it_when_a_node_drai
     other = Node(GRANTED, Says(200, {"name": "l", "fence": 7}))
     async with nodes(draining, other) as urls, kvstore.connect(urls, timeout=0.5) as client:
         await client.lock("l", wait=30).acquire()
-    assert seconds_of(other.heard[0].json()["wait"]) > 29
+    assert parse_duration(other.heard[0].json()["wait"]) > 29
 
 
 async def test_a_wait_that_breaks_off_is_begun_again() -> None:
@@ -445,7 +445,7 @@ async def test_a_wait_that_breaks_off_is_begun_again() -> None:
     node = Node(HangsUp(), UNKNOWN, HangsUp(), GRANTED, Says(200, {"name": "l", "fence": 7}))
     async with nodes(node) as urls, kvstore.connect(urls, timeout=0.1, idempotent=False) as client:
         await client.lock("l", wait=30).acquire()
-    waits = [seconds_of(heard.json()["wait"]) for heard in node.heard[:4]]
+    waits = [parse_duration(heard.json()["wait"]) for heard in node.heard[:4]]
     assert waits == sorted(waits, reverse=True)
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.api.durations import seconds_of
+from kvstore.api.durations import parse_duration
 from kvstore.backends.cluster import attempts
 from tests.support.scripted_node import (
     UNAVAILABLE,
@@ -133,7 +133,7 @@ async def test_a_batch_runs_once_and_so_has_all_of_its_time() -> None:
     node = Node(Says(200, {"results": [UNAVAILABLE.body]}, {"KV-Receipt": "n=3"}))
     async with nodes(node) as urls, kvstore.connect(urls, timeout=60) as client:
         await client.batch([kvstore.Delete("k")])
-    assert seconds_of(node.heard[0].query["timeout"]) > 45
+    assert parse_duration(node.heard[0].query["timeout"]) > 45
 
 
 async def test_a_weak_write_bears_none() -> None:

@@ -11,7 +11,7 @@ import sys
 import pytest
 
 import kvstore
-from kvstore.api.durations import seconds_of
+from kvstore.api.durations import parse_duration
 from kvstore.backends.cluster import retry_policy
 from tests.support.lock_waiters import until
 from tests.support.scripted_node import KeepsSilent, Node, Says, nodes, problem
@@ -33,7 +33,7 @@ async def test_an_election_never_asks_a_node_for_more_than_ten_minutes_and_asks_
     node = Node(held, held, GRANTED)
     async with nodes(node) as urls, kvstore.connect(urls) as client:
         await client.election("l", ttl=600).campaign()
-    assert [500 < seconds_of(heard.json()["wait"]) <= 600 for heard in node.heard] == [True] * 3
+    assert [500 < parse_duration(heard.json()["wait"]) <= 600 for heard in node.heard] == [True] * 3
 
 
 async def test_the_retry_pause_does_not_overflow_after_more_than_a_thousand_failures(monkeypatch):

@@ -12,7 +12,7 @@ import pytest
 import kvstore
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError, LockLost, OutcomeUnknown, Unavailable
-from kvstore.values import Lease, LockInfo, Put
+from kvstore.values import LockInfo, LockLease, Put
 
 TTL_S = 9.0
 
@@ -40,10 +40,10 @@ class LockStore:
     async def close(self) -> None:
         self._note("close")
 
-    async def acquire(self, name: str, *, owner: str, ttl_s: float, **_: Any) -> Lease:
+    async def acquire(self, name: str, *, owner: str, ttl_s: float, **_: Any) -> LockLease:
         self._note("acquire")
         await asyncio.sleep(self.waits_s)
-        return Lease(name, owner, "secret", 7, ttl_s)
+        return LockLease(name, owner, "secret", 7, ttl_s)
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
         self._note("renew")

@@ -110,7 +110,7 @@ class Cluster:
 
 async def has_learnt(client: AsyncClient) -> None:
     """Waits until it knows who is who."""
-    await _until_known((await client._opened())._nodes)  # type: ignore[attr-defined]
+    await _until_known((await client._open_store())._nodes)  # type: ignore[attr-defined]
 
 
 async def _until_known(asked: Nodes) -> None:
@@ -173,7 +173,7 @@ async def test_a_lock_is_taken_at_its_primary_and_waited_for_elsewhere() -> None
         for member in cluster.members.values():
             member.deed = GRANTED
         name = next(name for name in map(str, range(99)) if cluster.holders(lock_key(name))[0] == "n3")
-        store = await cluster.client._opened()
+        store = await cluster.client._open_store()
         lease = await store.acquire(name, owner="me", ttl_s=9, wait_s=0, permits=1, timeout_s=None)
         await store.renew(name, lease.token, timeout_s=None)
         assert cluster.asked() == {"n3": [f"/v1/locks/{name}"] * 2}

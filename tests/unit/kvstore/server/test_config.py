@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from kvstore.api.addresses import parse_address, parse_members, parse_name
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.config.node_config import (
-    Address,
     ConfigError,
+    HostPort,
     MemberAddress,
     describe_unknown_variables,
     load_config,
@@ -62,7 +62,7 @@ def test_the_file_alone_will_do(tmp_path: Path) -> None:
         "allow_insecure = true\nclock_offset_max_s = 0.5\nconsistency = 'weak'\n"
     )
     config = load_config({}, {}, toml)
-    assert (config.http, config.zone) == (Address("::1", 0), "a")
+    assert (config.http, config.zone) == (HostPort("::1", 0), "a")
     assert (config.allow_insecure, config.clock_offset_max_s, config.consistency) == (True, 0.5, Level.WEAK)
 
 
@@ -335,7 +335,7 @@ def test_a_node_that_joins_needs_no_members_and_passes_over_those_that_all_nodes
     late = GOOD | {"name": "n4", "peer": "127.0.0.1:7104"}
     for flags in (late, late | {"members": None}):
         config = load_config(flags, {"KVSTORE_JOIN": "127.0.0.1:7101, http://127.0.0.1:7002/"})
-        assert config.join == (Address("127.0.0.1", 7101), Address("127.0.0.1", 7002))
+        assert config.join == (HostPort("127.0.0.1", 7101), HostPort("127.0.0.1", 7002))
         assert config.members == (MemberAddress("n4", "127.0.0.1", 7104),)
     assert "--peer-listen" in faults(name="n4", peer="0.0.0.0:7104", join="127.0.0.1:7101")[0]
     assert "leave one of them out" in faults(join="127.0.0.1:7102", new_cluster="true")[0]

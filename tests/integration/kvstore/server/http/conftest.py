@@ -14,7 +14,7 @@ import pytest
 import uvloop
 from yarl import URL
 
-from kvstore.server.config.node_config import Address, MemberAddress, NodeConfig
+from kvstore.server.config.node_config import HostPort, MemberAddress, NodeConfig
 from kvstore.server.http.server import HttpServer
 from kvstore.server.metrics import Metrics
 from tests.integration.kvstore.server.http.honest_backend import NOW_MS, HonestBackend, ThreeNodes
@@ -23,8 +23,8 @@ from tests.integration.kvstore.server.http.honest_locks import HonestLocks
 CONFIG: dict[str, Any] = {
     "name": "n1",
     "data": Path("unused"),
-    "http": Address("127.0.0.1", 0),
-    "peer": Address("127.0.0.1", 7101),
+    "http": HostPort("127.0.0.1", 0),
+    "peer": HostPort("127.0.0.1", 7101),
     "members": (MemberAddress("n1", "127.0.0.1", 7101), MemberAddress("n2", "db2.example", 7102)),
 }
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.api.stats_report import Report
+from kvstore.api.stats_report import StatsReport
 from kvstore.cluster.coordination.reading.replica_inspector import ComparisonPage, KeyComparison
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.model.changes import PutChange, ReadBack
@@ -207,8 +207,8 @@ class HonestBackend:
         record = self.records.get(key)
         return {"n1": record.version if record else None, "n2": None, "n3": "unreachable"}
 
-    async def stats(self) -> Report:
-        return Report("n1", [], [])
+    async def stats(self) -> StatsReport:
+        return StatsReport("n1", [], [])
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         await self._arrive(("repair", partition, timeout_s))

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvstore.api.addresses import Address
+from kvstore.api.addresses import HostPort
 from kvstore.cluster.link.frames import RequestFrame, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, NodeIdentity, encode_handshake
 from kvstore.cluster.model.changes import ReadBack
@@ -44,7 +44,7 @@ class Wire:
         self.ports = PortBlock()
         base = self.ports.base
         self.posts = {
-            name: Post(Address("127.0.0.1", base + place), Address("127.0.0.1", base + 10 + place))
+            name: Post(HostPort("127.0.0.1", base + place), HostPort("127.0.0.1", base + 10 + place))
             for place, name in enumerate(("a", "b"))
         }
         self.links = Links(self.posts, random.Random(3))
