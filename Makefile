@@ -9,8 +9,8 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: run test lint docker-test production-test description bench bench-calls bench-cpu bench-cli bench-embedded \
-  bench-levels bench-cases bench-locks overload loadtest convergence campaign clean
+.PHONY: run test lint docker-test production-test description http-reference bench bench-calls bench-cpu bench-cli \
+  bench-embedded bench-levels bench-cases bench-locks overload loadtest convergence campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -37,6 +37,10 @@ production-test: $(VENV)/.develops
 description: $(VENV)/.develops
 	@$(PIP) install --quiet schemathesis
 	@$(BIN)/python -m pytest -q --timeout=900 tests/e2e/server/openapi_conformance.py
+
+# Regenerates docs/http.md from kvstore/server/http/openapi.json and the request structs. It needs no running node.
+http-reference: $(VENV)/.runs
+	$(BIN)/python -m kvstore.server.http.handlers.reference docs/http.md
 
 # The five benchmarks below, one after the other: about four minutes. Each prints a Markdown table.
 bench: $(VENV)/.develops

@@ -60,14 +60,17 @@ _OTHER_UNFINISHED = (
 class Part(Struct, frozen=True, forbid_unknown_fields=True):
     """Of a restore. The first and the last have no entries."""
 
-    backup: Annotated[str, Meta(min_length=1, max_length=64)]
-    version: Ballot = NONE
-    fence: Annotated[int, Meta(ge=0, le=1 << 62)] = 0
-    value_bytes: NonNegativeInt64 = 0
-    """These three are the highest in the whole backup."""
-    entries: Annotated[tuple[SnapshotEntry, ...], Meta(max_length=ENTRIES_MAX)] = ()
-    is_last: bool = False
-    """All others are acknowledged."""
+    backup: Annotated[str, Meta(min_length=1, max_length=64, description="The name of the backup.")]
+    version: Annotated[Ballot, Meta(description="The highest version in the whole backup.")] = NONE
+    fence: Annotated[int, Meta(ge=0, le=1 << 62, description="The highest fencing token in the whole backup.")] = 0
+    value_bytes: Annotated[NonNegativeInt64, Meta(description="The size of the largest value in the whole backup.")] = 0
+    entries: Annotated[
+        tuple[SnapshotEntry, ...],
+        Meta(max_length=ENTRIES_MAX, description="The entries to write, in the format of a snapshot page."),
+    ] = ()
+    is_last: Annotated[bool, Meta(description="True for the last part, sent after all others were acknowledged.")] = (
+        False
+    )
 
 
 class Restoring:

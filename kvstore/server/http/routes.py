@@ -54,6 +54,7 @@ from kvstore.server.http.handlers.calls import begin_calls, post_calls
 from kvstore.server.http.handlers.kv import KeyHandlers
 from kvstore.server.http.handlers.listing import list_keys
 from kvstore.server.http.handlers.locks import Handler, with_metrics
+from kvstore.server.http.handlers.reference.document import MethodsByPath
 from kvstore.server.http.handlers.reference.handler import ReferenceHandlers
 from kvstore.server.http.handlers.txn import post_txn
 from kvstore.server.http.handlers.watch import WatchStreams
@@ -89,7 +90,7 @@ def routes(service: HttpService, streams: WatchStreams) -> RouteTable:
     known = service.query_parsers
     metrics = service.metrics
     kv = KeyHandlers(service)
-    reference = ReferenceHandlers(service)
+    reference = ReferenceHandlers(service, lambda: _methods_by_path(table))
     nothing = known["none"]
 
     def of_name(
@@ -215,11 +216,15 @@ def routes(service: HttpService, streams: WatchStreams) -> RouteTable:
             "*": {"OPTIONS": Route(_options, TOKEN, NODE, nothing)},
         },
     )
-    reference.served = {
-        f"{prefix}{'{key}' if prefix in OF_KEYS else '{name}'}": one for prefix, one in table.by_prefix.items()
-    }
-    reference.served |= table.by_path
     return table
+
+
+def _methods_by_path(table: RouteTable) -> MethodsByPath:
+    """Return the methods of each route, with its path written as in the OpenAPI document."""
+    variable = {
+        prefix + ("{key}" if prefix in OF_KEYS else "{name}"): methods for prefix, methods in table.by_prefix.items()
+    }
+    return {**variable, **table.by_path}
 
 
 def readable(route: Route) -> dict[str, Route]:

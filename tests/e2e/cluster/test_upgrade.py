@@ -104,7 +104,7 @@ def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: Mi
     older_first = Cli(cluster.endpoints[::-1])
     assert older_first("backup", str(cluster.folder / "backup")).code == older_first("trace", "old/weak").code == 0
     touched = Cli([cluster.url("n3")])("touch", "old/weak", "--ttl", "1h")
-    assert (touched.code, "older release" in touched.err) == (2, True), "3 would say that the key has no value"
+    assert (touched.code, "older version" in touched.err) == (2, True), "3 would say that the key has no value"
     joining = cluster.add("n3")
     wait_until(lambda: "members are fixed" in str(cluster.unready_because(joining)), "the new node to say why it waits")
     cluster.kill(joining)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
-from msgspec import UNSET, Raw, Struct
+from msgspec import UNSET, Meta, Raw, Struct
 
 from kvstore.api import validation
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
@@ -25,12 +25,19 @@ from kvstore.server.http.responses.response import (
 
 FAST_PARSE_BYTES_MAX = 1 << 20
 """The largest body that takes the fast path. That path holds the body in memory three times."""
+_OPERATION_SCHEMA = {
+    "anyOf": [
+        {"$ref": "#/components/schemas/Operation"},
+        {"description": "An invalid operation gets an error as its result, and does not affect the others."},
+    ]
+}
+"""The OpenAPI schema of one element of a batch. Any JSON is allowed, because it does not fail the whole request."""
 
 
 class RawBatchBody(Struct, forbid_unknown_fields=True):
     """A batch whose operations are not parsed yet, so that an invalid operation does not fail the other ones."""
 
-    operations: list[Raw]
+    operations: Annotated[list[Raw], Meta(extra_json_schema={"override": {"items": _OPERATION_SCHEMA}})]
 
 
 ReceivedOperation = BatchOperation | Raw

@@ -7,9 +7,9 @@ docs/change-a-cluster.md.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from kvstore.api.addresses import parse_address, parse_name
 from kvstore.api.validation import invalid_parameter
@@ -33,7 +33,9 @@ class EmptyBody(Struct, forbid_unknown_fields=True):
 class JoinBody(EmptyBody):
     """The body of POST /v1/cluster/join."""
 
-    name: str
+    name: Annotated[
+        str, Meta(description="The name of the node that is waiting to join.", extra_json_schema={"use": "node name"})
+    ]
 
     def step(self) -> steps.MembershipStep:
         """Return the step that adds the node. Raises BadRequest."""
@@ -43,7 +45,7 @@ class JoinBody(EmptyBody):
 class LeaveBody(EmptyBody):
     """The body of POST /v1/cluster/leave."""
 
-    name: str
+    name: Annotated[str, Meta(description="The name of the member to remove.", extra_json_schema={"use": "node name"})]
 
     def step(self) -> steps.MembershipStep:
         """Return the step that removes the member. Raises BadRequest."""
@@ -53,8 +55,16 @@ class LeaveBody(EmptyBody):
 class ReplaceBody(EmptyBody):
     """The body of POST /v1/cluster/replace."""
 
-    old: str
-    new: str
+    old: Annotated[
+        str,
+        Meta(
+            description="The name of the member to replace, whether it is running or not.",
+            extra_json_schema={"use": "node name"},
+        ),
+    ]
+    new: Annotated[
+        str, Meta(description="The name of the node that is waiting to join.", extra_json_schema={"use": "node name"})
+    ]
 
     def step(self) -> steps.MembershipStep:
         """Return the step that replaces the old member with the new node. Raises BadRequest."""
@@ -64,8 +74,14 @@ class ReplaceBody(EmptyBody):
 class AddressBody(EmptyBody):
     """The body of POST /v1/cluster/address."""
 
-    name: str
-    address: str
+    name: Annotated[str, Meta(description="The name of the member.", extra_json_schema={"use": "node name"})]
+    address: Annotated[
+        str,
+        Meta(
+            description="The new peer address as HOST:PORT, with IPv6 in brackets. It must not be 0.0.0.0 or [::].",
+            extra_json_schema={"pattern": r"^([A-Za-z0-9._-]{1,253}|\[.+\]):[0-9]{1,5}$"},
+        ),
+    ]
 
     def step(self) -> steps.MembershipStep:
         """Return the step that changes the member's peer address. Raises BadRequest."""
@@ -81,8 +97,14 @@ class AddressBody(EmptyBody):
 class ZoneBody(EmptyBody):
     """The body of POST /v1/cluster/zone."""
 
-    name: str
-    zone: str
+    name: Annotated[str, Meta(description="The name of the member.", extra_json_schema={"use": "node name"})]
+    zone: Annotated[
+        str,
+        Meta(
+            description="The new zone, in the same format as a node name, or an empty string for no zone.",
+            extra_json_schema={"pattern": "^([a-z0-9][a-z0-9.-]{0,62})?$"},
+        ),
+    ]
 
     def step(self) -> steps.MembershipStep:
         """Return the step that changes the member's zone. Raises BadRequest."""
@@ -94,7 +116,13 @@ class ZoneBody(EmptyBody):
 class ReplicasBody(EmptyBody):
     """The body of POST /v1/cluster/replicas."""
 
-    replicas: int
+    replicas: Annotated[
+        int,
+        Meta(
+            description=f"The number of replicas of each key, from 1 to {REPLICAS_MAX}.",
+            extra_json_schema={"minimum": 1, "maximum": REPLICAS_MAX},
+        ),
+    ]
 
     def step(self) -> steps.MembershipStep:
         """Return the step that changes the number of replicas. Raises BadRequest."""
@@ -114,14 +142,29 @@ class BalanceBody(EmptyBody):
 class CommitBody(EmptyBody):
     """The body of POST /v1/cluster/commit."""
 
-    plan_id: str | UnsetType = UNSET
+    plan_id: Annotated[
+        str | UnsetType,
+        Meta(
+            description="The `id` of the plan that you reviewed. No other plan is committed, so the request is safe to "
+            "retry. Without this field, whatever is staged is committed.",
+            extra_json_schema={"minLength": 1},
+        ),
+    ] = UNSET
 
 
 class RecoverBody(EmptyBody):
     """The body of POST /v1/cluster/recover."""
 
-    accept_data_loss: bool = False
-    loss_id: str | UnsetType = UNSET
+    accept_data_loss: Annotated[
+        bool, Meta(description="Must be true to carry out the recovery. Otherwise nothing is changed.")
+    ] = False
+    loss_id: Annotated[
+        str | UnsetType,
+        Meta(
+            description="The `id` of the preview that you reviewed. Only the members listed in it are removed.",
+            extra_json_schema={"minLength": 1},
+        ),
+    ] = UNSET
 
 
 _StepBody = JoinBody | LeaveBody | ReplaceBody | AddressBody | ZoneBody | ReplicasBody | BalanceBody

@@ -37,7 +37,12 @@ BACKED_UP_REGISTERS = (
 class SnapshotPageBody(Struct, forbid_unknown_fields=True):
     """The body of POST /v1/snapshots/{name}."""
 
-    after: Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)] = b""
+    after: Annotated[
+        bytes,
+        Meta(
+            max_length=KEY_BYTES_MAX, description="The `next` field of the previous page. Omit it for the first page."
+        ),
+    ] = b""
 
 
 async def take(context: RequestContext) -> Response:

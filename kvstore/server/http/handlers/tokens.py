@@ -37,9 +37,22 @@ _NAME = re.compile("[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 class NewTokenBody(Struct, forbid_unknown_fields=True):
     """The body of POST /v1/tokens."""
 
-    name: str
-    allow: Annotated[tuple[str, ...], Meta(max_length=GRANTS_MAX)] = ()
-    expires: str | None = None
+    name: Annotated[str, Meta(extra_json_schema={"use": "token name"})]
+    allow: Annotated[
+        tuple[Annotated[str, Meta(extra_json_schema={"pattern": "^(read|write|lock|admin)(:.*)?$"})], ...],
+        Meta(
+            max_length=GRANTS_MAX,
+            description="The permissions. Each is `read`, `write`, `lock` or `admin`, then a colon and a key prefix.",
+        ),
+    ] = ()
+    expires: Annotated[
+        str | None,
+        Meta(
+            description="The lifetime of the token, such as `90d`, up to ten years. By default it never expires. "
+            "A token never expires later than the token that created it.",
+            extra_json_schema={"pattern": "^[1-9][0-9]{0,8}(ms|s|m|h|d)$"},
+        ),
+    ] = None
 
 
 async def create(context: RequestContext) -> Response:

@@ -11,16 +11,17 @@ import re
 import secrets
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 from aiohttp import hdrs
 from aiohttp.web import BaseRequest
-from msgspec import Raw, Struct
+from msgspec import Meta, Raw, Struct
 from multidict import CIMultiDictProxy, istr
 
 from kvstore.api import validation
 from kvstore.api.limits import BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
+from kvstore.cluster.model.locks.state import PERMITS_MAX
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
 from kvstore.server.http.parsing.json_outline import outline_of
 from kvstore.server.http.parsing.parameters import duration_ms
@@ -292,32 +293,63 @@ class LeaseRequest(msgspec.Struct, frozen=True, gc=False):
     permits: int
 
 
-class _AcquireBody(Struct, forbid_unknown_fields=True):
-    owner: str
-    ttl: Any = DEFAULT_TTL
-    wait: Any = "0"
-    permits: float = 1
+class AcquireBody(Struct, forbid_unknown_fields=True):
+    """The body of POST /v1/locks/{name}."""
+
+    owner: Annotated[
+        str,
+        Meta(
+            description="A name for the holder that is shown to other clients, up to 256 bytes.",
+            extra_json_schema={"use": "owner"},
+        ),
+    ]
+    ttl: Annotated[Any, Meta(extra_json_schema={"use": "lease"})] = DEFAULT_TTL
+    wait: Annotated[Any, Meta(extra_json_schema={"use": "wait"})] = "0"
+    permits: Annotated[
+        float,
+        Meta(
+            description=f"How many clients may hold the lock at the same time, from 1 to {PERMITS_MAX}. The default is "
+            "1. The first client to acquire the lock sets this number.",
+            extra_json_schema={"override": {"type": "integer"}, "minimum": 1, "maximum": PERMITS_MAX},
+        ),
+    ] = 1
     """2.0 is a whole number, too, says JSON Schema."""
 
 
-class _CampaignBody(Struct, forbid_unknown_fields=True):
-    candidate: str
-    ttl: Any = DEFAULT_TTL
-    wait: Any = "0"
+class CampaignBody(Struct, forbid_unknown_fields=True):
+    """The body of POST /v1/elections/{name}."""
+
+    candidate: Annotated[
+        str,
+        Meta(
+            description="The name of the candidate that wants to lead, up to 256 bytes.",
+            extra_json_schema={"use": "owner"},
+        ),
+    ]
+    ttl: Annotated[Any, Meta(extra_json_schema={"use": "lease"})] = DEFAULT_TTL
+    wait: Annotated[Any, Meta(extra_json_schema={"use": "wait"})] = "0"
 
 
-class _TokenBody(Struct, forbid_unknown_fields=True):
-    token: str
+class RenewBody(Struct, forbid_unknown_fields=True):
+    """The body of a PUT that renews the lease of a lock or an election."""
+
+    token: Annotated[str, Meta(extra_json_schema={"use": "token"})]
 
 
-class _ProposalBody(Struct, forbid_unknown_fields=True):
-    candidate: str
-    value: Raw = Raw(b"null")
+class ProposalBody(Struct, forbid_unknown_fields=True):
+    """The body of POST /v1/votes/{name}."""
+
+    candidate: Annotated[
+        str, Meta(description="The proposed winner of the vote, up to 256 bytes.", extra_json_schema={"use": "owner"})
+    ]
+    value: Annotated[Raw, Meta(extra_json_schema={"use": "vote value"})] = msgspec.field(
+        default_factory=lambda: Raw(b"null")
+    )  # msgspec cannot put a Raw default into a schema
 
 
 def parse_acquire(body: bytes) -> LeaseRequest:
     """Of `{"owner", "ttl", "wait", "permits"}`. Raises BadRequest."""
-    said = decode_strictly(body, _AcquireBody)
+    said = decode_strictly(body, AcquireBody)
     owner = validation.owner("owner", said.owner)
     return LeaseRequest(
         owner, validation.lease_ms(duration_ms("ttl", said.ttl)), _wait_s(said.wait), validation.permits(said.permits)
@@ -326,7 +358,7 @@ def parse_acquire(body: bytes) -> LeaseRequest:
 
 def parse_campaign(body: bytes) -> LeaseRequest:
     """Of `{"candidate", "ttl", "wait"}`. Raises BadRequest."""
-    said = decode_strictly(body, _CampaignBody)
+    said = decode_strictly(body, CampaignBody)
     return LeaseRequest(
         validation.owner("candidate", said.candidate),
         validation.lease_ms(duration_ms("ttl", said.ttl)),
@@ -337,12 +369,12 @@ def parse_campaign(body: bytes) -> LeaseRequest:
 
 def parse_token(body: bytes) -> str:
     """Of `{"token"}`. Raises BadRequest."""
-    return validation.token(decode_strictly(body, _TokenBody).token)
+    return validation.token(decode_strictly(body, RenewBody).token)
 
 
 def parse_proposal(body: bytes) -> Proposal:
     """Of `{"candidate", "value"}`; the value stays as its writer wrote it. Raises BadRequest."""
-    said = decode_strictly(body, _ProposalBody)
+    said = decode_strictly(body, ProposalBody)
     decode_json(said.value, object)  # Raw was only skipped over: what no reader could read must not win
     return validation.proposal(validation.owner("candidate", said.candidate), bytes(said.value))
 

@@ -1,4 +1,4 @@
-"""Module."""
+"""Turns the OpenAPI document into the headings, paragraphs, tables and examples of the HTTP reference page."""
 
 from __future__ import annotations
 
@@ -6,15 +6,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from kvstore.server.http.handlers.reference.document import JsonObject
-from kvstore.server.http.responses.response import CODES
 
-COMMON = ("consistency", "r", "w", "timeout", "Idempotency-Key", "idempotency")
-"""Parameters that are explained once."""
+COMMON_PARAMETERS = ("consistency", "r", "w", "timeout", "Idempotency-Key", "idempotency")
+"""The parameters that many routes accept. The page explains them once instead of under each route."""
 
 
 @dataclass(frozen=True, slots=True)
 class Heading:
-    """Of a level, 1 to 3."""
+    """A heading on the reference page. `level` is 1 to 3."""
 
     level: int
     text: str
@@ -22,30 +21,31 @@ class Heading:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Cells may have `code` in them."""
+    """A table on the reference page. Its cells may contain `code` in backticks."""
 
-    head: Sequence[str]
+    columns: Sequence[str]
     rows: Sequence[Sequence[str]]
 
 
 @dataclass(frozen=True, slots=True)
 class Example:
-    """A command, the status that it is answered with, and the answer where that is short."""
+    """A curl command with the status of its response. `response` is the body, or empty if that is too long to show."""
 
     command: str
     status: int
-    answer: str
+    response: str
 
 
 Block = str | Heading | Table | Example
-"""A text is a paragraph, and may have `code` in it."""
+"""One element of the reference page. A string is a paragraph, which may contain `code` in backticks."""
 
 
-def reference(document: JsonObject) -> Iterator[Block]:
-    """All that is served, by subject, as blocks of a page."""
+def reference_blocks(document: JsonObject) -> Iterator[Block]:
+    """Yield the blocks of the reference page: the routes by topic, the common parameters, and the error codes."""
     yield (
-        "Any node answers for any key. The commands can be run in this order against a fresh `kvstore dev`; each shows "
-        "its status and its answer, and `$TOKEN` is the `token` of the last answer that had one."
+        "Any node can serve a request for any key. You can run the examples in this order against a new cluster "
+        "started with `kvstore dev`. Each example shows the status and the body of its response. `$TOKEN` stands for "
+        "the `token` field of the most recent response that had one."
     )
     for tag in document["tags"]:
         yield Heading(2, tag["name"])
@@ -53,69 +53,76 @@ def reference(document: JsonObject) -> Iterator[Block]:
             yield tag["description"]
         for path, method, operation in _operations(document):
             if tag["name"] in operation["tags"]:
-                yield from _route(document, path, method, operation)
+                yield from _route_blocks(document, path, method, operation)
     yield Heading(2, "All requests")
-    common = {one["name"]: one["description"] for _, _, operation in _operations(document) for one in _asked(operation)}
-    yield Table(("parameter", "meaning"), [(f"`{name}`", common[name]) for name in COMMON])
-    yield Table(("subject", "what holds"), [(one["name"], one["description"]) for one in document["x-conventions"]])
+    descriptions = {
+        parameter["name"]: parameter["description"]
+        for _, _, operation in _operations(document)
+        for parameter in operation.get("parameters", ())
+    }
+    yield Table(("Parameter", "Description"), [(f"`{name}`", descriptions[name]) for name in COMMON_PARAMETERS])
+    yield Table(("Topic", "Description"), [(rule["name"], rule["description"]) for rule in document["x-conventions"]])
     yield Heading(2, "Errors")
-    yield "By the `code` of the problem document, with its usual status, what became of a write, and what to do."
-    yield Table(("code", "status", "a write is", "what to do"), [*_problems(document["x-problems"])])
-
-
-def _problems(told: JsonObject) -> Iterator[tuple[str, str, str, str]]:
-    for code, (status, title) in CODES.items():
-        yield f"`{code}`", str(status), told[code]["outcome"], f"{title}: {told[code]['advice']}"
+    yield (
+        "Every error response is a problem document with a `code` field. For each code, this table gives the usual "
+        "HTTP status, whether a write that gets this error was applied, and what to do."
+    )
+    errors = [
+        (f"`{code}`", str(error["status"]), error["outcome"], error["title"], error["advice"])
+        for code, error in document["x-problems"].items()
+    ]
+    yield Table(("Code", "Status", "Outcome of a write", "Meaning", "What to do"), errors)
 
 
 def _operations(document: JsonObject) -> Iterator[tuple[str, str, JsonObject]]:
-    """Path, method and operation, but for HEAD, which is as GET."""
+    """Yield the path, method and OpenAPI operation of each route. HEAD is skipped, because it is the same as GET."""
     for path, operations in document["paths"].items():
         for method, operation in operations.items():
             if method not in ("head", "parameters"):
                 yield path, method.upper(), operation
 
 
-def _route(document: JsonObject, path: str, method: str, operation: JsonObject) -> Iterator[Block]:
+def _route_blocks(document: JsonObject, path: str, method: str, operation: JsonObject) -> Iterator[Block]:
+    """Yield the section about one route: its heading, description, example and parameters."""
     example = operation["x-example"]
     yield Heading(3, f"{method} {path}")
-    yield ". ".join(filter(None, (operation["summary"], operation.get("description")))) + "."
+    yield f"{operation['summary']}. {operation.get('description', '')}".rstrip()
     yield Example(example["curl"], example["status"], example.get("answer", ""))
-    asked = _asked(operation)
-    own = [one for one in asked if one["name"] not in COMMON]
-    rows = [(f"`{one['name']}`", one["in"], _told(one, one["required"])) for one in own]
-    rows += [(f"`{name}`", "body", text) for name, text in _fields(document, _body(operation))]
+    parameters = operation.get("parameters", ())
+    rows = [
+        (f"`{parameter['name']}`", parameter["in"], _description(parameter, parameter["required"]))
+        for parameter in parameters
+        if parameter["name"] not in COMMON_PARAMETERS
+    ]
+    body_schema = operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema", {})
+    rows += [
+        (f"`{name}`", "body", text) for name, text in _body_fields(_object_schema(document, body_schema), document)
+    ]
     if rows:
-        yield Table(("what", "where", "meaning"), rows)
-    common = [f"`{one['name']}`" for one in asked if one["name"] in COMMON]
+        yield Table(("Name", "Location", "Description"), rows)
+    common = [f"`{parameter['name']}`" for parameter in parameters if parameter["name"] in COMMON_PARAMETERS]
     if common:
-        yield f"Also {', '.join(common)}: see all requests."
+        yield f'This route also accepts {", ".join(common)}. See the section "All requests".'
 
 
-def _told(described: JsonObject, is_required: bool) -> str:
-    text: str = described["description"]
-    return f"{text}; must be given" if is_required else text
+def _description(field: JsonObject, is_required: bool) -> str:
+    text: str = field["description"]
+    return f"{text} Required." if is_required else text
 
 
-def _asked(operation: JsonObject) -> Sequence[JsonObject]:
-    asked: Sequence[JsonObject] = operation.get("parameters", ())
-    return asked
+def _object_schema(document: JsonObject, schema: JsonObject) -> JsonObject | None:
+    """Return the object schema that `schema` (or its first alternative) refers to, or None if there is none."""
+    name = schema.get("anyOf", [schema])[0].get("$ref", "").rpartition("/")[2]
+    target: JsonObject = document["components"]["schemas"].get(name, {})
+    return target if "properties" in target else None
 
 
-def _body(operation: JsonObject) -> JsonObject:
-    schema: JsonObject = (
-        operation.get("requestBody", {}).get("content", {}).get("application/json", {}).get("schema", {})
-    )
-    return schema
-
-
-def _fields(document: JsonObject, schema: JsonObject, prefix: str = "") -> Iterator[tuple[str, str]]:
-    """Name and meaning of the fields of a body, and of the objects in its lists."""
-    if "$ref" not in schema:
+def _body_fields(schema: JsonObject | None, document: JsonObject, prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yield the name and description of each field of a request body, including the fields of objects in lists."""
+    if schema is None:
         return
-    described = document["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
-    for name, field in described["properties"].items():
-        if field.get("type") == "array" and "anyOf" in field["items"]:
-            yield from _fields(document, field["items"]["anyOf"][0], f"{prefix}{name}[].")
+    for name, field in schema["properties"].items():
+        if (item_schema := _object_schema(document, field.get("items", {}))) is not None:
+            yield from _body_fields(item_schema, document, f"{prefix}{name}[].")
         else:
-            yield prefix + name, _told(field, name in described["required"])
+            yield prefix + name, _description(field, name in schema["required"])

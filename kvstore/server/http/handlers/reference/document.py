@@ -1,4 +1,10 @@
-"""Module."""
+"""Builds the OpenAPI 3.1 document that a node serves at /openapi.json.
+
+The document combines the template openapi.json, the generated request body schemas, the routes that the node serves,
+and the limits of the node and its cluster. In the template and in the generated schemas, an object with `"use": NAME`
+is replaced by the part of that name. The other fields of that object override the fields of the part. A part is defined
+under `parts` in the template, or by _computed_parts().
+"""
 
 from __future__ import annotations
 
@@ -8,58 +14,68 @@ from typing import Any
 import msgspec
 
 from kvstore.cluster.model.consistency import Level, quorum_size
+from kvstore.server.http.handlers.reference.body_schemas import request_body_schemas
 from kvstore.server.http.responses.response import CODES, OPENAPI_JSON
 from kvstore.server.metrics import VERSION
 
 JsonObject = dict[str, Any]
-"""An object of the document."""
+MethodsByPath = Mapping[str, Collection[str]]
+"""The HTTP methods of each path. A path has `{key}` or `{name}` in place of its variable part."""
 
 
-def build_document(served: Mapping[str, Collection[str]], value_bytes_max: int, n: int, partitions: int) -> JsonObject:
-    """The document, for a cluster with n replicas of a key. served: the methods of each path, its key as {key}."""
-    document = msgspec.json.decode(OPENAPI_JSON)
-    parts = document.pop("parts") | _parts(value_bytes_max, n, partitions)
-    document["info"]["version"] = VERSION
-    document["paths"] = {
-        path: _methods(described, served[path]) for path, described in document["paths"].items() if path in served
+def build_document(served: MethodsByPath, value_bytes_max: int, n: int, partitions: int) -> JsonObject:
+    """Return the OpenAPI document for the `served` routes, in a cluster that has `n` replicas of each key."""
+    template = msgspec.json.decode(OPENAPI_JSON)
+    parts = template.pop("parts") | _computed_parts(value_bytes_max, n, partitions)
+    template["info"]["version"] = VERSION
+    template["components"]["schemas"] |= request_body_schemas()
+    template["paths"] = {
+        path: _path_item(item, served[path]) for path, item in template["paths"].items() if path in served
     }
-    filled: JsonObject = _filled(document, parts)
-    return filled
+    document: JsonObject = _expand(template, parts)
+    return document
 
 
-def _methods(described: JsonObject, methods: Collection[str]) -> JsonObject:
-    """Of one path. HEAD is as GET, and every answer that is not a good one is a problem."""
-    operations = {name: one for name, one in described.items() if name.upper() in methods}
+def documented_routes() -> MethodsByPath:
+    """Return all routes in the template, for building the document without a running node."""
+    paths = msgspec.json.decode(OPENAPI_JSON)["paths"]
+    return {path: [name.upper() for name in item if name != "parameters"] for path, item in paths.items()}
+
+
+def _path_item(template: JsonObject, methods: Collection[str]) -> JsonObject:
+    """Describe the served methods of one path. HEAD copies GET, and every method gets the default error response."""
+    operations = {name: operation for name, operation in template.items() if name.upper() in methods}
     for operation in operations.values():
         operation["responses"]["default"] = {"use": "problem"}
     if "HEAD" in methods:
         operations["head"] = operations["get"]
-    return {"parameters": described.get("parameters", [])} | operations
+    return {"parameters": template.get("parameters", [])} | operations
 
 
-def _parts(value_bytes_max: int, n: int, partitions: int) -> JsonObject:
-    """What differs between clusters, or has its own table in the code."""
-    least = quorum_size(Level.STRONG, n, None)  # one replica is what weak and eventual requests ask for themselves
-    words = ["quorum", "all"] if least > 1 else ["one", "quorum", "all"]
+def _computed_parts(value_bytes_max: int, n: int, partitions: int) -> JsonObject:
+    """Return the parts of the document that depend on the cluster's settings or on the list of error codes."""
+    # The schema must hold at every consistency level, so it leaves out counts that only weak and eventual accept.
+    majority = quorum_size(Level.STRONG, n, None)
+    words = ["quorum", "all"] if majority > 1 else ["one", "quorum", "all"]
     return {
         "replica count": {
-            "anyOf": [{"type": "integer", "minimum": least, "maximum": n}, {"type": "string", "enum": words}]
+            "anyOf": [{"type": "integer", "minimum": majority, "maximum": n}, {"type": "string", "enum": words}]
         },
         "value": {"type": "string", "format": "binary", "maxLength": value_bytes_max},
         "partition": {"type": "integer", "minimum": 0, "maximum": partitions - 1},
         "problem codes": {"enum": list(CODES)},
         "problem": {
-            "description": "A problem document (RFC 9457): " + ", ".join(CODES),
+            "description": f"An error, as a problem document (RFC 9457). Its `code` is one of: {', '.join(CODES)}.",
             "content": {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}},
         },
     }
 
 
-def _filled(node: Any, parts: JsonObject) -> Any:
-    """The node with its parts in it."""
-    if isinstance(node, list):
-        return [_filled(one, parts) for one in node]
-    if not isinstance(node, dict):
-        return node
-    own = {name: _filled(one, parts) for name, one in node.items() if name != "use"}
-    return _filled(parts[node["use"]], parts) | own if "use" in node else own
+def _expand(value: Any, parts: JsonObject) -> Any:
+    """Return a copy of a JSON value in which every `"use": NAME` is replaced by the fields of that part."""
+    if isinstance(value, list):
+        return [_expand(item, parts) for item in value]
+    if not isinstance(value, dict):
+        return value
+    fields = {name: _expand(item, parts) for name, item in value.items() if name != "use"}
+    return _expand(parts[value["use"]], parts) | fields if "use" in value else fields

@@ -1,65 +1,61 @@
-"""What this node says about itself and its interface: at `/` for people, at /openapi.json for programs.
-
-The latter is OpenAPI 3.1: the texts of openapi.json, joined with the table of routes and this node's limits. In that
-file `{"use": NAME}` stands for one of its `parts`, or for what is told here; what stands beside it goes first.
-
-docs/http.md is that reference, too: `curl -H 'Accept: text/markdown' http://127.0.0.1:7001/ > docs/http.md`.
-"""
+"""Handles GET / and GET /openapi.json, which describe the node and its HTTP API."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable
 from html import escape
 
 from aiohttp import hdrs
 
-from kvstore.server.http.handlers.reference.content import Block, Heading, reference
-from kvstore.server.http.handlers.reference.document import JsonObject, build_document
-from kvstore.server.http.handlers.reference.rendering import PAGE, POLICY, STYLE, _html, _link, anchor_of, markdown
+from kvstore.server.http.handlers.reference.document import JsonObject, MethodsByPath, build_document
+from kvstore.server.http.handlers.reference.rendering import CONTENT_SECURITY_POLICY, html_page, markdown_page
 from kvstore.server.http.parsing.bodies import accepts
 from kvstore.server.http.pipeline.context import HttpService, RequestContext
 from kvstore.server.http.responses.response import NOSNIFF, Response, json_response
 from kvstore.server.metrics import VERSION
 
 EXAMPLE_URL = "http://127.0.0.1:7001"
-"""The node that the examples ask: the first of `kvstore dev`."""
+"""The URL in the examples, which is the first node of `kvstore dev`. The HTML page shows the node's own URL instead."""
 
 
 class ReferenceHandlers:
-    """The pages about the interface."""
+    """Serves the node's home page and the OpenAPI document."""
 
-    def __init__(self, service: HttpService) -> None:
+    def __init__(self, service: HttpService, served_routes: Callable[[], MethodsByPath]) -> None:
+        """Create the handlers. `served_routes` is a function because the route table itself contains these handlers."""
         self._service = service
-        self.served: Mapping[str, Collection[str]] = {}
-        """The methods of each path, with {key} or {name} for what follows; the table's."""
+        self._served_routes = served_routes
         self._document: JsonObject = {}
-        self._shape = (0, 0)
+        self._built_for = (0, 0)
+        """The number of replicas and of partitions for which the cached document was built."""
 
     async def openapi(self, context: RequestContext) -> Response:
-        """GET /openapi.json."""
-        return json_response(self._described())
+        """Handle GET /openapi.json: respond with the OpenAPI document."""
+        return json_response(self._current_document())
 
     async def home(self, context: RequestContext) -> Response:
-        """GET /: what this node is, and for who names text/html or text/markdown the whole reference."""
+        """Handle GET /: respond with a JSON summary of the node, or with the reference as HTML or Markdown."""
         request = context.request
-        document = self._described()
         accept = ",".join(request.headers.getall(hdrs.ACCEPT, ()))
         if "text/html" in accept.lower() and accepts(accept, "text/html"):
             own_url = f"{self._service.scheme}://{escape(request.headers.get('Host', ''))}"
-            page = self._page([*reference(document)]).replace(EXAMPLE_URL, own_url)
-            headers = f"Content-Type: text/html; charset=utf-8\r\nContent-Security-Policy: {POLICY}\r\n"
+            page = html_page(self._current_document(), self._service.view).replace(EXAMPLE_URL, own_url)
+            headers = (
+                f"Content-Type: text/html; charset=utf-8\r\nContent-Security-Policy: {CONTENT_SECURITY_POLICY}\r\n"
+            )
         elif "text/markdown" in accept.lower() and accepts(accept, "text/markdown"):
-            page = markdown([Heading(1, "HTTP reference"), *reference(document)])
+            page = markdown_page(self._current_document())
             headers = "Content-Type: text/markdown; charset=utf-8\r\n"
         else:
             return json_response(self._summary(), headers="Vary: Accept\r\n")
         return Response(200, f"{headers}{NOSNIFF}Cache-Control: no-store\r\nVary: Accept\r\n", page.encode())
 
-    def _described(self) -> JsonObject:
+    def _current_document(self) -> JsonObject:
+        """Return the OpenAPI document, and rebuild it first if the number of replicas or partitions has changed."""
         topology = self._service.view.topology
-        if (shape := (topology.n, topology.partitions)) != self._shape:
-            self._document = build_document(self.served, self._service.value_bytes_max, *shape)
-            self._shape = shape
+        if (shape := (topology.n, topology.partitions)) != self._built_for:
+            self._document = build_document(self._served_routes(), self._service.value_bytes_max, *shape)
+            self._built_for = shape
         return self._document
 
     def _summary(self) -> JsonObject:
@@ -74,21 +70,3 @@ class ReferenceHandlers:
             "reasons": reasons,
             "api": "/openapi.json",
         }
-
-    def _page(self, blocks: Sequence[Block]) -> str:
-        """For people: this node and its cluster, and below them the blocks."""
-        view = self._service.view
-        reasons = escape("; ".join(self._service.view.not_ready_reasons()))
-        members = [f"<tr><td>{_link(one.name, one.http)}<td>{one.state}<td>{escape(one.zone)}" for one in view.members]
-        subjects = [block.text for block in blocks if isinstance(block, Heading) and block.level == 2]
-        return PAGE.format(
-            view=view,
-            style=STYLE,
-            state=f'<b class="ill">not ready</b>: {reasons}' if reasons else '<b class="well">ready</b>',
-            version=VERSION,
-            count=len(view.members),
-            zone="zone" if any(one.zone for one in view.members) else "",
-            members="".join(members),
-            subjects="".join(f'<a href="#{anchor_of(text)}">{escape(text)}</a>' for text in subjects),
-            reference="".join(map(_html, blocks)),
-        )

@@ -1,67 +1,93 @@
-"""Module."""
+"""Formats the HTTP reference as Markdown for docs/http.md, and as HTML for the home page of a node."""
 
 from __future__ import annotations
 
 import re
 from base64 import b64encode
-from collections.abc import Iterable
 from hashlib import sha256
 from html import escape
 from importlib import resources
 
-from kvstore.server.http.handlers.reference.content import Block, Example, Heading, Table
+from kvstore.server.http.backend import ClusterView
+from kvstore.server.http.handlers.reference.content import Block, Example, Heading, Table, reference_blocks
+from kvstore.server.http.handlers.reference.document import JsonObject
+from kvstore.server.metrics import VERSION
 
-STYLE = resources.files(__package__).joinpath("page.css").read_text("utf-8")
-PAGE = resources.files(__package__).joinpath("page.html").read_text("utf-8")
-"""Names of nodes and clusters are of a-z, 0-9, '.' and '-', so they need no escape."""
-POLICY = (
-    f"default-src 'none'; style-src 'sha256-{b64encode(sha256(STYLE.encode()).digest()).decode()}'; "
+_STYLE = resources.files(__package__).joinpath("page.css").read_text("utf-8")
+_PAGE = resources.files(__package__).joinpath("page.html").read_text("utf-8")
+"""The HTML template. Node and cluster names contain only a-z, 0-9, '.' and '-', so it inserts them unescaped."""
+CONTENT_SECURITY_POLICY = (
+    f"default-src 'none'; style-src 'sha256-{b64encode(sha256(_STYLE.encode()).digest()).decode()}'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-"""The Content-Security-Policy of the page: its own style, and nothing else."""
+"""The policy for the HTML page, which allows the page's own style sheet and nothing else."""
 
 
-def markdown(blocks: Iterable[Block]) -> str:
-    """The blocks as a page of the manual."""
+def markdown_page(document: JsonObject) -> str:
+    """Return the HTTP reference as a Markdown page."""
+    blocks = [Heading(1, "HTTP reference"), *reference_blocks(document)]
     return "\n\n".join(map(_markdown, blocks)) + "\n"
+
+
+def html_page(document: JsonObject, view: ClusterView) -> str:
+    """Return a node's home page, which shows the state of the node and its cluster above the HTTP reference."""
+    blocks = list(reference_blocks(document))
+    reasons = escape("; ".join(view.not_ready_reasons()))
+    members = [
+        f"<tr><td>{_link(member.name, member.http)}<td>{member.state}<td>{escape(member.zone)}"
+        for member in view.members
+    ]
+    topics = [block.text for block in blocks if isinstance(block, Heading) and block.level == 2]
+    return _PAGE.format(
+        view=view,
+        style=_STYLE,
+        state=f'<b class="ill">not ready</b>: {reasons}' if reasons else '<b class="well">ready</b>',
+        version=VERSION,
+        count=len(view.members),
+        zone="Zone" if any(member.zone for member in view.members) else "",
+        members="".join(members),
+        topics="".join(f'<a href="#{_anchor(text)}">{escape(text)}</a>' for text in topics),
+        reference="".join(map(_html, blocks)),
+    )
 
 
 def _markdown(block: Block) -> str:
     match block:
         case Heading(level, text):
             return f"{'#' * level} {text}"
-        case Table(head, rows):
-            lines = [head, ["---"] * len(head), *rows]
+        case Table(columns, rows):
+            lines = [columns, ["---"] * len(columns), *rows]
             return "\n".join(f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in line)} |" for line in lines)
-        case Example(command, status, answer):
-            return "\n".join(filter(None, ("```console", f"$ {command}    # {status}", answer, "```")))
+        case Example(command, status, response):
+            return "\n".join(filter(None, ("```console", f"$ {command}    # {status}", response, "```")))
         case _:
             return block
+
+
+def _html(block: Block) -> str:
+    match block:
+        case Heading(level, text):
+            return f'<h{level} id="{_anchor(text)}">{escape(text)}</h{level}>'
+        case Table(columns, rows):
+            titles = "".join(f"<th>{_inline_html(cell)}" for cell in columns)
+            lines = "".join("<tr>" + "".join(f"<td>{_inline_html(cell)}" for cell in row) for row in rows)
+            return f"<table><tr>{titles}{lines}</table>"
+        case Example(command, status, response):
+            output = f"\n<samp>{escape(response)}</samp>" if response else ""
+            return f"<pre><b>{status}</b>{escape(command)}{output}</pre>"
+        case _:
+            return f"<p>{_inline_html(block)}</p>"
+
+
+def _inline_html(text: str) -> str:
+    """Escape text for HTML, and turn its backtick spans into code elements."""
+    return re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(text))
 
 
 def _link(name: str, address: str | None) -> str:
     return f'<a href="//{escape(address)}/">{escape(name)}</a>' if address else escape(name)
 
 
-def _html(block: Block) -> str:
-    match block:
-        case Heading(level, text):
-            return f'<h{level} id="{anchor_of(text)}">{escape(text)}</h{level}>'
-        case Table(head, rows):
-            titles = "".join(f"<th>{_inline(cell)}" for cell in head)
-            lines = "".join("<tr>" + "".join(f"<td>{_inline(cell)}" for cell in row) for row in rows)
-            return f"<table><tr>{titles}{lines}</table>"
-        case Example(command, status, answer):
-            told = f"\n<samp>{escape(answer)}</samp>" if answer else ""
-            return f"<pre><b>{status}</b>{escape(command)}{told}</pre>"
-        case _:
-            return f"<p>{_inline(block)}</p>"
-
-
-def _inline(text: str) -> str:
-    return re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(text))
-
-
-def anchor_of(heading: str) -> str:
-    """Where a link finds the heading; the same as on code forges."""
+def _anchor(heading: str) -> str:
+    """Return the URL fragment for a heading. It is the one that code hosting sites generate for Markdown."""
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")

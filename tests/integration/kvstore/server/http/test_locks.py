@@ -367,7 +367,7 @@ async def test_an_acquisition_that_fails(
 
 @pytest.mark.parametrize(("outcome", "status", "code", "conclusion", "words"), [
     *FAILURES,
-    (Unknown(2, 1, ("n1",), 7), 504, "outcome-unknown", "unknown", "again is safe"),
+    (Unknown(2, 1, ("n1",), 7), 504, "outcome-unknown", "unknown", "It is safe to re"),
 ])  # fmt: skip
 async def test_a_renewal_or_release_that_fails(
     node: Node, outcome: Any, status: int, code: str, conclusion: str, words: str

@@ -14,8 +14,9 @@ import pytest
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks.state import NAME_BYTES_MAX, OWNER_BYTES_MAX, PERMITS_MAX
+from kvstore.server.http.handlers.reference.body_schemas import BODY_TYPES
 from kvstore.server.http.handlers.reference.document import JsonObject as Document
-from kvstore.server.http.handlers.reference.document import build_document
+from kvstore.server.http.handlers.reference.document import build_document, documented_routes
 from kvstore.server.http.parsing.parameters import LIST_LIMIT
 from tests.integration.kvstore.server.http.conftest import Node
 from tests.support.cluster_harness import ClusterHarness
@@ -28,7 +29,7 @@ EXAMPLE = re.compile(r"^\$ (curl .*?) +# (\d+)\n(.*?)```", re.MULTILINE | re.DOT
 
 async def test_the_committed_page_is_what_a_node_says(node: Node) -> None:
     answer = await node.ask("GET", "/", headers={"Accept": "text/markdown"})
-    again = "make it anew with: curl -H 'Accept: text/markdown' http://127.0.0.1:7001/ > docs/http.md"
+    again = "regenerate the page with `make http-reference`"
 
     assert PAGE.read_text("utf-8") == answer.body.decode(), again
 
@@ -59,6 +60,16 @@ async def test_others_are_told_in_short(node: Node) -> None:
 def described() -> Document:
     paths = {"/v1/kv": ("GET",), "/v1/kv/{key}": ("GET",), "/v1/locks": ("GET",), "/v1/locks/{name}": ("POST",)}
     return build_document(paths, 1 << 20, 3, 64)
+
+
+def test_every_json_request_body_has_a_generated_schema() -> None:
+    document = build_document(documented_routes(), 1 << 20, 3, 64)
+    operations = [one for item in document["paths"].values() for method, one in item.items() if method != "parameters"]
+    contents = [operation["requestBody"]["content"] for operation in operations if "requestBody" in operation]
+    refs = {content["application/json"]["schema"]["$ref"] for content in contents if "application/json" in content}
+
+    nested = {"Operation", "Comparison", "TxnOperation", "Call", "SnapshotEntry"}
+    assert {ref.rpartition("/")[2] for ref in refs} == BODY_TYPES.keys() - nested
 
 
 def test_limits_are_those_of_the_code() -> None:

@@ -1,0 +1,83 @@
+"""Generates the OpenAPI schemas of JSON request bodies from the msgspec structs that validate those bodies.
+
+A field is documented with `Meta(description=...)` on its struct. If a handler checks a rule by hand to give a better
+error message, the field states that rule in `Meta(extra_json_schema=...)`, which does not affect decoding. msgspec
+ignores an extra keyword that it generates itself, such as `type`. To replace one, put it under the key `override`.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from kvstore.api.operation_json import BatchOperation, TxnBody, TxnComparison, TxnOperation
+from kvstore.api.shared_calls import CALLS_MAX, Call
+from kvstore.cluster.model.snapshot_entries import SnapshotEntry
+from kvstore.cluster.snapshots.restore import Part
+from kvstore.server.http.handlers import membership
+from kvstore.server.http.handlers.batch_parsing import RawBatchBody
+from kvstore.server.http.handlers.snapshots import SnapshotPageBody
+from kvstore.server.http.handlers.tokens import NewTokenBody
+from kvstore.server.http.parsing.bodies import AcquireBody, CampaignBody, ProposalBody, RenewBody
+
+BODY_TYPES: dict[str, Any] = {
+    "Batch": RawBatchBody,
+    "Operation": BatchOperation,
+    "Txn": TxnBody,
+    "Comparison": TxnComparison,
+    "TxnOperation": TxnOperation,
+    "Calls": Annotated[list[Call], Meta(min_length=1, max_length=CALLS_MAX)],
+    "Call": Call,
+    "Acquire": AcquireBody,
+    "Campaign": CampaignBody,
+    "Token": RenewBody,
+    "Proposal": ProposalBody,
+    "Join": membership.JoinBody,
+    "Leave": membership.LeaveBody,
+    "Replace": membership.ReplaceBody,
+    "Address": membership.AddressBody,
+    "Zone": membership.ZoneBody,
+    "Replicas": membership.ReplicasBody,
+    "Commit": membership.CommitBody,
+    "Recover": membership.RecoverBody,
+    "SnapshotPage": SnapshotPageBody,
+    "RestorePart": Part,
+    "SnapshotEntry": SnapshotEntry,
+    "NewToken": NewTokenBody,
+}
+"""The type of each request body and of each struct nested in one, by the name of its schema.
+
+Generated API clients use these names, so a name must stay the same when its Python class is renamed.
+"""
+_REF_PREFIX = "#/components/schemas/"
+
+
+def request_body_schemas() -> dict[str, Any]:
+    """Return the JSON Schema of every type in BODY_TYPES, for `components.schemas` of the OpenAPI document."""
+    schemas, by_class = msgspec.json.schema_components(BODY_TYPES.values(), ref_template="{name}")
+    by_name = dict(zip(BODY_TYPES, schemas, strict=True))
+    refs = {schema["$ref"]: _REF_PREFIX + name for name, schema in by_name.items() if "$ref" in schema}
+    for schema in by_class.values():  # class names and docstrings are not meant for users of the API
+        schema.pop("title")
+        schema.pop("description", None)
+    return {
+        name: _to_openapi(by_class[schema["$ref"]] if "$ref" in schema else schema, refs)
+        for name, schema in by_name.items()
+    }
+
+
+def _to_openapi(schema: Any, refs: dict[str, str]) -> Any:
+    """Return a copy of a generated schema with its overrides applied, and schema names in place of class names."""
+    if isinstance(schema, list):
+        return [_to_openapi(item, refs) for item in schema]
+    if not isinstance(schema, dict):
+        return schema
+    converted = {keyword: _to_openapi(value, refs) for keyword, value in schema.items()}
+    converted |= converted.pop("override", {})
+    if "$ref" in schema and not schema["$ref"].startswith(_REF_PREFIX):
+        converted["$ref"] = refs[schema["$ref"]]
+    if schema.get("contentEncoding") == "base64":
+        converted["format"] = "byte"  # many OpenAPI tools know only this older keyword
+    return converted
