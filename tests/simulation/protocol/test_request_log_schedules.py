@@ -108,7 +108,7 @@ def accept_without_noting(self, *arguments):
 
 MUTANTS = {
     "a retry does not look in the log": (ALL, [(Proposer, "_apply_once", apply_without_looking)]),
-    "a refusal is not logged": (CONDITIONS, [(retries, "refused", lambda change, base: base)]),
+    "a refusal is not logged": (CONDITIONS, [(retries, "with_logged_refusal", lambda change, base: base)]),
     "a timeout after an accept is not applied": (CONDITIONS, [(Proposer, "_accept", accept_without_noting)]),
     "a finished request counts as new": (ALL, [(retries, "look_up", ignore_finished_below)]),
     "a trimmed request counts as new": (TRIMMED, [(retries, "is_forgotten", lambda *_: False)]),
