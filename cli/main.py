@@ -68,13 +68,13 @@ COMMANDS = {
     "verify": "kvstore.cli.commands.verify.command",
 }
 """Which module holds a command, in the order that help shows them."""
-ON_A_FILE_TOO = (
+COMMANDS_WITH_FILE_SUPPORT = (
     *("put", "get", "delete", "list", "exists", "count", "incr", "append", "touch", "getset", "txn", "watch"),
     *("lock", "vote", "elect", "import", "export", "health"),
 )
 POSIX_ONLY = ("serve", "dev", "demo", "check")
 """Commands that run a node or open its data directory. Their modules cannot be imported on Windows."""
-GC_OBJECTS = 50_000
+GC_THRESHOLD = 50_000
 """New objects between garbage collections. With Python's default, importing a command causes dozens of collections."""
 
 
@@ -90,13 +90,13 @@ class LazyGroup(click.Group):
         if cmd_name not in COMMANDS:
             return None
         if cmd_name in POSIX_ONLY and not IS_POSIX:
-            return _unavailable(cmd_name)
+            return _windows_stub(cmd_name)
         command = getattr(importlib.import_module(COMMANDS[cmd_name]), f"{cmd_name}_command")
         assert isinstance(command, click.Command)
         return command
 
 
-def _unavailable(name: str) -> click.Command:
+def _windows_stub(name: str) -> click.Command:
     """Return a command that accepts any arguments and explains that it does not run on Windows."""
 
     def refuse() -> None:
@@ -129,17 +129,17 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
     Exit codes: 0 done, 1 unexpected, 2 usage, 3 not found, 4 condition failed, 5 not applied for lack of replicas,
     6 outcome unknown, 7 not allowed, 8 no node reachable, 9 a check found a violation.
     """
-    choices = context.ensure_object(CliOptions)
-    if choices.file is not None and context.invoked_subcommand not in ON_A_FILE_TOO:
+    options = context.ensure_object(CliOptions)
+    if options.file is not None and context.invoked_subcommand not in COMMANDS_WITH_FILE_SUPPORT:
         raise click.UsageError(f"`kvstore {context.invoked_subcommand}` works on nodes only; leave --file out")
-    choices.address = endpoints
-    choices.output = output
-    choices.address_source = context.get_parameter_source("endpoints") or ParameterSource.DEFAULT
+    options.address = endpoints
+    options.output = output
+    options.address_source = context.get_parameter_source("endpoints") or ParameterSource.DEFAULT
 
 
 def main() -> int:
     """The program: what the command line says is done, and its exit code returned, whatever comes from outside."""
-    gc.set_threshold(GC_OBJECTS)
+    gc.set_threshold(GC_THRESHOLD)
     prepare_streams()
     signals.install_signal_handlers()
     exit_code = run()
@@ -160,24 +160,24 @@ def run() -> int:
         error.show()
         return error.exit_code
     except CommandFailed as error:
-        _complain(str(error))
+        _print_error(str(error))
         return error.code
     except KvstoreError as error:
-        _complain(describe_error(error).rstrip("."), advice_for(error))
+        _print_error(describe_error(error).rstrip("."), advice_for(error))
         return exit_code_of(error)
     except OutputFailed as error:
         if error.reader_is_gone:  # `kvstore list | head`
             return ExitCode.READER_GONE
-        _complain(str(error), signals.change_status())
+        _print_error(str(error), signals.change_status())
         return ExitCode.UNEXPECTED
     except Exception as error:
         if os.environ.get("KVSTORE_DEBUG"):
             traceback.print_exc()
-        told = f"unexpected {type(error).__name__}: {error} (KVSTORE_DEBUG=1 shows where)"
-        _complain(told, signals.change_status())
+        message = f"unexpected {type(error).__name__}: {error} (KVSTORE_DEBUG=1 shows where)"
+        _print_error(message, signals.change_status())
         return ExitCode.UNEXPECTED
     return result if isinstance(result, int) else ExitCode.DONE
 
 
-def _complain(*parts: str) -> None:
+def _print_error(*parts: str) -> None:
     note("kvstore: " + "; ".join(filter(None, parts)))

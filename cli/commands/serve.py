@@ -14,7 +14,7 @@ from kvstore.cli.common.output import note
 from kvstore.server.config.settings import SETTINGS, Setting
 
 
-def _option_of(setting: Setting) -> click.Option:
+def _option_for(setting: Setting) -> click.Option:
     """The setting as an option. The environment and the file are read by load_config, which knows the precedence."""
     default = f" [default: {setting.default}]" if setting.default else ""
     text = f"{setting.help}{default} [env: {setting.variable}]"
@@ -23,7 +23,7 @@ def _option_of(setting: Setting) -> click.Option:
     return click.Option([setting.flag, setting.name], metavar=setting.metavar, help=text)
 
 
-@click.command("serve", params=[_option_of(setting) for setting in SETTINGS])
+@click.command("serve", params=[_option_for(setting) for setting in SETTINGS])
 @option("--config", type=click.Path(path_type=Path, dir_okay=False), help="A TOML file with the same settings.")
 def serve_command(config: Path | None, **flags: str | None) -> int:
     """Run one node in the foreground.

@@ -64,24 +64,24 @@ def with_store(
         finally:
             await store.close()
 
-    with without_creating_file(options) if read_only else nullcontext(options) as chosen:
-        return run(session(create_store(chosen, is_patient=retry)))
+    with without_creating_file(options) if read_only else nullcontext(options) as effective_options:
+        return run(session(create_store(effective_options, is_patient=retry)))
 
 
 @contextmanager
 def without_creating_file(options: CliOptions) -> Iterator[CliOptions]:
     """Choices that make no file: in place of one that would be new, an empty one is read, and removed."""
     file = options.chosen_file()
-    if file is None or not _would_be_made(file):
+    if file is None or not _would_be_created(file):
         yield options
         return
     import tempfile  # noqa: PLC0415 - commands for nodes start faster without it
 
-    with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
-        yield replace(options, address=f"file:{folder}/empty.db", file=None)
+    with tempfile.TemporaryDirectory(prefix="kvstore-") as directory:
+        yield replace(options, address=f"file:{directory}/empty.db", file=None)
 
 
-def _would_be_made(file: str) -> bool:
+def _would_be_created(file: str) -> bool:
     """False, too, where it can't be: the store says why."""
     from kvstore.storage.shared_file.filesystem_check import network_file_system_of  # noqa: PLC0415
 
@@ -95,7 +95,7 @@ def _would_be_made(file: str) -> bool:
     return False
 
 
-def create_store(options: CliOptions, *, routing: bool = False, **how: Any) -> Store:
+def create_store(options: CliOptions, *, routing: bool = False, **store_options: Any) -> Store:
     """The store of these choices, not yet open. how: see store_at(); routing pays for many requests only.
 
     Raises UsageError.
@@ -105,11 +105,11 @@ def create_store(options: CliOptions, *, routing: bool = False, **how: Any) -> S
     file = options.chosen_file()
     if file is None:
         with options.address_errors_as_usage():
-            return store_for_address(options.address, options.credentials, routing=routing, **how)
+            return store_for_address(options.address, options.credentials, routing=routing, **store_options)
     from kvstore.backends.file.store import FileStore  # noqa: PLC0415
     from kvstore.backends.store import TIMEOUT_S  # noqa: PLC0415
 
     try:
-        return FileStore(file, timeout_s=how.get("timeout_s", TIMEOUT_S))
+        return FileStore(file, timeout_s=store_options.get("timeout_s", TIMEOUT_S))
     except ValueError as error:
         raise click.UsageError(f"--file: {error}") from error

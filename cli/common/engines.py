@@ -26,5 +26,5 @@ async def probe_members(members: Sequence[str], credentials: Credentials) -> dic
             return error
         return None
 
-    found = await asyncio.gather(*map(trouble, members))
-    return {member: error for member, error in zip(members, found, strict=True) if error is not None}
+    errors = await asyncio.gather(*map(trouble, members))
+    return {member: error for member, error in zip(members, errors, strict=True) if error is not None}

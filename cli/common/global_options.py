@@ -62,8 +62,8 @@ class CliOptions:
             credentials = Credentials.of(os.environ, **self.credential_files)
             if self.kind == "cluster":
                 credentials.check(self._endpoints(credentials.scheme))
-        except ValueError as fault:
-            raise click.UsageError(str(fault)) from None
+        except ValueError as error:
+            raise click.UsageError(str(error)) from None
         return credentials
 
     @property
@@ -88,7 +88,7 @@ class CliOptions:
     def endpoints(self) -> tuple[str, ...]:
         """The nodes' addresses. Raises UsageError for all else; who asks no node never looks."""
         if self.kind != "cluster":
-            raise _only_for_nodes(self._where, self.members[0].partition(":")[0])
+            raise _cluster_only_error(self._address_origin, self.members[0].partition(":")[0])
         return self._endpoints(self.credentials.scheme)
 
     def _endpoints(self, scheme: str) -> tuple[str, ...]:
@@ -96,7 +96,7 @@ class CliOptions:
             return parse_endpoints(self.address, scheme)
 
     @property
-    def _where(self) -> str:
+    def _address_origin(self) -> str:
         return "KVSTORE_ENDPOINTS" if self.address_source is _ENVIRONMENT else "--endpoints"
 
     @contextmanager
@@ -104,10 +104,10 @@ class CliOptions:
         """A ValueError becomes a UsageError that says where the address was given."""
         try:
             yield
-        except ValueError as fault:
+        except ValueError as error:
             may_hold_a_secret = re.search("[@?#]", str(self.address))
             shown = f" {self.address!r}" if self.kind == "engine" and not may_hold_a_secret else ""
-            raise click.UsageError(f"{self._where}{shown}: {fault}") from None
+            raise click.UsageError(f"{self._address_origin}{shown}: {error}") from None
 
     def chosen_file(self) -> str | None:
         """The file to work on, if it is one. Raises UsageError where a file and an address are said in one place."""
@@ -116,8 +116,12 @@ class CliOptions:
                 return parse_file_address(self.address) if self.kind == "file" else None
         if self.address_source is not self.file_source:
             return self.file
-        one, other = ("KVSTORE_FILE", "KVSTORE_ENDPOINTS") if self.file_source is _ENVIRONMENT else _BOTH_FLAGS
-        raise click.UsageError(f"{one} is a file on this machine and {other} are nodes: give one of them")
+        file_setting, address_setting = (
+            ("KVSTORE_FILE", "KVSTORE_ENDPOINTS") if self.file_source is _ENVIRONMENT else _BOTH_FLAGS
+        )
+        raise click.UsageError(
+            f"{file_setting} is a file on this machine and {address_setting} are nodes: give one of them"
+        )
 
 
 _ENVIRONMENT = ParameterSource.ENVIRONMENT
@@ -125,7 +129,7 @@ SOURCE_PRECEDENCE = {ParameterSource.DEFAULT: 0, _ENVIRONMENT: 1, ParameterSourc
 """What is said nearer to the command wins."""
 TOKEN_EXPOSURE = "which would stand in the list of processes and the history of the shell"
 _BOTH_FLAGS = ("--file", "--endpoints")
-_INSTEAD = {
+_ALTERNATIVES = {
     "status": "`kvstore health` says whether it answers",
     "top": "`kvstore health` says whether it answers",
     "replicas": "`kvstore get KEY -o json` shows a key's version",
@@ -136,10 +140,10 @@ _INSTEAD = {
 }
 
 
-def _only_for_nodes(where: str, scheme: str) -> click.UsageError:
+def _cluster_only_error(origin: str, scheme: str) -> click.UsageError:
     """Names the command that runs, and what serves in its place."""
     command = str(click.get_current_context().find_root().invoked_subcommand)
-    named = "a file" if scheme == "file" else f"{scheme}://"
+    target = "a file" if scheme == "file" else f"{scheme}://"
     advice = "Give the address of a node" if scheme == "file" else "Use that engine's own tools"
-    told = f"`kvstore {command}` works on kvstore's own nodes only, and {where} names {named}; nothing was done."
-    return click.UsageError(f"{told} {_INSTEAD.get(command, advice)}")
+    message = f"`kvstore {command}` works on kvstore's own nodes only, and {origin} names {target}; nothing was done."
+    return click.UsageError(f"{message} {_ALTERNATIVES.get(command, advice)}")

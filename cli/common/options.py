@@ -23,7 +23,7 @@ CONSISTENCY_LEVELS = ("strong", "weak", "eventual")
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
-_MARK = "\0"
+_ARGUMENT_MARKER = "\0"
 """No argument of a process has one."""
 
 
@@ -34,16 +34,18 @@ class DashArgumentCommand(click.Command):
         """As ever; the parser does not see the dash of what is no option."""
         parser = super().make_parser(ctx)
         parse = parser.parse_args
-        known = {flag for parameter in self.get_params(ctx) for flag in parameter.opts}
+        known_flags = {flag for parameter in self.get_params(ctx) for flag in parameter.opts}
 
         def parse_marked(args: list[str]) -> tuple[dict[str, Any], list[str], list[click.Parameter]]:
-            found, left, order = parse([_MARK + word if self.is_argument(word, known) else word for word in args])
-            return {name: _unmarked(value) for name, value in found.items()}, _unmarked(left), order
+            values, remaining, order = parse(
+                [_ARGUMENT_MARKER + word if self.is_argument(word, known_flags) else word for word in args]
+            )
+            return {name: _unmarked(value) for name, value in values.items()}, _unmarked(remaining), order
 
         parser.parse_args = parse_marked  # type: ignore[method-assign]
         return parser
 
-    def is_argument(self, word: str, known: set[str]) -> bool:
+    def is_argument(self, word: str, known_flags: set[str]) -> bool:
         """Whether the word is no option, although it begins with a dash: there is none with a digit or a sign."""
         return word[:1] == "-" and len(word) > 1 and word[1] != "-" and not word[1].isalpha()
 
@@ -59,7 +61,7 @@ class DashArgumentCommand(click.Command):
 
 def _unmarked(value: Any) -> Any:
     if isinstance(value, str):
-        return value.removeprefix(_MARK)
+        return value.removeprefix(_ARGUMENT_MARKER)
     return type(value)(map(_unmarked, value)) if isinstance(value, list | tuple) else value
 
 
@@ -68,7 +70,7 @@ def env_variable_for(flag: str) -> str:
     return "KVSTORE_" + flag.lstrip("-").replace("-", "_").upper()
 
 
-class _Option(click.Option):
+class _EnvOption(click.Option):
     """An option whose variable may come from an env file, with quotes and a carriage return that are no part of it."""
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
@@ -87,32 +89,32 @@ def option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
     """A click option that is also read from the environment, under its longest flag's name."""
     longest = max((flag.split("/")[0] for flag in flags if flag.startswith("-")), key=len)
     settings.setdefault("show_default", bool(settings.get("default")))
-    return click.option(*flags, cls=_Option, envvar=env_variable_for(longest), **settings)
+    return click.option(*flags, cls=_EnvOption, envvar=env_variable_for(longest), **settings)
 
 
-def _name_nodes(context: click.Context, _: click.Parameter, value: str | None) -> None:
+def _set_endpoints(context: click.Context, _: click.Parameter, value: str | None) -> None:
     """They win over those before the command and over the environment."""
     if value is not None:
-        choices = context.ensure_object(CliOptions)
-        choices.address = value
-        choices.address_source = ParameterSource.COMMANDLINE
+        options = context.ensure_object(CliOptions)
+        options.address = value
+        options.address_source = ParameterSource.COMMANDLINE
 
 
 _endpoints_option = click.option(
-    "--endpoints", metavar="LIST", expose_value=False, callback=_name_nodes, help="Whom to ask."
+    "--endpoints", metavar="LIST", expose_value=False, callback=_set_endpoints, help="Whom to ask."
 )
 
 
-def _remember(context: click.Context, parameter: click.Parameter, value: Any) -> None:
+def _store_in_options(context: click.Context, parameter: click.Parameter, value: Any) -> None:
     """Keeps the value in Choices, under its own name: commands need no parameter for it."""
     if value is not None:
         setattr(context.ensure_object(CliOptions), str(parameter.name), value)
 
 
-def output_option(text: str) -> Callable[[Decorated], Decorated]:
+def output_option(help_text: str) -> Callable[[Decorated], Decorated]:
     """`-o` behind the command, explained so; it wins over the one before it and over the environment."""
     kind = click.Choice(OUTPUTS)
-    return click.option("-o", "--output", type=kind, expose_value=False, callback=_remember, help=text)
+    return click.option("-o", "--output", type=kind, expose_value=False, callback=_store_in_options, help=help_text)
 
 
 class NewPath(click.Path):
@@ -126,49 +128,49 @@ class NewPath(click.Path):
 
         try:
             path = str(any_path(str(value)))
-        except ValueError as wrong:
-            self.fail(f"{str(value)!r} can't be used: it must be {wrong}", param, ctx)
-        if (sign := suspicious_path_part(path)) is not None:
-            note(f"kvstore: {path!r} does not exist yet; check that its {sign!r} is intended")
+        except ValueError as expected:
+            self.fail(f"{str(value)!r} can't be used: it must be {expected}", param, ctx)
+        if (character := suspicious_path_part(path)) is not None:
+            note(f"kvstore: {path!r} does not exist yet; check that its {character!r} is intended")
         return super().convert(path, param, ctx)
 
 
-def _choose_file(context: click.Context, parameter: click.Parameter, value: str | None) -> None:
+def _set_file(context: click.Context, parameter: click.Parameter, value: str | None) -> None:
     source = context.get_parameter_source(parameter.name or "")
-    choices = context.ensure_object(CliOptions)
-    if value is not None and source is not None and SOURCE_PRECEDENCE[source] >= SOURCE_PRECEDENCE[choices.file_source]:
-        choices.file = value
-        choices.file_source = source
+    options = context.ensure_object(CliOptions)
+    if value is not None and source is not None and SOURCE_PRECEDENCE[source] >= SOURCE_PRECEDENCE[options.file_source]:
+        options.file = value
+        options.file_source = source
 
 
-_FILE: dict[str, Any] = {
+_FILE_SETTINGS: dict[str, Any] = {
     "type": NewPath(),
     "metavar": "PATH",
     "expose_value": False,
-    "callback": _choose_file,
+    "callback": _set_file,
     "help": "Work on this file of this machine, in place of nodes.",
 }
-file_option = option("--file", **_FILE)
-file_flag = click.option("--file", **_FILE)
+file_option = option("--file", **_FILE_SETTINGS)
+file_flag = click.option("--file", **_FILE_SETTINGS)
 """The same without its variable."""
 
 
 class ParsedType(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on; an older one will do
     """A kind of value that a function reads from its text. What its ValueError says is told as a usage error."""
 
-    def __init__(self, name: str, read: Callable[[str], Any]) -> None:
+    def __init__(self, name: str, parse: Callable[[str], Any]) -> None:
         self.name = name
-        self._read = read
+        self._parse = parse
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """The value; one that was read already stays as it is."""
         try:
-            return self._read(value) if isinstance(value, str) else value
-        except ValueError as fault:
-            self.fail(str(fault), param, ctx)
+            return self._parse(value) if isinstance(value, str) else value
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
-def _key(text: str) -> str:
+def _parse_key(text: str) -> str:
     """What else makes a key good is the node's to say."""
     try:
         text.encode()
@@ -177,7 +179,7 @@ def _key(text: str) -> str:
     return text
 
 
-def _count(text: str) -> int | str:
+def _parse_replica_count(text: str) -> int | str:
     """How many replicas."""
     if text not in {"one", "quorum", "all"} and not re.fullmatch(r"[0-9]{1,4}", text):
         raise ValueError(f"{text!r} is no number of replicas; write 2, one, quorum or all")
@@ -186,8 +188,8 @@ def _count(text: str) -> int | str:
 
 DURATION = ParsedType("duration", parse_duration)
 """250ms, 2s or 1m, as seconds."""
-KEY = ParsedType("key", _key)
-COUNT = ParsedType("count", _count)
+KEY = ParsedType("key", _parse_key)
+COUNT = ParsedType("count", _parse_replica_count)
 
 
 def combine_options(options: Sequence[Callable[[Decorated], Decorated]]) -> Callable[[Decorated], Decorated]:
@@ -206,22 +208,22 @@ def _refuse_token(_: click.Context, __: click.Parameter, value: str | None) -> N
         raise click.UsageError(f"no option takes a token, {TOKEN_EXPOSURE}: {TOKEN_ADVICE}")
 
 
-def _credential(flag: str, text: str) -> Callable[[Decorated], Decorated]:
+def _credential_option(flag: str, help_text: str) -> Callable[[Decorated], Decorated]:
     name = flag.removeprefix("--").replace("-", "_")
 
     def keep(context: click.Context, _: click.Parameter, value: str | None) -> None:
         if value:
             context.ensure_object(CliOptions).credential_files[name] = value
 
-    return click.option(flag, f"own_{name}", metavar="FILE", expose_value=False, callback=keep, help=text)
+    return click.option(flag, f"own_{name}", metavar="FILE", expose_value=False, callback=keep, help=help_text)
 
 
 credentials_options = combine_options(
     [
-        _credential("--token-file", "Holds the token, unless KVSTORE_TOKEN does."),
-        _credential("--ca", "The authority of the nodes' certificates; the system's if not said."),
-        _credential("--cert", "A certificate, for nodes that ask for one."),
-        _credential("--key", "The private key of --cert."),
+        _credential_option("--token-file", "Holds the token, unless KVSTORE_TOKEN does."),
+        _credential_option("--ca", "The authority of the nodes' certificates; the system's if not said."),
+        _credential_option("--cert", "A certificate, for nodes that ask for one."),
+        _credential_option("--key", "The private key of --cert."),
         click.option("--token", "own_token", hidden=True, is_eager=True, expose_value=False, callback=_refuse_token),
     ]
 )
@@ -235,29 +237,29 @@ common_options = combine_options(
 store_options = combine_options([file_option, common_options])
 
 
-def _kept(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
-    return option(*flags, expose_value=False, callback=_remember, **settings)
+def _stored_option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
+    return option(*flags, expose_value=False, callback=_store_in_options, **settings)
 
 
-timeout_option = _kept("--timeout", type=DURATION, help="How long to try: 250ms, 2s, 1m. 5s if not said.")
+timeout_option = _stored_option("--timeout", type=DURATION, help="How long to try: 250ms, 2s, 1m. 5s if not said.")
 
 
-_level_option = _kept(
+_consistency_option = _stored_option(
     "--consistency",
     type=click.Choice(CONSISTENCY_LEVELS),
     help="How much agreement to pay for; the cluster's default if not said.",
 )
-_r_option = _kept("-r", type=COUNT, help="Replicas that must answer.")
-_w_option = _kept("-w", type=COUNT, help="Replicas that must have it on disk.")
-_receipt_option = _kept("--receipt", is_flag=True, help="Show on stderr what stood behind the answer.")
-_idempotency_option = _kept(
+_r_option = _stored_option("-r", type=COUNT, help="Replicas that must answer.")
+_w_option = _stored_option("-w", type=COUNT, help="Replicas that must have it on disk.")
+_receipt_option = _stored_option("--receipt", is_flag=True, help="Show on stderr what stood behind the answer.")
+_idempotency_option = _stored_option(
     "--idempotency-key", help="The same command with this, within ten minutes, tells the same and changes nothing more."
 )
-request_options = combine_options([_level_option, _r_option, timeout_option, common_options])
+request_options = combine_options([_consistency_option, _r_option, timeout_option, common_options])
 reading_options = combine_options([_receipt_option, request_options])
 writing_options = combine_options(
-    [_idempotency_option, _receipt_option, _level_option, _w_option, timeout_option, common_options]
+    [_idempotency_option, _receipt_option, _consistency_option, _w_option, timeout_option, common_options]
 )
-tracing_options = combine_options([_level_option, _r_option, _w_option, timeout_option, common_options])
+tracing_options = combine_options([_consistency_option, _r_option, _w_option, timeout_option, common_options])
 atomic_options = combine_options([_idempotency_option, _w_option, timeout_option, store_options])
 """Of what is always strong."""

@@ -33,7 +33,9 @@ def wants_json(output: str | None) -> bool:
 
 def escape_unprintable(text: str) -> str:
     """The text on one line, with control characters spelled out: a stranger's key must not steer the terminal."""
-    return "".join(sign if sign.isprintable() else sign.encode("unicode_escape").decode() for sign in text)
+    return "".join(
+        character if character.isprintable() else character.encode("unicode_escape").decode() for character in text
+    )
 
 
 def show_fields(fields: Row, output: str | None) -> None:
@@ -45,10 +47,10 @@ def show_fields(fields: Row, output: str | None) -> None:
         print_table(rows, ["field", "value"], header=False)
 
 
-def show_rows(name: str, rows: Sequence[Row], columns: Sequence[str], output: str | None, **around: Any) -> None:
+def show_rows(name: str, rows: Sequence[Row], columns: Sequence[str], output: str | None, **extra_fields: Any) -> None:
     """A list of things: a table of `columns`, or a JSON object with all of it under `name` beside `around`."""
     if wants_json(output):
-        print(json_text({**around, name: rows}))
+        print(json_text({**extra_fields, name: rows}))
     else:
         print_table(rows, columns)
 
@@ -57,10 +59,10 @@ class RowStream:
     """The same for more rows than memory should hold: page by page, as one JSON document or as tables."""
 
     def __init__(self, name: str, columns: Sequence[str], output: str | None) -> None:
-        self._head = f"{{{json.dumps(name)}: ["
+        self._json_prefix = f"{{{json.dumps(name)}: ["
         self._columns = columns
         self._json = wants_json(output)
-        self._shown = 0
+        self._row_count = 0
 
     def __enter__(self) -> RowStream:
         return self
@@ -71,14 +73,14 @@ class RowStream:
             print_table(rows, self._columns)
             return
         for row in rows:
-            sys.stdout.write((",\n" if self._shown else f"{self._head}\n") + json_text(row))
-            self._shown += 1
+            sys.stdout.write((",\n" if self._row_count else f"{self._json_prefix}\n") + json_text(row))
+            self._row_count += 1
         sys.stdout.flush()
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         # Cut short by an error, the document stays open: nobody shall take half a listing for all of it.
-        if self._json and kind is None:
-            sys.stdout.write("\n]}\n" if self._shown else f"{self._head}\n]}}\n")
+        if self._json and error_type is None:
+            sys.stdout.write("\n]}\n" if self._row_count else f"{self._json_prefix}\n]}}\n")
 
 
 def write_bytes(value: bytes) -> None:
@@ -106,18 +108,20 @@ def print_table(rows: Sequence[Row], columns: Sequence[str], header: bool = True
 
     from kvstore.cli.common.table import table_lines, table_width  # noqa: PLC0415 - only who sees a table pays for it
 
-    room = shutil.get_terminal_size().columns
+    width = shutil.get_terminal_size().columns
     titles = [[column.replace("_", " ") for column in columns]] if header else []
-    cells = titles + [[_cell(row.get(column)) for column in columns] for row in rows]
-    if table_width(cells) > room:
-        told = [place for place, column in enumerate(columns) if any(row.get(column) not in (None, "") for row in rows)]
-        cells = [[row[place] for place in told] for row in cells]
-    for number, line in enumerate(table_lines(cells, room)):
+    cells = titles + [[_format_cell(row.get(column)) for column in columns] for row in rows]
+    if table_width(cells) > width:
+        nonempty = [
+            index for index, column in enumerate(columns) if any(row.get(column) not in (None, "") for row in rows)
+        ]
+        cells = [[row[index] for index in nonempty] for row in cells]
+    for number, line in enumerate(table_lines(cells, width)):
         is_title = header and number == 0 and sys.stdout.isatty()
         print(f"{_BOLD}{line}{_PLAIN}" if is_title else line)
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if value is None:
         return "-"
     if isinstance(value, bool):
@@ -167,21 +171,21 @@ def prepare_streams() -> None:
         os.set_inheritable(descriptor, True)
     os.close(descriptor)
     sys.stdin = sys.stdin or os.fdopen(0)
-    sys.stdout = _as_text(_Stdout(1, "w", closefd=False), sys.stdout)
-    sys.stderr = _as_text(_Stderr(2, "w", closefd=False), sys.stderr)
+    sys.stdout = _wrap_as_text(_Stdout(1, "w", closefd=False), sys.stdout)
+    sys.stderr = _wrap_as_text(_Stderr(2, "w", closefd=False), sys.stderr)
 
 
-def _as_text(raw: io.FileIO, before: TextIO | None) -> TextIO:
+def _wrap_as_text(raw: io.FileIO, original: TextIO | None) -> TextIO:
     """The stream with the settings that it had. What its encoding lacks is spelled out."""
-    if sys.platform == "win32" and before is not None and before.isatty():
-        return before  # a Windows console needs Python's own stream to show Unicode
+    if sys.platform == "win32" and original is not None and original.isatty():
+        return original  # a Windows console needs Python's own stream to show Unicode
     buffered = io.BufferedWriter(raw)
-    if not isinstance(before, io.TextIOWrapper):
+    if not isinstance(original, io.TextIOWrapper):
         return io.TextIOWrapper(buffered)
     return io.TextIOWrapper(
         buffered,
-        before.encoding,
-        "backslashreplace" if before.errors == "strict" or before.encoding == "ascii" else before.errors,
-        line_buffering=before.line_buffering,
-        write_through=before.write_through,
+        original.encoding,
+        "backslashreplace" if original.errors == "strict" or original.encoding == "ascii" else original.errors,
+        line_buffering=original.line_buffering,
+        write_through=original.write_through,
     )

@@ -21,10 +21,10 @@ class ProgressDisplay:
         quiet_s: what is over by then shows nothing.
         """
         self._verb = verb
-        self._things = things
+        self._unit = things
         self._every_s = every_s
-        self._next_s = time.monotonic() + quiet_s
-        self._has_told_end = True
+        self._next_output_s = time.monotonic() + quiet_s
+        self._has_shown_completion = True
         self._bar: Bar | None = None
         self.done = self.total = 0
 
@@ -45,28 +45,28 @@ class ProgressDisplay:
     def start(self, total: int) -> None:
         """Says how many things there are."""
         self.total = total
-        self._count()
+        self._show_count()
 
     def advance(self) -> None:
         """One more is done."""
         self.done += 1
-        self._count()
+        self._show_count()
 
-    def _count(self) -> None:
-        self.show(f"{self._verb}: {self.done:,} of {self.total:,} {self._things}", self.done, self.total)
+    def _show_count(self) -> None:
+        self.show(f"{self._verb}: {self.done:,} of {self.total:,} {self._unit}", self.done, self.total)
 
     def show(self, text: str, done: float, total: float | None) -> None:
         """What is shown of the present state, and how much is done of a whole that may be unknown. Call it often."""
         now_s = time.monotonic()
-        is_due = now_s >= self._next_s
+        is_due = now_s >= self._next_output_s
         is_done = total is not None and done >= total
         if self._bar is not None:
             self._bar.update(self._task, description=text, completed=done, total=total)
             if is_due:
                 self._bar.start()
-        elif is_due or (is_done and not self._has_told_end):
-            self._next_s = now_s + self._every_s
-            self._has_told_end = is_done
+        elif is_due or (is_done and not self._has_shown_completion):
+            self._next_output_s = now_s + self._every_s
+            self._has_shown_completion = is_done
             note(text)
 
     def say(self, text: str) -> None:

@@ -25,24 +25,24 @@ INTERVAL_S_MIN = 0.1
 @connection_options
 @output_option("Tables, also when piped; or one snapshot as JSON.")
 @click.pass_obj
-def top_command(choices: CliOptions, once: bool, interval: float) -> None:
+def top_command(options: CliOptions, once: bool, interval: float) -> None:
     """Show requests and times live, and which node is slow.
 
     `commit` is the time of a write to the disk, `link` a round trip to the nearest peer, `lag` how long the process
     keeps things waiting (99 of 100). Errors are answers with a status of 500 or more. p50 and p99 are estimated from
     the buckets of a histogram. q quits.
     """
-    from kvstore.cli.commands.top.render import page  # noqa: PLC0415
+    from kvstore.cli.commands.top.render import render_report  # noqa: PLC0415
     from kvstore.cli.commands.top.screen import show_live  # noqa: PLC0415 - help does not pay for drawing
 
     if interval < INTERVAL_S_MIN:
         raise click.BadParameter(f"it is {INTERVAL_S_MIN}s at least", param_hint="--interval")
     has_screen = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-    if has_screen and not once and choices.output != "json":
-        with_nodes(choices, lambda nodes: show_live(StatsSource(nodes), interval))
+    if has_screen and not once and options.output != "json":
+        with_nodes(options, lambda nodes: show_live(StatsSource(nodes), interval))
         return
-    report = with_nodes(choices, lambda nodes: StatsSource(nodes).fetch_report())
-    if choices.output == "json":
-        show_fields(msgspec.to_builtins(report), choices.output)
+    report = with_nodes(options, lambda nodes: StatsSource(nodes).fetch_report())
+    if options.output == "json":
+        show_fields(msgspec.to_builtins(report), options.output)
     else:
-        print(page(report, shutil.get_terminal_size().columns).plain)
+        print(render_report(report, shutil.get_terminal_size().columns).plain)

@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.text import Text
 
 from kvstore.api.platforms import IS_POSIX
-from kvstore.cli.commands.top.render import page
+from kvstore.cli.commands.top.render import render_report
 from kvstore.cli.commands.top.source import StatsSource
 from kvstore.cli.common.errors import describe_error
 from kvstore.cli.common.output import escape_unprintable
@@ -29,7 +29,7 @@ QUIT_KEY = "q" if IS_POSIX else "Ctrl-C"
 async def show_live(source: StatsSource, interval_s: float) -> None:
     """Returns at q. Raises KvstoreError if there is no first report; later trouble is shown, and outlasted."""
     drawing = asyncio.create_task(_draw(source, interval_s))  # noqa: TID251 - it is waited for here
-    with _on_q(drawing.cancel):
+    with _on_quit_key(drawing.cancel):
         await asyncio.wait([drawing])
     if not drawing.cancelled():
         drawing.result()
@@ -37,19 +37,19 @@ async def show_live(source: StatsSource, interval_s: float) -> None:
 
 async def _draw(source: StatsSource, interval_s: float) -> None:
     console = Console()
-    shown = page(await source.fetch_report(), console.width)
+    shown = render_report(await source.fetch_report(), console.width)
     with console.screen() as screen:
         while True:
             screen.update(Text(f"kvstore top  {time.strftime('%X')}  {QUIT_KEY} quits", "bold"), shown)
             await asyncio.sleep(interval_s)
             try:
-                shown = page(await source.fetch_report(), console.width)
+                shown = render_report(await source.fetch_report(), console.width)
             except KvstoreError as error:
                 shown = Text(f"{escape_unprintable(describe_error(error))}\nTrying again.", "bold red")
 
 
 @contextmanager
-def _on_q(leave: Callable[[], object]) -> Iterator[None]:
+def _on_quit_key(on_quit: Callable[[], object]) -> Iterator[None]:
     """Reads single keys meanwhile, where there is a keyboard."""
     if not IS_POSIX or not sys.stdin.isatty():
         yield
@@ -62,9 +62,9 @@ def _on_q(leave: Callable[[], object]) -> Iterator[None]:
         with suppress(OSError):  # the terminal has gone
             typed = os.read(keyboard, 64)
         if not typed or b"q" in typed.lower():
-            leave()
+            on_quit()
 
-    before = termios.tcgetattr(keyboard)
+    saved_settings = termios.tcgetattr(keyboard)
     tty.setcbreak(keyboard, termios.TCSANOW)
     loop.add_reader(keyboard, read)
     try:
@@ -72,4 +72,4 @@ def _on_q(leave: Callable[[], object]) -> Iterator[None]:
     finally:
         loop.remove_reader(keyboard)
         with suppress(termios.error):
-            termios.tcsetattr(keyboard, termios.TCSANOW, before)
+            termios.tcsetattr(keyboard, termios.TCSANOW, saved_settings)
