@@ -1,13 +1,13 @@
-"""The program: `kvstore` and its commands. Runs the command line as a process, and says how it ended.
+"""The entry point of the `kvstore` program, which runs the requested command and turns its result into an exit code.
 
-Commands are imported when they are called, so that a node starts without paying for tables and clients.
+A command's module is imported only when that command runs, so that `kvstore serve` and short commands start quickly.
 """
 
 from __future__ import annotations
 
 from kvstore.cli.common import signals
 
-with signals.handling_signals():  # Ctrl-C may come while the rest is imported
+with signals.handling_signals():  # The user may press Ctrl-C during these imports.
     import gc
     import importlib
     import os
@@ -27,7 +27,7 @@ with signals.handling_signals():  # Ctrl-C may come while the rest is imported
         not_on_windows,
     )
     from kvstore.cli.common.global_options import DEFAULT_ENDPOINTS, CliOptions
-    from kvstore.cli.common.options import OUTPUTS, credentials_options, file_flag, option
+    from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT_HELP, OUTPUTS, credentials_options, file_flag, option
     from kvstore.cli.common.output import OutputFailed, note, prepare_streams
     from kvstore.errors import KvstoreError
 
@@ -67,26 +67,29 @@ COMMANDS = {
     "check": "kvstore.cli.commands.check.command",
     "verify": "kvstore.cli.commands.verify.command",
 }
-"""Which module holds a command, in the order that help shows them."""
+"""The module that defines each command. `--help` lists the commands in this order."""
 COMMANDS_WITH_FILE_SUPPORT = (
     *("put", "get", "delete", "list", "exists", "count", "incr", "append", "touch", "getset", "txn", "watch"),
     *("lock", "vote", "elect", "import", "export", "health"),
 )
+"""The commands that can work on an embedded store, and therefore accept `kvstore --file PATH`."""
 POSIX_ONLY = ("serve", "dev", "demo", "check")
 """Commands that run a node or open its data directory. Their modules cannot be imported on Windows."""
 GC_THRESHOLD = 50_000
-"""New objects between garbage collections. With Python's default, importing a command causes dozens of collections."""
+"""The number of allocations between garbage collections. With Python's default, importing a command causes dozens of
+collections.
+"""
 
 
 class LazyGroup(click.Group):
-    """A group whose commands are found in COMMANDS: in their module, as `<name>_command`."""
+    """A click group that imports a command on demand. It finds `<name>_command` in the module that COMMANDS gives."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """All commands, in the order of COMMANDS."""
+        """Return the names of all commands, in the order of COMMANDS."""
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """The command of that name, imported now."""
+        """Import and return the named command, or return None if there is no such command."""
         if cmd_name not in COMMANDS:
             return None
         if cmd_name in POSIX_ONLY and not IS_POSIX:
@@ -112,33 +115,60 @@ def _windows_stub(name: str) -> click.Command:
     metavar="LIST",
     default=DEFAULT_ENDPOINTS,
     show_default=False,
-    help="Nodes to ask, by comma; or etcd://HOST,HOST, or file:PATH. [default: the nodes of `kvstore dev`]",
+    help=f"{ENDPOINTS_HELP} [default: the nodes of `kvstore dev`]",
 )
 @file_flag
 @credentials_options
-@option("-o", "--output", type=click.Choice(OUTPUTS), help="How to show answers.")
+@option("-o", "--output", type=click.Choice(OUTPUTS), help=OUTPUT_HELP)
 @click.version_option(package_name="kvstore")
 @click.pass_context
 def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
-    """A replicated key-value store: strong, weak or eventual, per request.
+    """A replicated key-value store with strong, weak or eventual consistency, chosen per request.
 
-    Options can also be set as environment variables, named KVSTORE_<NAME>. However, `put`, `get`, `list` and
-    `delete KEY` ignore KVSTORE_FILE and send their requests to the nodes. To use a file with all data commands, set
-    KVSTORE_ENDPOINTS=file:PATH instead.
+    Most options can also be set with an environment variable that is named after the option, such as KVSTORE_TOKEN_FILE
+    for --token-file and KVSTORE_R for -r. The command line takes precedence. These options have no variable:
 
-    Exit codes: 0 done, 1 unexpected, 2 usage, 3 not found, 4 condition failed, 5 not applied for lack of replicas,
-    6 outcome unknown, 7 not allowed, 8 no node reachable, 9 a check found a violation.
+    \b
+      --help, --version
+      put --file, get --file, list --file
+      delete --prefix, delete --all
+      trace --write
+      restore --accept-partial
+      cluster recover --accept-data-loss
+
+    KVSTORE_FILE selects an embedded store, but `put`, `get`, `list`, `delete KEY`, `import`, `export` and `health`
+    ignore it and use the endpoints. To use an embedded store with all data commands, set KVSTORE_ENDPOINTS=file:PATH
+    instead.
+
+    \b
+    Exit codes:
+      0  success
+      1  unexpected error
+      2  invalid usage
+      3  not found
+      4  condition failed
+      5  unavailable (for example, no quorum); nothing was changed
+      6  outcome of a write unknown, or a read failed
+      7  permission denied
+      8  no node reachable
+      9  a check found a violation
     """
     options = context.ensure_object(CliOptions)
     if options.file is not None and context.invoked_subcommand not in COMMANDS_WITH_FILE_SUPPORT:
-        raise click.UsageError(f"`kvstore {context.invoked_subcommand}` works on nodes only; leave --file out")
+        raise click.UsageError(
+            f"`kvstore {context.invoked_subcommand}` does not work on an embedded store; omit --file"
+        )
     options.address = endpoints
     options.output = output
     options.address_source = context.get_parameter_source("endpoints") or ParameterSource.DEFAULT
 
 
 def main() -> int:
-    """The program: what the command line says is done, and its exit code returned, whatever comes from outside."""
+    """Run the `kvstore` program as a process, and return its exit code.
+
+    This sets up the standard streams and the signal handlers first, so that neither a closed pipe nor a signal causes a
+    traceback.
+    """
     gc.set_threshold(GC_THRESHOLD)
     prepare_streams()
     signals.install_signal_handlers()
@@ -149,7 +179,7 @@ def main() -> int:
 
 
 def run() -> int:
-    """Runs the command line and returns its exit code."""
+    """Run the command that `sys.argv` names, print any error on stderr, and return the exit code."""
     try:
         # On Windows, click would otherwise expand *, ~ and %NAME% in keys and values.
         result = kvstore.main(prog_name="kvstore", standalone_mode=False, windows_expand_args=False)
@@ -166,14 +196,14 @@ def run() -> int:
         _print_error(describe_error(error).rstrip("."), advice_for(error))
         return exit_code_of(error)
     except OutputFailed as error:
-        if error.reader_is_gone:  # `kvstore list | head`
+        if error.reader_is_gone:  # For example, `kvstore list | head`.
             return ExitCode.READER_GONE
         _print_error(str(error), signals.change_status())
         return ExitCode.UNEXPECTED
     except Exception as error:
         if os.environ.get("KVSTORE_DEBUG"):
             traceback.print_exc()
-        message = f"unexpected {type(error).__name__}: {error} (KVSTORE_DEBUG=1 shows where)"
+        message = f"Unexpected {type(error).__name__}: {error} (set KVSTORE_DEBUG=1 to see a traceback)"
         _print_error(message, signals.change_status())
         return ExitCode.UNEXPECTED
     return result if isinstance(result, int) else ExitCode.DONE

@@ -1,4 +1,4 @@
-"""`certs`: an authority, and certificates for nodes and applications, for those who have none."""
+"""The `certs` command, which creates a CA and TLS certificates for users who do not have their own CA."""
 
 from __future__ import annotations
 
@@ -24,44 +24,67 @@ if TYPE_CHECKING:
 
 def _parse_name(text: str) -> str:
     if text == "ca" or text.endswith("-key"):
-        raise ValueError(f"{text}.pem is how the authority or a key is called; choose another name")
+        raise ValueError(f"the file name {text}.pem is reserved for the CA or a private key; choose another name")
     try:
         return parse_name(text)
     except ValueError as error:
-        raise ValueError(f"{text!r} is no name; write {error}") from None
+        raise ValueError(f"{text!r} is not a valid name; it must be {error}") from None
 
 
 def _parse_host(text: str) -> str:
-    """A port behind it is no part of a certificate."""
+    """Return the host name, wildcard name or IP address for a certificate. A port after the host is dropped."""
     with suppress(ValueError):
         return str(ipaddress.ip_address(text))
     with suppress(ValueError):
         if text.startswith("*."):
             return "*." + parse_host(text[2:])
         return parse_address(text).host if ":" in text.rpartition("]")[2] else parse_host(text)
-    raise ValueError(f"{text!r} is no host; write n1=10.0.0.1,db1.example.org, and a blank before the next node")
+    raise ValueError(
+        f"{text!r} is not a valid host; use the form n1=10.0.0.1,db1.example.org, with a space between nodes"
+    )
 
 
 def _parse_node(text: str) -> tuple[str, list[str]]:
+    """Parse a `NAME=HOST,HOST` argument into the node's name and its hosts."""
     name, equals, hosts = text.partition("=")
     return _parse_name(name), list(map(_parse_host, split_list(hosts))) if equals else []
 
 
 def _parse_members(text: str) -> list[tuple[str, list[str]]]:
+    """Parse the value of `--members` into the name and the host of each node."""
     return [(_parse_name(member.name), [member.host]) for member in parse_members(",".join(split_list(text)))]
 
 
 @click.command("certs")
 @click.argument("nodes", metavar="[NAME[=HOST,...]]...", nargs=-1, type=ParsedType("node", _parse_node))
 @option(
-    "--members", metavar="LIST", type=ParsedType("members", _parse_members), help="The nodes, as `serve` takes them."
+    "--members",
+    metavar="LIST",
+    type=ParsedType("members", _parse_members),
+    help="Nodes to create certificates for, in the format of `serve --members`.",
 )
 @option(
-    "--client", "clients", metavar="NAME", multiple=True, type=ParsedType("name", _parse_name), help="An application."
+    "--client",
+    "clients",
+    metavar="NAME",
+    multiple=True,
+    type=ParsedType("name", _parse_name),
+    help="Create a client certificate with this name. Can be repeated.",
 )
-@option("--out", metavar="DIR", type=NewPath(file_okay=False), default="certs", help="The folder for all files.")
-@option("--days", metavar="N", type=click.IntRange(1, 3650), help="How long they are valid. [default: 730]")
-@output_option("How to show what was made.")
+@option(
+    "--out",
+    metavar="DIR",
+    type=NewPath(file_okay=False),
+    default="certs",
+    help="Directory for the certificates and private keys.",
+)
+@option(
+    "--days",
+    metavar="N",
+    type=click.IntRange(1, 3650),
+    help="Number of days for which the certificates are valid. [default: 730]",
+)
+@output_option("Output format for the list of created certificates.")
 @click.pass_obj
 def certs_command(
     options: CliOptions,
@@ -71,10 +94,10 @@ def certs_command(
     out: str,
     days: int | None,
 ) -> None:
-    """Make an authority, and certificates for nodes and applications.
+    """Create a CA and TLS certificates for nodes and clients.
 
-    NAME is a node's --name; each HOST is a name or an address at which applications reach it. Run again, it keeps the
-    authority, and adds or renews those that are named.
+    NAME is a node's --name, and each HOST is a host name or IP address at which clients reach that node. If you run the
+    command again, it keeps the existing CA and creates or renews the certificates that you name.
 
     \b
       kvstore certs n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3 --client billing
@@ -85,30 +108,32 @@ def certs_command(
     for name, node_hosts in (*(members or ()), *nodes):
         hosts.setdefault(name, []).extend(node_hosts)
     if not hosts and not clients:
-        raise click.UsageError("name the nodes, as in: kvstore certs n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3")
+        raise click.UsageError(
+            "No nodes or clients were given. Example: kvstore certs n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3"
+        )
     _reject_name_conflicts([name for name in clients if name in hosts])
     try:
         authority = Authority(Path(out))
-        _reject_name_conflicts(
-            [
-                *filter(authority.hosts_of, clients),
-                *(certificate for certificate in hosts if authority.hosts_of(certificate) == []),
-            ]
-        )
+        existing_nodes = filter(authority.hosts_of, clients)
+        existing_clients = (name for name in hosts if authority.hosts_of(name) == [])
+        _reject_name_conflicts([*existing_nodes, *existing_clients])
         issued = [authority.node(name, hosts[name], days or DAYS) for name in hosts]
         issued += [authority.client(name, days or DAYS) for name in dict.fromkeys(clients)]
-    except ValueError as fault:
-        raise CommandFailed(f"no certificate was made: {fault}", ExitCode.USAGE) from None
+    except ValueError as error:
+        raise CommandFailed(f"No certificate was created: {error}", ExitCode.USAGE) from None
     except OSError as error:
-        raise CommandFailed(f"{out} can't be written ({error.strerror}): mend that, and run this again") from None
+        raise CommandFailed(f"Cannot write to {out}: {error.strerror}. Fix that and run the command again.") from None
     columns = ["name", "kind", "expires", "hosts"]
     show_rows("certificates", list(map(_row, issued)), columns, options.output, ca=str(authority.cert))
     _print_usage_examples(authority, issued)
 
 
 def _reject_name_conflicts(conflicts: Sequence[str]) -> None:
+    """Raise UsageError if there is a name in `conflicts`, which lists names used for both a node and a client."""
     if conflicts:
-        raise click.UsageError(f"{conflicts[0]}.pem can't be both a node's and an application's; choose another name")
+        raise click.UsageError(
+            f"{conflicts[0]}.pem cannot be both a node and a client certificate; choose another name"
+        )
 
 
 def _row(certificate: Issued) -> dict[str, str]:
@@ -124,14 +149,13 @@ def _row(certificate: Issued) -> dict[str, str]:
 
 def _print_usage_examples(authority: Authority, issued: Sequence[Issued]) -> None:
     ca = shlex.quote(str(authority.cert))
-    note(
-        f"\nThe authority {'is new' if authority.is_new else 'was kept'}. No node needs {authority.key}: lock it away."
-    )
+    summary = "A new CA was created" if authority.is_new else "The existing CA was kept"
+    note(f"\n{summary}. No node needs its private key {authority.key}, so store that file somewhere safe.")
     for certificate in issued:
         cert = shlex.quote(str(certificate.cert))
         key = shlex.quote(str(certificate.key))
         if certificate.hosts:
             note(f"  kvstore serve --name {certificate.name} --tls-cert {cert} --tls-key {key} --peer-tls-ca {ca} ...")
         else:
-            note(f"  kvstore --ca {ca} --cert {cert} --key {key} ...    where nodes have --tls-client-ca {ca}")
+            note(f"  kvstore --ca {ca} --cert {cert} --key {key} ...    if the nodes run with --tls-client-ca {ca}")
     note(f"  kvstore --endpoints https://HOST:PORT --ca {ca} status")

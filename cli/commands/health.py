@@ -1,6 +1,7 @@
-"""`health`: an exit code for what runs nodes, such as a container's health check.
+"""The `health` command, which reports readiness through its exit code, for example as a container health check.
 
-It is run every few seconds on every node, so it starts without the client, in a third of the time of `status`.
+The command may run every few seconds on every node. So it does not load the client, and starts in a third of the time
+that `status` takes.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, OwnNode, page_of, rea
 
 DEFAULT_PORTS = {"http": 80, "https": 443}
 AUTH_DELAY_S = 1.0
-"""A node takes its time over a wrong token."""
+"""Extra time for a request with a token, because a node delays its response to an invalid token."""
 _AUTH_FAILURE_STATUSES = frozenset({401, 403, 429})
 
 
@@ -30,11 +31,13 @@ _AUTH_FAILURE_STATUSES = frozenset({401, 403, 429})
 @connection_options
 @click.pass_obj
 def health_command(options: CliOptions) -> ExitCode:
-    """Exit with 0 when every endpoint is ready for requests. Else with 5, and stderr says which is not, and why.
+    """Check that every endpoint is ready to serve requests.
 
-    7 where a token is missing or refused. Beside a node that has its settings in the environment or in KVSTORE_CONFIG,
-    as in its container, it uses that node's certificate and root token. A member of an engine is ready when it answers
-    a strong read.
+    The exit code is 0 if all endpoints are ready, 5 if one is not, and 7 if a token is missing or was rejected. The
+    reasons are printed on stderr. A member of an engine such as etcd is ready if it serves a strong read.
+
+    If a local node's settings are in the environment or in the KVSTORE_CONFIG file, as in the node's container, the
+    check uses that node's certificate and root token.
     """
     if not options.targets_cluster:
         return _check_store(options)
@@ -43,11 +46,11 @@ def health_command(options: CliOptions) -> ExitCode:
         try:
             status, body = _fetch_readiness(endpoint, options)
         except ValueError as error:
-            raise click.UsageError(f"the files of this machine's node: {error}") from None
+            raise click.UsageError(f"Cannot use the local node's certificate or token files: {error}") from None
         if (reason := reason_in(status, body)) is None:
             continue
         if status in _AUTH_FAILURE_STATUSES:
-            note(f"{endpoint} does not say whether it is ready: {reason.rstrip('.')}; {TOKEN_ADVICE}")
+            note(f"{endpoint} denied the readiness check: {reason.rstrip('.')}; {TOKEN_ADVICE}")
             code = ExitCode.NOT_ALLOWED
         else:
             note(f"{endpoint} is not ready: {reason}")
@@ -56,7 +59,8 @@ def health_command(options: CliOptions) -> ExitCode:
 
 
 def _check_store(options: CliOptions) -> ExitCode:
-    from kvstore.cli.common.engines import probe_members  # noqa: PLC0415 - brings the client
+    """Check a store file or each member of an engine, print the failures, and return the exit code."""
+    from kvstore.cli.common.engines import probe_members  # noqa: PLC0415 - this loads the client, which is slow
 
     with without_creating_file(options) as effective_options:
         file = effective_options.chosen_file()
@@ -65,12 +69,17 @@ def _check_store(options: CliOptions) -> ExitCode:
     code = ExitCode.DONE
     for member, error in errors.items():
         is_denied = isinstance(error, NotAllowed)
-        note(f"{without_user(member)} {'does not say whether it is' if is_denied else 'is not'} ready: {error}")
+        note(f"{without_user(member)} {'denied the readiness check' if is_denied else 'is not ready'}: {error}")
         code = max(code, ExitCode.NOT_ALLOWED if is_denied else ExitCode.NOT_APPLIED)
     return code
 
 
 def _fetch_readiness(endpoint: str, options: CliOptions) -> tuple[int, bytes]:
+    """Request `/readyz` from one endpoint, and return the status and the body.
+
+    If the endpoint is the node on this machine, the node's own certificate and root token replace missing credentials.
+    Raises ValueError if those files are unusable.
+    """
     url = urlsplit(endpoint)
     local_node = OwnNode(os.environ)
     credentials = options.credentials

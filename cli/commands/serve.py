@@ -1,4 +1,4 @@
-"""`kvstore serve`: one node in the foreground. Its options are the node's settings, whatever they are."""
+"""The `serve` command, which runs one node in the foreground. Its options are generated from the node's settings."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ from kvstore.server.config.settings import SETTINGS, Setting
 
 
 def _option_for(setting: Setting) -> click.Option:
-    """The setting as an option. The environment and the file are read by load_config, which knows the precedence."""
+    """Return the click option for a node setting.
+
+    The option does not read its environment variable. `load_config` does that, because it also has to rank the TOML
+    file.
+    """
     default = f" [default: {setting.default}]" if setting.default else ""
     text = f"{setting.help}{default} [env: {setting.variable}]"
     if not setting.metavar:
@@ -24,24 +28,28 @@ def _option_for(setting: Setting) -> click.Option:
 
 
 @click.command("serve", params=[_option_for(setting) for setting in SETTINGS])
-@option("--config", type=click.Path(path_type=Path, dir_okay=False), help="A TOML file with the same settings.")
+@option("--config", type=click.Path(path_type=Path, dir_okay=False), help="TOML file to read the node's settings from.")
 def serve_command(config: Path | None, **flags: str | None) -> int:
     """Run one node in the foreground.
 
-    SIGTERM and SIGINT drain and stop it. Flags go before the environment, that before the TOML file.
+    On SIGTERM or SIGINT, the node finishes the requests in progress and stops. Command-line options take precedence
+    over environment variables, which take precedence over the TOML file.
     """
     from kvstore.server.config.node_config import ConfigError, describe_unknown_variables, load_config  # noqa: PLC0415 - `serve --help` needs no configuration
 
     if unknown := describe_unknown_variables(os.environ):
-        note(f"kvstore: in the environment, but no settings of a node: {', '.join(unknown)}")
+        note(f"kvstore: ignoring environment variables that are not node settings: {', '.join(unknown)}")
     try:
         node_config = load_config(flags, os.environ, config)
     except ConfigError as error:
-        raise CommandFailed(f"the node can't start like this; nothing was touched:\n{error}", ExitCode.USAGE) from error
+        raise CommandFailed(
+            f"Invalid configuration. The node was not started, and no file was changed:\n{error}", ExitCode.USAGE
+        ) from error
 
-    if (sign := suspicious_path_part(str(node_config.data))) is not None:
-        note(f"kvstore: creating the data directory {str(node_config.data)!r}; check that its {sign!r} is intended")
+    if (character := suspicious_path_part(str(node_config.data))) is not None:
+        path = str(node_config.data)
+        note(f"kvstore: creating the data directory {path!r}; check that the {character!r} in the path is intended")
 
-    from kvstore.server.node.node import run  # noqa: PLC0415 - a wrong option is told before the node's imports are paid for
+    from kvstore.server.node.node import run  # noqa: PLC0415 - report invalid options before this slow import
 
     return run(node_config)

@@ -1,4 +1,7 @@
-"""`kvstore token`: who may do what. A token is shown once, when it is made; the cluster keeps only its hash."""
+"""The `token` commands, which create, list and revoke access tokens.
+
+A token is shown only once, when it is created. The cluster stores only the token's hash.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +40,11 @@ if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes
 
 TIMEOUT_S = 10.0
-"""Longer than a node tries: its own answer says more than silence."""
+"""The timeout of token requests. It is longer than the node's own timeout, so that the node's more precise error
+arrives.
+"""
 NAME_CHARACTERS_MAX = 63
+"""The length limit of a token's name. A token itself is longer, which helps to recognise one given by mistake."""
 
 Token = Mapping[str, Any]
 
@@ -47,23 +53,27 @@ def _parse_lifetime(text: str) -> float | None:
     try:
         return None if text == "never" else parse_duration(text)
     except ValueError:
-        raise ValueError(f"{text!r} is no duration; write 30m (minutes), 12h, 90d or never") from None
+        raise ValueError(
+            f"{text!r} is not a valid duration; use a value such as 30m (minutes), 12h, 90d or never"
+        ) from None
 
 
 def _parse_name(text: str) -> str:
-    """A token in its place is not sent: paths stand in the logs of proxies."""
+    """Validate a token name. A token given by mistake is rejected, because the name goes into a URL that proxies may
+    log.
+    """
     if "kvs_" in text and len(text) > NAME_CHARACTERS_MAX:
-        raise ValueError("that is a token, not its name; `kvstore token whoami` with that token in use tells the name")
+        raise ValueError("this is a token, not its name; to find the name, run `kvstore token whoami` with this token")
     return str(KEY.convert(text, None, None))
 
 
 @click.group("token")
 @common_options
 def token_command() -> None:
-    """Make, list and revoke the tokens that nodes ask for.
+    """Create, list and revoke access tokens.
 
-    That takes a token with the right admin. The first is the root token: give the file that the nodes have as
-    --root-token-file with --token-file.
+    Managing tokens requires a token with the admin permission. To create the first token, use the root token: pass the
+    nodes' --root-token-file to --token-file.
     """
 
 
@@ -71,22 +81,33 @@ def token_command() -> None:
 @click.argument("name", type=ParsedType("name", _parse_name))
 @option(
     "--allow",
-    type=ParsedType("right", Grant.parse),
+    type=ParsedType("permission", Grant.parse),
     multiple=True,
-    metavar="RIGHT:PREFIX",
-    help="read, write, lock or admin, for a prefix: read:app/. Once for each; none implies another.",
+    metavar="PERMISSION:PREFIX",
+    help="Grant read, write, lock or admin permission for a key prefix, such as read:app/. Repeat the option for each "
+    "grant. No permission includes another.",
 )
-@option("--expires", type=ParsedType("duration", _parse_lifetime), help="After this time: 12h, 90d. Never if not said.")
 @option(
-    "--out", type=NewPath(path_type=Path), metavar="FILE", help="Write it to this new file, which only you may read."
+    "--expires",
+    type=ParsedType("duration", _parse_lifetime),
+    help="Lifetime of the token, such as 12h or 90d. [default: never]",
+)
+@option(
+    "--out",
+    type=NewPath(path_type=Path),
+    metavar="FILE",
+    help="Write the token to this new file, which only you can read.",
 )
 @connection_options
-@output_option("json for all that is known of it; else the token alone, in a pipe too.")
+@output_option("With json, print all fields of the token. Otherwise only the token is printed, even to a pipe.")
 @click.pass_obj
 def create_command(
     options: CliOptions, *, name: str, allow: tuple[Grant, ...], expires: float | None, out: Path | None
 ) -> None:
-    """Make the token NAME and print it, this once."""
+    """Create a token called NAME and print it.
+
+    The token is shown only once, and cannot be retrieved later.
+    """
     request_body = {"name": name, "allow": list(map(str, allow))}
     out = None if str(out) == "-" else out
     if expires is not None:
@@ -103,28 +124,30 @@ def create_command(
         print(created["token"])
     sys.stdout.flush()
     validity = f"until {created['expires_at']}" if created["expires_at"] else "until it is revoked"
-    location = "Keep it: it is not shown again" if out is None else f"It stands in {out}, and nowhere else"
-    note(
-        f"The token {created['name']} has {' '.join(created['allow']) or 'no rights to keys (see --allow)'} {validity}. {location}."
-    )
+    location = "Save it now, because it is not shown again" if out is None else f"Its only copy is in {out}"
+    permissions = " ".join(created["allow"]) or "no permissions for keys (see --allow)"
+    note(f"The token {created['name']} has {permissions} {validity}. {location}.")
 
 
 def _create_token(options: CliOptions, request_body: Token) -> dict[str, Any]:
     try:
-        return _send_change(options, "making the token", "POST", TOKENS, json.dumps(request_body).encode())
+        return _send_change(options, "creating the token", "POST", TOKENS, json.dumps(request_body).encode())
     except OutcomeUnknown as error:
         shown = escape_unprintable(request_body["name"])
-        advice = f"If `kvstore token list` shows {shown}, nobody has it: revoke it, and make it anew"
+        advice = f"If `kvstore token list` shows {shown}, its secret is lost: revoke the token and create it again."
         raise CommandFailed(f"{describe_error(error)} {advice}", ExitCode.UNKNOWN) from error
 
 
 @contextmanager
 def _new_file(path: Path) -> Iterator[TextIO]:
-    """Made before the token is, which would be lost if it could not be; gone again where the body fails."""
+    """Create a file that only the user can read, and remove the file again if the `with` block fails.
+
+    The file is created before the token, because the token would be lost if creating the file failed afterwards.
+    """
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except OSError as error:
-        message = f"--out: {path} can't be made ({error.strerror}), so no token was: name a new file"
+        message = f"Cannot create {path} ({error.strerror}). No token was created. Pass a new file to --out."
         raise CommandFailed(message, ExitCode.USAGE) from None
     try:
         with open(descriptor, "w") as file:
@@ -132,7 +155,10 @@ def _new_file(path: Path) -> Iterator[TextIO]:
     except BaseException as error:
         path.unlink(missing_ok=True)
         if isinstance(error, OSError):
-            message = f"the token was made, but {path} can't be written ({error.strerror}): revoke it, and make it anew"
+            message = (
+                f"Cannot write {path} ({error.strerror}). The token was created, but its secret is lost. "
+                "Revoke the token and create it again."
+            )
             raise CommandFailed(message) from None
         raise
 
@@ -141,7 +167,7 @@ def _new_file(path: Path) -> Iterator[TextIO]:
 @common_options
 @click.pass_obj
 def list_command(options: CliOptions) -> None:
-    """Show the names of the tokens, their rights, and when they expire."""
+    """List the tokens with their permissions and expiry times."""
     tokens = with_nodes(options, lambda nodes: nodes.look(TOKENS, timeout_s=TIMEOUT_S))["tokens"]
     columns = ("name", "allow", "expires_at", "expired", "created_by")
     show_rows("tokens", [_format_token(token, options) for token in tokens], columns, options.output)
@@ -152,7 +178,10 @@ def list_command(options: CliOptions) -> None:
 @common_options
 @click.pass_obj
 def revoke_command(options: CliOptions, *, name: str) -> None:
-    """Have every node refuse the token NAME within 5 seconds. Exit code 3 when there is none."""
+    """Revoke the token called NAME.
+
+    Every node rejects the token within 5 seconds. The exit code is 3 if there is no such token.
+    """
     revoked = _send_change(options, "revoking the token", "DELETE", f"{TOKENS}/{quote(name, safe='')}")
     show_fields({"name": revoked["name"], "revoked": True}, options.output)
 
@@ -161,28 +190,30 @@ def revoke_command(options: CliOptions, *, name: str) -> None:
 @common_options
 @click.pass_obj
 def whoami_command(options: CliOptions) -> None:
-    """Show the name and the rights of the token in use."""
+    """Show the name and permissions of the token in use."""
     token = with_nodes(options, lambda nodes: nodes.look(WHOAMI))
     if token["name"] is None:
-        note("this node asks for no token, so anybody may do anything; --root-token-file closes it")
+        note("This node requires no token, so anybody has full access. Use --root-token-file to require one.")
     show_fields(_format_token(token, options), options.output)
 
 
 def _send_change(options: CliOptions, description: str, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
+    """Send a request that creates or revokes a token, and return the JSON response. `description` names the change."""
     from kvstore.backends.cluster.nodes import Request  # noqa: PLC0415
-    from kvstore.backends.cluster.responses import read  # noqa: PLC0415 - see cli/opening.py
+    from kvstore.backends.cluster.responses import read  # noqa: PLC0415 - `--help` must not load the client
 
     async def work(nodes: Nodes) -> dict[str, Any]:
         headers = {"Content-Type": "application/json"} if body else {}
         response = await track_change(
             description, nodes.ask(Request(method, path, {}, headers, body, is_timed=False), TIMEOUT_S)
         )
-        return read(response, lambda said: dict(said.json()), is_read=False)
+        return read(response, lambda received: dict(received.json()), is_read=False)
 
     return with_nodes(options, work)
 
 
 def _format_token(token: Token, options: CliOptions) -> Token:
+    """Return a token's fields for printing: unchanged for JSON, and shortened for a table."""
     if wants_json(options.output):
         return token
     expires_at = re.sub(r"\.\d+", "", token["expires_at"] or "never")

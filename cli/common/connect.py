@@ -1,4 +1,4 @@
-"""Opens the nodes, engine or file that a command has chosen, and runs its work there."""
+"""Opens the cluster, engine or file that the user selected, and runs a command's asynchronous work against it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.signals import run
 from kvstore.errors import NoNodeReachable, ReadTimedOut
 
-if TYPE_CHECKING:  # the client costs a fifth of a second, and `serve` and `--help` need none
+if TYPE_CHECKING:  # Importing the client takes 0.2 s, and `serve` and `--help` do not need it.
     from kvstore.backends.cluster.nodes import Nodes
     from kvstore.backends.store import Store
 
@@ -23,9 +23,9 @@ Result = TypeVar("Result")
 
 
 def with_nodes(options: CliOptions, work: Callable[[Nodes], Awaitable[Result]]) -> Result:
-    """What `work` returns, run to its end on an event loop of its own. Raises what it raises.
+    """Run `work` with an HTTP client for the cluster on a new event loop, and return its result.
 
-    Each node is asked once: a person is told at once what is wrong, and may try again.
+    Each node is tried only once, so that the user sees an error immediately and can decide whether to retry.
     """
     from kvstore.backends.cluster.nodes import Nodes  # noqa: PLC0415
 
@@ -39,7 +39,7 @@ def with_nodes(options: CliOptions, work: Callable[[Nodes], Awaitable[Result]]) 
 
 @contextmanager
 def no_response_as_unreachable() -> Iterator[None]:
-    """A read that no node said a word to is told as such."""
+    """Turn a read timeout into NoNodeReachable if no node responded at all, so that the exit code says so."""
     try:
         yield
     except ReadTimedOut as error:
@@ -55,7 +55,14 @@ def with_store(
     retry: bool = True,
     read_only: bool = False,
 ) -> Result:
-    """The same with a store: nodes, an engine or a file."""
+    """Open the selected cluster, engine or file as a Store, run `work` on a new event loop, and return its result.
+
+    Args:
+        options: The options that select the store.
+        work: The function to run with the open store.
+        retry: Whether to keep retrying failed nodes until the timeout. Otherwise each node is tried once.
+        read_only: Whether the command only reads. In that case a missing store file is not created.
+    """
 
     async def session(store: Store) -> Result:
         await store.open()
@@ -70,7 +77,11 @@ def with_store(
 
 @contextmanager
 def without_creating_file(options: CliOptions) -> Iterator[CliOptions]:
-    """Choices that make no file: in place of one that would be new, an empty one is read, and removed."""
+    """Yield options for a read-only command, which must not create a missing store file.
+
+    If the selected file does not exist, the yielded options point to an empty temporary store, which is removed
+    afterwards.
+    """
     file = options.chosen_file()
     if file is None or not _would_be_created(file):
         yield options
@@ -82,7 +93,9 @@ def without_creating_file(options: CliOptions) -> Iterator[CliOptions]:
 
 
 def _would_be_created(file: str) -> bool:
-    """False, too, where it can't be: the store says why."""
+    """Return whether opening the store would create `file`. If creation would fail, return False so the store reports
+    why.
+    """
     from kvstore.storage.shared_file.filesystem_check import network_file_system_of  # noqa: PLC0415
 
     path = os.path.realpath(file)
@@ -96,9 +109,9 @@ def _would_be_created(file: str) -> bool:
 
 
 def create_store(options: CliOptions, *, routing: bool = False, **store_options: Any) -> Store:
-    """The store of these choices, not yet open. how: see store_at(); routing pays for many requests only.
+    """Return the Store that `options` select, without opening it. Raises UsageError for an invalid address.
 
-    Raises UsageError.
+    `store_options` are passed to `store_at()`. Routing is off by default, because it only pays off for many requests.
     """
     from kvstore.client.stores import store_for_address  # noqa: PLC0415
 

@@ -1,4 +1,4 @@
-"""Engines and files, which have no pages about themselves: all that is known of them comes through a Store."""
+"""Checks the health of engines (such as etcd) and store files, which have no readiness endpoint."""
 
 from __future__ import annotations
 
@@ -11,20 +11,23 @@ from kvstore.client.stores import store_for_address
 from kvstore.errors import KvstoreError
 
 PROBE_TIMEOUT_S = 3.0
-"""Enough for an engine to elect a leader."""
+"""The timeout for probing one member. It is long enough for an engine to elect a leader."""
 
 
 async def probe_members(members: Sequence[str], credentials: Credentials) -> dict[str, KvstoreError]:
-    """Those that don't answer a strong read, and why. One that does has a majority behind it."""
+    """Send a strong read to each member, and return the error of each member whose read failed.
 
-    async def trouble(member: str) -> KvstoreError | None:
+    A member that serves a strong read is in contact with a majority.
+    """
+
+    async def probe(member: str) -> KvstoreError | None:
         try:
             store = store_for_address(member, credentials, timeout_s=PROBE_TIMEOUT_S, is_patient=False)
             async with AsyncClient(store) as client:
-                await client.lock_info("health")  # needs no right to any key
+                await client.lock_info("health")  # This needs no permission for any key.
         except KvstoreError as error:
             return error
         return None
 
-    errors = await asyncio.gather(*map(trouble, members))
+    errors = await asyncio.gather(*map(probe, members))
     return {member: error for member, error in zip(members, errors, strict=True) if error is not None}

@@ -1,7 +1,7 @@
-"""Exit codes, and which of them an error becomes.
+"""The exit codes of the `kvstore` program, and the mapping from errors to exit codes and advice.
 
-A script that calls `kvstore` learns from the code alone whether its write surely did not happen (5), may have
-happened (6), or lost against its condition (4).
+From the exit code alone, a script can tell whether its write was certainly not applied (5), may have been applied (6),
+or failed its condition (4).
 """
 
 from __future__ import annotations
@@ -11,11 +11,12 @@ from enum import IntEnum
 from kvstore import errors
 from kvstore.api.connection_problems import connection_problem
 
-TOKEN_ADVICE = "give a valid token in KVSTORE_TOKEN, or its file with --token-file or KVSTORE_TOKEN_FILE"
+TOKEN_ADVICE = "set KVSTORE_TOKEN to a valid token, or pass a token file with --token-file or KVSTORE_TOKEN_FILE"
+"""The advice that ends a message about a missing or rejected token."""
 
 
 class ExitCode(IntEnum):
-    """What the program's exit says."""
+    """The exit codes of the `kvstore` program. Scripts depend on these values."""
 
     DONE = 0
     UNEXPECTED = 1
@@ -23,20 +24,22 @@ class ExitCode(IntEnum):
     NOT_FOUND = 3
     CONDITION_FAILED = 4
     NOT_APPLIED = 5
-    """Too few replicas, or no room: surely not applied."""
+    """The request was certainly not applied, for example because too few replicas were reachable or a disk was full."""
     UNKNOWN = 6
-    """May be applied, now or later; or a read for which too few nodes answered in time."""
+    """A write may have been applied or may still be, or too few nodes responded to a read in time."""
     NOT_ALLOWED = 7
     UNREACHABLE = 8
     VIOLATION = 9
     INTERRUPTED = 130
-    """128 + SIGINT, as shells have it."""
+    """The command was interrupted with Ctrl-C. By shell convention, the value is 128 + SIGINT."""
     READER_GONE = 141
-    """128 + SIGPIPE: whoever read stdout has gone, as `head` does; other tools die of the signal itself."""
+    """The process that read stdout has exited, as `head` does. The value is 128 + SIGPIPE, as for a tool killed by
+    SIGPIPE.
+    """
 
 
 class CommandFailed(Exception):
-    """A command ends with this message and exit code."""
+    """An error that ends a command. The program prints the message on stderr and exits with the given code."""
 
     def __init__(self, message: str, code: ExitCode = ExitCode.UNEXPECTED) -> None:
         super().__init__(message)
@@ -61,16 +64,17 @@ EXIT_CODE_BY_ERROR: tuple[tuple[type[errors.KvstoreError], ExitCode], ...] = (
     (errors.OutcomeUnknown, ExitCode.UNKNOWN),
     (errors.ReadFailed, ExitCode.UNKNOWN),
 )
-"""Of the errors that applications are told (kvstore/errors.py); each stands for those below it in the tree."""
+"""The exit code for each error class of the client, including its subclasses. The first matching entry applies."""
 
 
 def exit_code_of(error: errors.KvstoreError) -> ExitCode:
-    """The exit code that an error of the client becomes."""
+    """Return the exit code for an error that the client raised."""
     if error.code == "not-found" and not _is_unknown_path(error):
         return ExitCode.NOT_FOUND
-    if isinstance(error, errors.BadRequest) and error.code == f"status-{error.status}":  # no node's: it would say why
+    # A node's error response always has a code, so a response without one came from another server.
+    if isinstance(error, errors.BadRequest) and error.code == f"status-{error.status}":
         return ExitCode.UNREACHABLE
-    if isinstance(error, errors.ReadFailed) and error.status == 500:  # nothing is unknown of a read
+    if isinstance(error, errors.ReadFailed) and error.status == 500:  # A node failed, but no write is in doubt.
         return ExitCode.UNEXPECTED
     return next((code for kind, code in EXIT_CODE_BY_ERROR if isinstance(error, kind)), ExitCode.UNEXPECTED)
 
@@ -81,16 +85,17 @@ def _is_unknown_path(error: errors.KvstoreError) -> bool:
 
 
 def advice_for(error: errors.KvstoreError) -> str:
-    """What to do about it on the command line; empty where the error says all."""
-    if isinstance(error, errors.NotAllowed) and error.status not in (403, None):  # without one it is an engine's
+    """Return what a command-line user can do about an error, or "" if the error's own message is enough."""
+    # With 403 the token is valid but lacks a permission. An error without a status comes from an engine.
+    if isinstance(error, errors.NotAllowed) and error.status not in (403, None):
         return TOKEN_ADVICE
     if _is_unknown_path(error):
-        return "nothing was done: the node runs an older version than this command; upgrade all nodes"
+        return "nothing was changed, because the node runs an older version than this command; upgrade all nodes"
     if exit_code_of(error) is ExitCode.UNREACHABLE and connection_problem(error) is None:
-        return "name others with --endpoints, or start some on this machine: kvstore dev"
+        return "pass other nodes to --endpoints, or start a local cluster with: kvstore dev"
     return ""
 
 
 def describe_error(error: errors.KvstoreError) -> str:
-    """What a person is told of it: with status and code, where a node said it."""
+    """Return an error's message, followed by the HTTP status and error code if the error came from a node."""
     return error.detail if error.status is None else f"{error.detail} ({error.status} {error.code})"

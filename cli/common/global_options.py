@@ -1,4 +1,4 @@
-"""Choices: whom a command asks and how it shows the answer, from the command line and the environment."""
+"""The values of the options that commands share, collected from the command line and the environment."""
 
 from __future__ import annotations
 
@@ -17,47 +17,51 @@ from kvstore.api.addresses import backend_kind, parse_endpoints, parse_file_addr
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.output import note
 
-if TYPE_CHECKING:  # the client costs a fifth of a second, and `serve` and `--help` need none
+if TYPE_CHECKING:  # Importing the client takes 0.2 s, and `serve` and `--help` do not need it.
     from kvstore.backends.credentials import Credentials
     from kvstore.values import Consistency, Count
 
 DEFAULT_ENDPOINTS = ",".join(f"http://127.0.0.1:{port}" for port in (7001, 7002, 7003))
-"""Where `kvstore dev` listens."""
+"""The addresses at which `kvstore dev` starts its nodes by default."""
 
 
 @dataclass
 class CliOptions:
-    """What stands before or after any command: whom to ask, and how to show the answer."""
+    """The shared options of one command run: which store to use, how to send requests, and how to print results.
+
+    The option callbacks in `options.py` fill in the fields, and some of them look a field up by the option's name. A
+    request option that is None was not given, so the default of the client or the cluster applies.
+    """
 
     address: str | Sequence[str] = DEFAULT_ENDPOINTS
-    """The address, as it was typed: of nodes, an engine or a file."""
+    """The value of `--endpoints` as the user typed it. It names the nodes of a cluster, an engine or a file."""
     output: str | None = None
-    """"table", "json", or None for what suits stdout."""
+    """The output format: "table", "json", or None to choose by whether stdout is a terminal."""
     address_source: ParameterSource = ParameterSource.DEFAULT
-    """Who says so: nobody, the environment, or the command line."""
+    """Whether `address` is the default, came from the environment, or came from the command line."""
     file: str | None = None
-    """The file that takes the place of nodes, for commands that work on either."""
+    """The value of `--file`: the path of an embedded store to use instead of a cluster."""
     file_source: ParameterSource = ParameterSource.DEFAULT
     consistency: Consistency | None = None
     r: Count | None = None
     w: Count | None = None
     timeout: float | None = None
-    """Seconds. Like those above None for what the cluster, or the client, does by itself."""
+    """The request timeout in seconds."""
     idempotency_key: str | None = None
     receipt: bool = False
-    """Whether to show what stood behind an answer."""
+    """Whether to print the receipt, which shows the consistency level and the replicas behind a response."""
     credential_files: dict[str, str] = field(default_factory=dict)
-    """Of the credentials, those that the command line names."""
+    """The credential files given on the command line, by the name of the `Credentials` field."""
 
     @cached_property
     def credentials(self) -> Credentials:
-        """Those, and what the environment says. Raises UsageError."""
+        """Return the credentials from the command line, completed from the environment. Raises UsageError."""
         from kvstore.backends.credentials import Credentials  # noqa: PLC0415
 
         if self.address_source is ParameterSource.COMMANDLINE and "@" in self.address and self.kind != "file":
             if re.search(r"\bkvs_[^,\s]*@", str(self.address)):
-                raise click.UsageError(f"--endpoints takes no token, {TOKEN_EXPOSURE}: {TOKEN_ADVICE}")
-            note("kvstore: others can see a password in --endpoints; give that address in KVSTORE_ENDPOINTS")
+                raise click.UsageError(f"--endpoints must not contain a token, {TOKEN_EXPOSURE}; {TOKEN_ADVICE}")
+            note("kvstore: other users can see a password in --endpoints; put the address in KVSTORE_ENDPOINTS instead")
         try:
             credentials = Credentials.of(os.environ, **self.credential_files)
             if self.kind == "cluster":
@@ -68,17 +72,17 @@ class CliOptions:
 
     @property
     def kind(self) -> Literal["cluster", "file", "engine"]:
-        """What the address names."""
+        """Return whether `address` names a cluster, a file or an engine."""
         return backend_kind(self.address)
 
     @property
     def targets_cluster(self) -> bool:
-        """Whether they are kvstore's own. Raises UsageError."""
+        """Return whether the command works on kvstore nodes, and not on a file or an engine. Raises UsageError."""
         return self.chosen_file() is None and self.kind == "cluster"
 
     @property
     def members(self) -> tuple[str, ...]:
-        """An address for each node, or each member of an engine; a file has one. Raises UsageError."""
+        """Return one address per node or engine member, or the single address of a file. Raises UsageError."""
         from kvstore.client.stores import member_addresses  # noqa: PLC0415
 
         with self.address_errors_as_usage():
@@ -86,7 +90,11 @@ class CliOptions:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The nodes' addresses. Raises UsageError for all else; who asks no node never looks."""
+        """Return the URLs of the cluster's nodes. Raises UsageError if the address is invalid or names a file or an
+        engine.
+
+        The address is parsed only here, so an invalid one does not affect commands that contact no node.
+        """
         if self.kind != "cluster":
             raise _cluster_only_error(self._address_origin, self.members[0].partition(":")[0])
         return self._endpoints(self.credentials.scheme)
@@ -97,11 +105,12 @@ class CliOptions:
 
     @property
     def _address_origin(self) -> str:
+        """Return the name of the option or environment variable that set `address`, for error messages."""
         return "KVSTORE_ENDPOINTS" if self.address_source is _ENVIRONMENT else "--endpoints"
 
     @contextmanager
     def address_errors_as_usage(self) -> Iterator[None]:
-        """A ValueError becomes a UsageError that says where the address was given."""
+        """Turn a ValueError about the address into a UsageError that names the option or variable at fault."""
         try:
             yield
         except ValueError as error:
@@ -110,7 +119,10 @@ class CliOptions:
             raise click.UsageError(f"{self._address_origin}{shown}: {error}") from None
 
     def chosen_file(self) -> str | None:
-        """The file to work on, if it is one. Raises UsageError where a file and an address are said in one place."""
+        """Return the path of the embedded store to use, or None if the command uses a cluster or an engine.
+
+        Raises UsageError if a file and endpoints are both given on the command line, or both in the environment.
+        """
         if self.file is None or SOURCE_PRECEDENCE[self.address_source] > SOURCE_PRECEDENCE[self.file_source]:
             with self.address_errors_as_usage():
                 return parse_file_address(self.address) if self.kind == "file" else None
@@ -120,30 +132,34 @@ class CliOptions:
             ("KVSTORE_FILE", "KVSTORE_ENDPOINTS") if self.file_source is _ENVIRONMENT else _BOTH_FLAGS
         )
         raise click.UsageError(
-            f"{file_setting} is a file on this machine and {address_setting} are nodes: give one of them"
+            f"Conflicting options: {file_setting} selects a local file and {address_setting} selects nodes; "
+            "give only one of them"
         )
 
 
 _ENVIRONMENT = ParameterSource.ENVIRONMENT
 SOURCE_PRECEDENCE = {ParameterSource.DEFAULT: 0, _ENVIRONMENT: 1, ParameterSource.COMMANDLINE: 2}
-"""What is said nearer to the command wins."""
-TOKEN_EXPOSURE = "which would stand in the list of processes and the history of the shell"
+"""The rank of each source of an option value. The command line overrides the environment, which overrides the default.
+"""
+TOKEN_EXPOSURE = "because the token would be visible in the process list and the shell history"
+"""The reason why a token is not accepted on the command line, as a clause for error messages."""
 _BOTH_FLAGS = ("--file", "--endpoints")
 _ALTERNATIVES = {
-    "status": "`kvstore health` says whether it answers",
-    "top": "`kvstore health` says whether it answers",
-    "replicas": "`kvstore get KEY -o json` shows a key's version",
-    "trace": "`time kvstore get KEY` shows how long a request takes",
-    "repair": "`kvstore verify` says whether it keeps its promises",
-    "backup": "`kvstore copy FROM backup:PATH` saves its keys",
-    "restore": "`kvstore copy backup:PATH TO` brings a backup's keys there",
+    "status": "Use `kvstore health` to check that the store responds",
+    "top": "Use `kvstore health` to check that the store responds",
+    "replicas": "Use `kvstore get KEY -o json` to see a key's version",
+    "trace": "Use `time kvstore get KEY` to measure a request",
+    "repair": "Use `kvstore verify` to test the store's consistency guarantees",
+    "backup": "Use `kvstore copy FROM backup:PATH` to back up the store's keys",
+    "restore": "Use `kvstore copy backup:PATH TO` to load a backup into the store",
 }
+"""For commands that need kvstore nodes, what to use instead with a file or an engine."""
 
 
 def _cluster_only_error(origin: str, scheme: str) -> click.UsageError:
-    """Names the command that runs, and what serves in its place."""
+    """Return the error for running a cluster-only command on a file or an engine, with an alternative."""
     command = str(click.get_current_context().find_root().invoked_subcommand)
     target = "a file" if scheme == "file" else f"{scheme}://"
     advice = "Give the address of a node" if scheme == "file" else "Use that engine's own tools"
-    message = f"`kvstore {command}` works on kvstore's own nodes only, and {origin} names {target}; nothing was done."
-    return click.UsageError(f"{message} {_ALTERNATIVES.get(command, advice)}")
+    message = f"`kvstore {command}` works only on kvstore nodes, but {origin} names {target}. Nothing was done."
+    return click.UsageError(f"{message} {_ALTERNATIVES.get(command, advice)}.")

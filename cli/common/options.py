@@ -1,6 +1,8 @@
-"""Options that several commands share, and the kinds of values they take.
+"""The click options and parameter types that several commands share.
 
-Every option is also an environment variable: `--if-match` is KVSTORE_IF_MATCH, `-r` is KVSTORE_R.
+An option that is declared with `option()` can also be set by an environment variable, such as KVSTORE_IF_MATCH for
+`--if-match` and KVSTORE_R for `-r`. An option that is declared with `click.option()` cannot. The program's help text in
+`main.py` lists those exceptions.
 """
 
 from __future__ import annotations
@@ -19,19 +21,24 @@ from kvstore.cli.common.global_options import SOURCE_PRECEDENCE, TOKEN_EXPOSURE,
 from kvstore.cli.common.output import note
 
 OUTPUTS = ("table", "json")
+OUTPUT_HELP = "Output format. [default: table in a terminal, otherwise json]"
+ENDPOINTS_HELP = "Comma-separated addresses of nodes, or etcd://HOST,HOST for etcd, or file:PATH for an embedded store."
 CONSISTENCY_LEVELS = ("strong", "weak", "eventual")
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 _ARGUMENT_MARKER = "\0"
-"""No argument of a process has one."""
+"""A prefix that hides an argument's leading dash from click's parser. No real command-line argument contains a NUL."""
 
 
 class DashArgumentCommand(click.Command):
-    """A command whose arguments may begin with a dash where no option can be meant; else it says what to write."""
+    """A command that accepts arguments such as `-5`, which begin with a dash but cannot be an option.
+
+    For an unknown option, the error message explains how to pass the word as an argument with `--`.
+    """
 
     def make_parser(self, ctx: click.Context) -> Any:
-        """As ever; the parser does not see the dash of what is no option."""
+        """Return a parser that treats the words that `is_argument` accepts as arguments, despite their leading dash."""
         parser = super().make_parser(ctx)
         parse = parser.parse_args
         known_flags = {flag for parameter in self.get_params(ctx) for flag in parameter.opts}
@@ -46,16 +53,16 @@ class DashArgumentCommand(click.Command):
         return parser
 
     def is_argument(self, word: str, known_flags: set[str]) -> bool:
-        """Whether the word is no option, although it begins with a dash: there is none with a digit or a sign."""
+        """Return whether a word that starts with a dash is an argument. No option starts with a digit or a symbol."""
         return word[:1] == "-" and len(word) > 1 and word[1] != "-" and not word[1].isalpha()
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """As ever. Raises UsageError."""
+        """Parse the command line, and add a hint about `--` to the UsageError for an unknown option."""
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             usage = " ".join([ctx.command_path, "--", *self.collect_usage_pieces(ctx)[1:]])
-            hint = f"If it is meant as it stands, write -- before the arguments: {usage}"
+            hint = f"If this is an argument and not an option, put -- before the arguments: {usage}"
             raise click.UsageError(f"{error.format_message()} {hint}", ctx) from None
 
 
@@ -66,34 +73,37 @@ def _unmarked(value: Any) -> Any:
 
 
 def env_variable_for(flag: str) -> str:
-    """The environment variable of a flag: KVSTORE_IF_MATCH for --if-match."""
+    """Return the name of the environment variable for a flag, such as KVSTORE_IF_MATCH for --if-match."""
     return "KVSTORE_" + flag.lstrip("-").replace("-", "_").upper()
 
 
 class _EnvOption(click.Option):
-    """An option whose variable may come from an env file, with quotes and a carriage return that are no part of it."""
+    """An option that cleans up the value of its environment variable.
+
+    Values from env files often have surrounding quotes or a trailing carriage return.
+    """
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
-        """The variable's value; None where it is empty."""
+        """Return the cleaned value of the option's environment variable, or None if the variable is unset or empty."""
         text = super().resolve_envvar_value(ctx)
-        if text is None or isinstance(self.type, click.Path):  # see NewPath
+        if text is None or isinstance(self.type, click.Path):  # NewPath cleans up paths itself.
             return text
-        if self.type in (click.STRING, KEY):  # quotes may be meant
+        if self.type in (click.STRING, KEY):  # Quotes may be part of the text.
             return text.rstrip("\r\n") or None
-        from kvstore.api.text_values import strip_quotes  # noqa: PLC0415 - only who sets one pays for it
+        from kvstore.api.text_values import strip_quotes  # noqa: PLC0415 - imported on demand to start faster
 
         return strip_quotes(text) or None
 
 
 def option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
-    """A click option that is also read from the environment, under its longest flag's name."""
+    """Return a click option that can also be set by the environment variable named after its longest flag."""
     longest = max((flag.split("/")[0] for flag in flags if flag.startswith("-")), key=len)
     settings.setdefault("show_default", bool(settings.get("default")))
     return click.option(*flags, cls=_EnvOption, envvar=env_variable_for(longest), **settings)
 
 
 def _set_endpoints(context: click.Context, _: click.Parameter, value: str | None) -> None:
-    """They win over those before the command and over the environment."""
+    """Store a command's own `--endpoints`, which overrides one before the command name and KVSTORE_ENDPOINTS."""
     if value is not None:
         options = context.ensure_object(CliOptions)
         options.address = value
@@ -101,37 +111,40 @@ def _set_endpoints(context: click.Context, _: click.Parameter, value: str | None
 
 
 _endpoints_option = click.option(
-    "--endpoints", metavar="LIST", expose_value=False, callback=_set_endpoints, help="Whom to ask."
+    "--endpoints", metavar="LIST", expose_value=False, callback=_set_endpoints, help=ENDPOINTS_HELP
 )
 
 
 def _store_in_options(context: click.Context, parameter: click.Parameter, value: Any) -> None:
-    """Keeps the value in Choices, under its own name: commands need no parameter for it."""
+    """Store an option's value in the CliOptions field of the same name, so that commands need no parameter for it."""
     if value is not None:
         setattr(context.ensure_object(CliOptions), str(parameter.name), value)
 
 
 def output_option(help_text: str) -> Callable[[Decorated], Decorated]:
-    """`-o` behind the command, explained so; it wins over the one before it and over the environment."""
+    """Return a command's own `-o` option, which overrides one before the command name and KVSTORE_OUTPUT."""
     kind = click.Choice(OUTPUTS)
     return click.option("-o", "--output", type=kind, expose_value=False, callback=_store_in_options, help=help_text)
 
 
 class NewPath(click.Path):
-    """The path of a file or folder that is made where it is not there: the one that is meant, without stray quotes."""
+    """The type for the path of a file or directory that the command creates if it is missing.
+
+    Stray quotes around the path are removed, so that nothing is created under an unintended name.
+    """
 
     def convert(
         self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None
     ) -> str | bytes | os.PathLike[str]:
         """Return the path, and warn if it looks like a mistake. An empty path is a usage error."""
-        from kvstore.api.text_values import any_path, suspicious_path_part  # noqa: PLC0415 - only who names one pays for it
+        from kvstore.api.text_values import any_path, suspicious_path_part  # noqa: PLC0415 - imported on demand to start faster
 
         try:
             path = str(any_path(str(value)))
         except ValueError as expected:
-            self.fail(f"{str(value)!r} can't be used: it must be {expected}", param, ctx)
+            self.fail(f"{str(value)!r} is invalid: it must be {expected}", param, ctx)
         if (character := suspicious_path_part(path)) is not None:
-            note(f"kvstore: {path!r} does not exist yet; check that its {character!r} is intended")
+            note(f"kvstore: {path!r} does not exist yet; check that the {character!r} in the path is intended")
         return super().convert(path, param, ctx)
 
 
@@ -148,22 +161,23 @@ _FILE_SETTINGS: dict[str, Any] = {
     "metavar": "PATH",
     "expose_value": False,
     "callback": _set_file,
-    "help": "Work on this file of this machine, in place of nodes.",
+    "help": "Use the embedded store in this local file instead of a cluster.",
 }
 file_option = option("--file", **_FILE_SETTINGS)
+"""The `--file` option that selects an embedded store. KVSTORE_FILE can also set it."""
 file_flag = click.option("--file", **_FILE_SETTINGS)
-"""The same without its variable."""
+"""The `--file` option that selects an embedded store, for commands that ignore KVSTORE_FILE."""
 
 
 class ParsedType(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on; an older one will do
-    """A kind of value that a function reads from its text. What its ValueError says is told as a usage error."""
+    """A click type that parses text with a function, and reports the function's ValueError as a usage error."""
 
     def __init__(self, name: str, parse: Callable[[str], Any]) -> None:
         self.name = name
         self._parse = parse
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """The value; one that was read already stays as it is."""
+        """Parse a string value. Any other value has been parsed already, and is returned unchanged."""
         try:
             return self._parse(value) if isinstance(value, str) else value
         except ValueError as error:
@@ -171,29 +185,29 @@ class ParsedType(click.ParamType):  # type: ignore[type-arg]  # generic from cli
 
 
 def _parse_key(text: str) -> str:
-    """What else makes a key good is the node's to say."""
+    """Check that a key is valid UTF-8. The node checks all other rules for keys."""
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise ValueError("a key is UTF-8 text, and these bytes are not") from None
+        raise ValueError("a key must be valid UTF-8 text") from None
     return text
 
 
 def _parse_replica_count(text: str) -> int | str:
-    """How many replicas."""
+    """Parse the value of `-r` or `-w`, which is a number, "one", "quorum" or "all"."""
     if text not in {"one", "quorum", "all"} and not re.fullmatch(r"[0-9]{1,4}", text):
-        raise ValueError(f"{text!r} is no number of replicas; write 2, one, quorum or all")
+        raise ValueError(f"{text!r} is not a valid number of replicas; use a number such as 2, or one, quorum or all")
     return int(text) if text.isdigit() else text
 
 
 DURATION = ParsedType("duration", parse_duration)
-"""250ms, 2s or 1m, as seconds."""
+"""The parameter type for a duration such as 250ms, 2s or 1m. The parsed value is in seconds."""
 KEY = ParsedType("key", _parse_key)
 COUNT = ParsedType("count", _parse_replica_count)
 
 
 def combine_options(options: Sequence[Callable[[Decorated], Decorated]]) -> Callable[[Decorated], Decorated]:
-    """Several options as one decorator, shown in this order."""
+    """Combine several option decorators into one. `--help` lists the options in the given order."""
 
     def apply(command: Decorated) -> Decorated:
         for decorate in reversed(options):
@@ -205,55 +219,62 @@ def combine_options(options: Sequence[Callable[[Decorated], Decorated]]) -> Call
 
 def _refuse_token(_: click.Context, __: click.Parameter, value: str | None) -> None:
     if value is not None:
-        raise click.UsageError(f"no option takes a token, {TOKEN_EXPOSURE}: {TOKEN_ADVICE}")
+        raise click.UsageError(f"There is no --token option, {TOKEN_EXPOSURE}; {TOKEN_ADVICE}")
 
 
 def _credential_option(flag: str, help_text: str) -> Callable[[Decorated], Decorated]:
     name = flag.removeprefix("--").replace("-", "_")
 
-    def keep(context: click.Context, _: click.Parameter, value: str | None) -> None:
+    def store(context: click.Context, _: click.Parameter, value: str | None) -> None:
         if value:
             context.ensure_object(CliOptions).credential_files[name] = value
 
-    return click.option(flag, f"own_{name}", metavar="FILE", expose_value=False, callback=keep, help=help_text)
+    return click.option(flag, f"own_{name}", metavar="FILE", expose_value=False, callback=store, help=help_text)
 
 
 credentials_options = combine_options(
     [
-        _credential_option("--token-file", "Holds the token, unless KVSTORE_TOKEN does."),
-        _credential_option("--ca", "The authority of the nodes' certificates; the system's if not said."),
-        _credential_option("--cert", "A certificate, for nodes that ask for one."),
-        _credential_option("--key", "The private key of --cert."),
+        _credential_option("--token-file", "File that contains the access token. Alternatively, set KVSTORE_TOKEN."),
+        _credential_option("--ca", "CA certificate for verifying the nodes. [default: the system's CAs]"),
+        _credential_option("--cert", "Client certificate, for nodes that require one."),
+        _credential_option("--key", "Private key of the client certificate."),
         click.option("--token", "own_token", hidden=True, is_eager=True, expose_value=False, callback=_refuse_token),
     ]
 )
 connection_options = combine_options([_endpoints_option, credentials_options])
-common_options = combine_options(
-    [
-        connection_options,
-        output_option("How to show the answer: a table at a terminal, JSON when piped, unless said."),
-    ]
-)
+"""The options that select the endpoints and the credentials."""
+common_options = combine_options([connection_options, output_option(OUTPUT_HELP)])
+"""The options that most commands take: endpoints, credentials and output format."""
 store_options = combine_options([file_option, common_options])
+"""The options of commands that work on a cluster, an engine or an embedded store."""
 
 
 def _stored_option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
+    """Return an option whose value goes into CliOptions instead of a parameter of the command function."""
     return option(*flags, expose_value=False, callback=_store_in_options, **settings)
 
 
-timeout_option = _stored_option("--timeout", type=DURATION, help="How long to try: 250ms, 2s, 1m. 5s if not said.")
+timeout_option = _stored_option(
+    "--timeout", type=DURATION, help="Request timeout, such as 250ms, 2s or 1m. [default: 5s]"
+)
 
 
 _consistency_option = _stored_option(
     "--consistency",
     type=click.Choice(CONSISTENCY_LEVELS),
-    help="How much agreement to pay for; the cluster's default if not said.",
+    help="Consistency level of the request. [default: the cluster's setting]",
 )
-_r_option = _stored_option("-r", type=COUNT, help="Replicas that must answer.")
-_w_option = _stored_option("-w", type=COUNT, help="Replicas that must have it on disk.")
-_receipt_option = _stored_option("--receipt", is_flag=True, help="Show on stderr what stood behind the answer.")
+_r_option = _stored_option("-r", type=COUNT, help="Replicas that must respond to a read: a number, one, quorum or all.")
+_w_option = _stored_option(
+    "-w", type=COUNT, help="Replicas that must store a write on disk: a number, one, quorum or all."
+)
+_receipt_option = _stored_option(
+    "--receipt", is_flag=True, help="Print the consistency level and the replicas that served the request on stderr."
+)
 _idempotency_option = _stored_option(
-    "--idempotency-key", help="The same command with this, within ten minutes, tells the same and changes nothing more."
+    "--idempotency-key",
+    help="Make the write safe to retry. Repeating the command with the same idempotency key within ten minutes returns "
+    "the first result and changes nothing.",
 )
 request_options = combine_options([_consistency_option, _r_option, timeout_option, common_options])
 reading_options = combine_options([_receipt_option, request_options])
@@ -262,4 +283,4 @@ writing_options = combine_options(
 )
 tracing_options = combine_options([_consistency_option, _r_option, _w_option, timeout_option, common_options])
 atomic_options = combine_options([_idempotency_option, _w_option, timeout_option, store_options])
-"""Of what is always strong."""
+"""The options of atomic operations. These are always strongly consistent, so there is no `--consistency`."""

@@ -1,6 +1,6 @@
-"""What a person or a pipe sees: data on stdout, everything else on stderr.
+"""Prints the output of commands. Data goes to stdout, and all other messages go to stderr.
 
-A table at a terminal, JSON when stdout goes anywhere else, unless -o says which.
+Data is printed as a table if stdout is a terminal and as JSON otherwise, unless `-o` selects the format.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ Row = Mapping[str, Any]
 
 
 def note(text: str) -> None:
-    """One line for the person, on stderr."""
+    """Print a message for the user on stderr."""
     print(text, file=sys.stderr, flush=True)
 
 
 def wants_json(output: str | None) -> bool:
-    """Whether to show JSON: as chosen with -o, else whenever stdout is no terminal."""
+    """Return whether to print JSON: either `-o json` was given, or no format was given and stdout is not a terminal."""
     return output == "json" or (output is None and not sys.stdout.isatty())
 
 
 def escape_unprintable(text: str) -> str:
-    """The text on one line, with control characters spelled out: a stranger's key must not steer the terminal."""
+    """Escape newlines and other control characters, so that an untrusted key or value cannot control the terminal."""
     return "".join(
         character if character.isprintable() else character.encode("unicode_escape").decode() for character in text
     )
 
 
 def show_fields(fields: Row, output: str | None) -> None:
-    """One thing and what is known of it."""
+    """Print one object, as JSON or as a table with one row for each field that is not None."""
     if wants_json(output):
         print(json_text(fields))
     else:
@@ -48,7 +48,15 @@ def show_fields(fields: Row, output: str | None) -> None:
 
 
 def show_rows(name: str, rows: Sequence[Row], columns: Sequence[str], output: str | None, **extra_fields: Any) -> None:
-    """A list of things: a table of `columns`, or a JSON object with all of it under `name` beside `around`."""
+    """Print a list of objects, as JSON or as a table.
+
+    Args:
+        name: The JSON field that holds the list.
+        rows: The objects to print. The JSON output includes all their fields.
+        columns: The fields that the table shows.
+        output: The value of `-o`.
+        **extra_fields: More top-level fields for the JSON output.
+    """
     if wants_json(output):
         print(json_text({**extra_fields, name: rows}))
     else:
@@ -56,7 +64,7 @@ def show_rows(name: str, rows: Sequence[Row], columns: Sequence[str], output: st
 
 
 class RowStream:
-    """The same for more rows than memory should hold: page by page, as one JSON document or as tables."""
+    """Prints a list that may not fit in memory, page by page, as one JSON document or as one table per page."""
 
     def __init__(self, name: str, columns: Sequence[str], output: str | None) -> None:
         self._json_prefix = f"{{{json.dumps(name)}: ["
@@ -68,7 +76,7 @@ class RowStream:
         return self
 
     def add(self, rows: Sequence[Row]) -> None:
-        """Shows these rows now."""
+        """Print one page of rows immediately."""
         if not self._json:
             print_table(rows, self._columns)
             return
@@ -78,13 +86,14 @@ class RowStream:
         sys.stdout.flush()
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        # Cut short by an error, the document stays open: nobody shall take half a listing for all of it.
+        # After an error the JSON document is left unclosed, so that a partial list cannot be mistaken for a complete
+        # one.
         if self._json and error_type is None:
             sys.stdout.write("\n]}\n" if self._row_count else f"{self._json_prefix}\n]}}\n")
 
 
 def write_bytes(value: bytes) -> None:
-    """A value's bytes as they are, on stdout."""
+    """Write a value's raw bytes to stdout."""
     sys.stdout.buffer.write(value)
     sys.stdout.buffer.flush()
 
@@ -103,10 +112,13 @@ def json_text(value: Any) -> str:
 
 
 def print_table(rows: Sequence[Row], columns: Sequence[str], header: bool = True) -> None:
-    """A table as wide as the terminal, or 80 columns elsewhere. It goes without empty columns where it must."""
+    """Print a table that fits the terminal's width, or 80 columns without a terminal.
+
+    If the table is too wide, columns that are empty in every row are dropped.
+    """
     import shutil  # noqa: PLC0415 - it loads three compression libraries
 
-    from kvstore.cli.common.table import table_lines, table_width  # noqa: PLC0415 - only who sees a table pays for it
+    from kvstore.cli.common.table import table_lines, table_width  # noqa: PLC0415 - rich is slow to import
 
     width = shutil.get_terminal_size().columns
     titles = [[column.replace("_", " ") for column in columns]] if header else []
@@ -130,19 +142,22 @@ def _format_cell(value: Any) -> str:
 
 
 class OutputFailed(Exception):
-    """Standard output took not all of what was printed."""
+    """Raised when a write to stdout fails, for example because the pipe is closed or the disk is full."""
 
     def __init__(self, reason: OSError) -> None:
-        super().__init__(f"the answer can't be written to standard output: {reason.strerror}")
+        super().__init__(f"Cannot write to standard output: {reason.strerror}")
         is_closed_windows_pipe = sys.platform == "win32" and reason.errno == errno.EINVAL
         self.reader_is_gone = isinstance(reason, BrokenPipeError) or is_closed_windows_pipe
 
 
 class _Stdout(io.FileIO):
-    """Says once that it takes nothing any more. What follows leads nowhere: Python would try again at its end."""
+    """The raw stdout stream, which raises OutputFailed on the first write error and then discards all output.
+
+    Without the discarding, Python would fail again when it flushes stdout at exit.
+    """
 
     def write(self, data: bytes) -> int | None:  # type: ignore[override]
-        """As ever, or raises OutputFailed."""
+        """Write to stdout. Raises OutputFailed if the write fails."""
         try:
             return super().write(data)
         except OSError as error:
@@ -151,10 +166,12 @@ class _Stdout(io.FileIO):
 
 
 class _Stderr(io.FileIO):
-    """Where nobody can read what we say, the work goes on all the same."""
+    """The raw stderr stream, which ignores write errors so that a command continues even if nobody can see its
+    messages.
+    """
 
     def write(self, data: bytes) -> int | None:  # type: ignore[override]
-        """As ever, or nothing is written."""
+        """Write to stderr, and drop the data if the write fails."""
         try:
             return super().write(data)
         except OSError:
@@ -162,10 +179,11 @@ class _Stderr(io.FileIO):
 
 
 def prepare_streams() -> None:
-    """Makes standard streams of all three, whatever our caller did to them.
+    """Make sure that stdin, stdout and stderr exist, and install the error handling for stdout and stderr.
 
-    One that is closed leads nowhere, and reading from it fails: the next file that anybody opens would take its place
-    else, and what is printed would end in that. A command that we start finds them so, too.
+    A closed standard descriptor is reopened write-only on the null device, so writes are discarded and reads fail.
+    Otherwise the next file that the process opens would get that descriptor, and printed text would end up in the file.
+    Child processes inherit the reopened descriptors.
     """
     while (descriptor := os.open(os.devnull, os.O_WRONLY)) <= 2:
         os.set_inheritable(descriptor, True)
@@ -176,7 +194,7 @@ def prepare_streams() -> None:
 
 
 def _wrap_as_text(raw: io.FileIO, original: TextIO | None) -> TextIO:
-    """The stream with the settings that it had. What its encoding lacks is spelled out."""
+    """Wrap a raw stream with the settings of the original text stream. Unencodable characters are escaped."""
     if sys.platform == "win32" and original is not None and original.isatty():
         return original  # a Windows console needs Python's own stream to show Unicode
     buffered = io.BufferedWriter(raw)

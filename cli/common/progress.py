@@ -1,4 +1,4 @@
-"""How far a long command is: a bar at a terminal, a line now and then elsewhere. Always on stderr."""
+"""Shows the progress of a long command on stderr, as a bar in a terminal or as occasional lines otherwise."""
 
 from __future__ import annotations
 
@@ -13,24 +13,29 @@ if TYPE_CHECKING:
 
 
 class ProgressDisplay:
-    """A context manager. Several threads may tell it something."""
+    """A context manager that displays the progress of a command. Its methods may be called from several threads."""
 
-    def __init__(self, verb: str = "", things: str = "files", *, every_s: float = 2.0, quiet_s: float = 0.0) -> None:
-        """verb, things: for start() and advance(), as in `import: 3 of 12 files`. every_s: between two lines.
+    def __init__(self, verb: str = "", unit: str = "files", *, every_s: float = 2.0, quiet_s: float = 0.0) -> None:
+        """Create a progress display.
 
-        quiet_s: what is over by then shows nothing.
+        Args:
+            verb: The label for `start()` and `advance()`, such as "import" in `import: 3 of 12 files`.
+            unit: What `start()` and `advance()` count, such as "files".
+            every_s: The minimum time between two progress lines when stderr is not a terminal.
+            quiet_s: How long to wait before showing anything, so that quick work prints no progress.
         """
         self._verb = verb
-        self._unit = things
+        self._unit = unit
         self._every_s = every_s
         self._next_output_s = time.monotonic() + quiet_s
         self._has_shown_completion = True
         self._bar: Bar | None = None
-        self.done = self.total = 0
+        self.done = 0
+        self.total = 0
 
     def __enter__(self) -> ProgressDisplay:
         if sys.stderr.isatty():
-            from rich.console import Console  # noqa: PLC0415 - only a terminal pays for it
+            from rich.console import Console  # noqa: PLC0415 - rich is slow to import
             from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
 
             columns = (TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn())
@@ -43,12 +48,12 @@ class ProgressDisplay:
             self._bar.stop()
 
     def start(self, total: int) -> None:
-        """Says how many things there are."""
+        """Set the total number of items, and show that none is done yet."""
         self.total = total
         self._show_count()
 
     def advance(self) -> None:
-        """One more is done."""
+        """Count one more item as done."""
         self.done += 1
         self._show_count()
 
@@ -56,7 +61,10 @@ class ProgressDisplay:
         self.show(f"{self._verb}: {self.done:,} of {self.total:,} {self._unit}", self.done, self.total)
 
     def show(self, text: str, done: float, total: float | None) -> None:
-        """What is shown of the present state, and how much is done of a whole that may be unknown. Call it often."""
+        """Show a status text and how much of `total` is done. `total` is None if it is unknown.
+
+        The output is rate-limited, so this method can be called often.
+        """
         now_s = time.monotonic()
         is_due = now_s >= self._next_output_s
         is_done = total is not None and done >= total
@@ -70,7 +78,7 @@ class ProgressDisplay:
             note(text)
 
     def say(self, text: str) -> None:
-        """A line that stays."""
+        """Print a permanent line that the progress bar does not overwrite."""
         if self._bar is None:
             note(text)
         else:

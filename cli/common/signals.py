@@ -1,8 +1,9 @@
-"""How a command ends when it is told to, by Ctrl-C, SIGTERM or a terminal that closes, and what is then known.
+"""Stops a command cleanly on Ctrl-C, SIGTERM or SIGHUP, and tells the user what happened to a change in progress.
 
-Python would raise KeyboardInterrupt wherever the program happens to be: in an import, in a destructor, while it ends.
-Here a signal cancels what run() runs, which cleans up. Outside of run() there is nothing to clean up, and the process
-ends on the spot; so it does inside when it is told so for the third time.
+By default, Python raises KeyboardInterrupt wherever the program happens to be, even in an import, in a destructor or
+during shutdown. Here a signal instead cancels the coroutine that `run()` is running, which lets that coroutine clean
+up. Outside `run()` there is nothing to clean up, so the process exits immediately. The third signal always exits
+immediately.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Awaitable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:  # this module is there before all others, see cli/main.py
+if TYPE_CHECKING:  # cli/main.py imports this module first, so it avoids slow imports such as `typing`.
     import asyncio
     from types import FrameType
     from typing import Any, TypeVar
@@ -21,24 +22,26 @@ if TYPE_CHECKING:  # this module is there before all others, see cli/main.py
     Result = TypeVar("Result")
 
 _SIGNALS = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK") if hasattr(signal, name)]
-"""Windows has SIGBREAK (Ctrl-Break) and no SIGHUP."""
+"""The signals that stop a command. Windows has SIGBREAK (Ctrl-Break) and no SIGHUP."""
 _GRACEFUL_SIGNALS_MAX = 2
-"""Signals that only cancel: the first ends the work, the second what it still waits for."""
+"""How many signals only cancel the running task. The first cancels the work, and the second cancels its cleanup."""
 _SHOW_CURSOR = b"\x1b[?25h"
 
 
 class _SignalState:
-    """What a signal finds when it comes."""
+    """The process-wide state that the signal handler reads and updates."""
 
     def __init__(self) -> None:
         self.task: asyncio.Task[Any] | None = None
-        """What run() runs."""
+        """The task that `run()` is running, or None outside `run()`."""
         self.signal_count = 0
-        """How many have come."""
+        """The number of signals received so far."""
         self.exit_code = 128 + signal.SIGINT
-        """Of the first signal, or of the command once it is over."""
+        """The exit code to use after a signal: 128 plus the first signal's number, or the command's own code once it
+        has finished.
+        """
         self.change_status = ""
-        """What is known of the change that the command makes."""
+        """A clause that tells the user the state of the command's change, or "" if no change has been started."""
 
 
 _state = _SignalState()
@@ -46,7 +49,7 @@ _state = _SignalState()
 
 @contextmanager
 def handling_signals() -> Iterator[None]:
-    """Heeds signals while the body runs."""
+    """Install the signal handlers for the duration of the `with` block, and then restore the previous handlers."""
     previous = {number: signal.getsignal(number) for number in _SIGNALS}
     install_signal_handlers()
     try:
@@ -57,19 +60,19 @@ def handling_signals() -> Iterator[None]:
 
 
 def install_signal_handlers() -> None:
-    """Heeds signals from now on. One that our caller has us ignore, as nohup does, stays ignored."""
+    """Install the signal handlers. A signal that the parent process set to be ignored, as nohup does, stays ignored."""
     for number in _SIGNALS:
         if signal.getsignal(number) != signal.SIG_IGN:
             _set_handler(number, _on_signal)
 
 
 def _set_handler(number: int, handler: Any) -> None:
-    with suppress(ValueError):  # we are imported in a thread, where no signal comes
+    with suppress(ValueError):  # Only the main thread can set signal handlers, and only it gets signals.
         signal.signal(number, handler)
 
 
 def run(work: Coroutine[Any, Any, Result]) -> Result:
-    """What the work returns, run to its end on a loop of its own. Raises KeyboardInterrupt where a signal ended it."""
+    """Run a coroutine on a new event loop and return its result. Raises KeyboardInterrupt if a signal cancelled it."""
     import asyncio  # noqa: PLC0415
 
     async def cancellable() -> Result:
@@ -93,31 +96,28 @@ def _on_signal(number: int, _: FrameType | None) -> None:
         _state.task.get_loop().call_soon_threadsafe(_state.task.cancel)
     else:
         if os.isatty(2):
-            os.write(2, _SHOW_CURSOR)  # a bar of progress hides it
+            os.write(2, _SHOW_CURSOR)  # A progress bar hides the cursor.
         os._exit(report_interruption())
 
 
 def report_interruption() -> int:
-    """Says what is known of a change that was begun. The exit code of a command that was told to end."""
+    """Print the state of the interrupted change, if any, and return the exit code for the interruption."""
     if _state.change_status:
+        signal_name = signal.Signals(_state.exit_code - 128).name
         with suppress(OSError):
-            os.write(
-                2, f"kvstore: ended by {signal.Signals(_state.exit_code - 128).name}; {_state.change_status}\n".encode()
-            )
+            os.write(2, f"kvstore: interrupted by {signal_name}; {_state.change_status}\n".encode())
     return _state.exit_code
 
 
 async def track_change(description: str, work: Awaitable[Result]) -> Result:
-    """Awaits work that changes data: who is told to end meanwhile says that its outcome is unknown.
+    """Await a request that changes data, so that an interruption in the meantime is reported as an unknown outcome.
 
-    what: as in `the outcome of WHAT is unknown`, and in `WHAT is done`.
+    `description` names the change, and must fit into "the outcome of ... is unknown" and "... is done".
     """
-    _state.change_status = (
-        f"the outcome of {description} is unknown: it may be done, now or later; look before you repeat it"
-    )
+    _state.change_status = f"the outcome of {description} is unknown: it may take effect later; check before you retry"
     try:
         result = await work
-    except Exception:  # it says itself what became of the change
+    except Exception:  # The error's own message says what happened to the change.
         _state.change_status = ""
         raise
     _state.change_status = f"{description} is done"
@@ -125,18 +125,18 @@ async def track_change(description: str, work: Awaitable[Result]) -> Result:
 
 
 def set_change_status(status: str) -> None:
-    """What is said from now on of the change, by who is told to end."""
+    """Set the clause that reports the state of the command's change if the command is interrupted later."""
     _state.change_status = status
 
 
 def change_status() -> str:
-    """In words; empty where it was not begun."""
+    """Return the clause that describes the state of the command's change, or "" if no change has been started."""
     return _state.change_status
 
 
 def mark_finished(exit_code: int) -> None:
-    """The command is over, and has said so: a signal that still comes changes nothing."""
-    install_signal_handlers()  # an event loop may have taken them
+    """Record that the command has finished, so that a late signal cannot change the exit code."""
+    install_signal_handlers()  # An event loop may have replaced the handlers.
     _state.signal_count = 1
     _state.exit_code = exit_code
     _state.change_status = ""

@@ -1,4 +1,4 @@
-"""Lays a table out so that no line is wider than the screen, and nothing is cut. Pure."""
+"""Lays out a text table so that no line is wider than the screen and no text is cut off. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ from rich.cells import cell_len, chop_cells, set_cell_size
 
 GAP = "  "
 FIRST_COLUMN_WIDTH_MIN = 8
-"""Columns that the first cell keeps, however wide the others are."""
+"""The first column is never narrowed below this width, however wide the other columns are."""
 COLUMN_WIDTH_MIN = 2
-"""Some signs are so wide."""
+"""No column is narrowed below this width, because some characters take up two terminal cells."""
 
 Row = Sequence[str]
 
 
 def table_lines(rows: Sequence[Row], width: int) -> Iterator[str]:
-    """The rows as lines, all columns below one another.
+    """Yield the lines of a table with aligned columns, each at most `width` cells wide.
 
-    What is too long for its column goes on below; the first cell, which names the row, gets lines of its own then.
+    A cell that is too long for its column wraps onto the following lines. The first cell names the row, so if it is too
+    long it is printed on separate lines above the row instead.
     """
     widths = fit_columns(_natural_widths(rows), width)
     for row in rows:
@@ -32,7 +33,7 @@ def table_lines(rows: Sequence[Row], width: int) -> Iterator[str]:
 
 
 def table_width(rows: Sequence[Row]) -> int:
-    """How wide the table is where there is room."""
+    """Return the width that a table needs if no cell is wrapped."""
     widths = _natural_widths(rows)
     return sum(widths) + len(GAP) * (len(widths) - 1)
 
@@ -42,7 +43,9 @@ def _natural_widths(rows: Sequence[Row]) -> list[int]:
 
 
 def fit_columns(widths: Sequence[int], available: int) -> list[int]:
-    """How wide each column may be. The first, that of names, gives way until it is short; then the widest do."""
+    """Return column widths that fit into `available` cells. The first column is narrowed first, and then the widest
+    ones.
+    """
     available -= len(GAP) * (len(widths) - 1)
     first, *others = widths
     first = min(first, max(available - sum(others), FIRST_COLUMN_WIDTH_MIN))
@@ -53,7 +56,7 @@ def fit_columns(widths: Sequence[int], available: int) -> list[int]:
 
 
 def _wrap(text: str, width: int) -> Iterator[str]:
-    """The text in pieces of this width, parted between words where it can be."""
+    """Split text into pieces of at most `width` cells, breaking between words where possible."""
     while cell_len(text[: width + 1]) > width:
         piece = chop_cells(text[: width + 1], width)[0]
         piece = piece[: piece.rfind(" ") + 1] or piece

@@ -1,4 +1,4 @@
-"""The command `top`."""
+"""The options and help text of the `top` command."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from kvstore.cli.common.options import DURATION, connection_options, option, out
 from kvstore.cli.common.output import show_fields
 
 INTERVAL_S_MIN = 0.1
-"""Each look is a question to every member."""
+"""The shortest refresh interval. Each refresh causes a request to every member."""
 
 
 @click.command("top")
-@option("--once", is_flag=True, help="Print one snapshot and end, as when piped.")
-@option("--interval", type=DURATION, default="1s", help="Between two looks: 500ms, 5s.")
+@option("--once", is_flag=True, help="Print the statistics once and exit. This is the default without a terminal.")
+@option("--interval", type=DURATION, default="1s", help="Refresh interval, such as 500ms or 5s.")
 @connection_options
-@output_option("Tables, also when piped; or one snapshot as JSON.")
+@output_option("Output format. json prints the statistics once. [default: table, even to a pipe]")
 @click.pass_obj
 def top_command(options: CliOptions, once: bool, interval: float) -> None:
-    """Show requests and times live, and which node is slow.
+    """Show live request rates, latencies and slow nodes.
 
-    `commit` is the time of a write to the disk, `link` a round trip to the nearest peer, `lag` how long the process
-    keeps things waiting (99 of 100). Errors are answers with a status of 500 or more. p50 and p99 are estimated from
-    the buckets of a histogram. q quits.
+    The column `commit` is the latency of a disk write, `link` is the round-trip time to the nearest peer, and `lag` is
+    the 99th percentile of the node's event loop delay. `errors` counts responses with a status of 500 or higher. p50
+    and p99 are estimated from histogram buckets. Press q to quit.
     """
     from kvstore.cli.commands.top.render import render_report  # noqa: PLC0415
-    from kvstore.cli.commands.top.screen import show_live  # noqa: PLC0415 - help does not pay for drawing
+    from kvstore.cli.commands.top.screen import show_live  # noqa: PLC0415 - `--help` must not load rich
 
     if interval < INTERVAL_S_MIN:
-        raise click.BadParameter(f"it is {INTERVAL_S_MIN}s at least", param_hint="--interval")
+        raise click.BadParameter(f"it must be at least {INTERVAL_S_MIN}s", param_hint="--interval")
     has_screen = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
     if has_screen and not once and options.output != "json":
         with_nodes(options, lambda nodes: show_live(StatsSource(nodes), interval))

@@ -1,4 +1,4 @@
-"""A report as lines: the verdict, the members, their requests. Pure."""
+"""Formats a statistics report for `top`: warnings, a table of members and a table of requests."""
 
 from __future__ import annotations
 
@@ -14,19 +14,21 @@ from kvstore.cli.common.table import Row, table_lines, table_width
 from kvstore.cluster.model.stats import LatencyStats, TrafficStats
 
 BAR_CELLS = 12
+"""The width of the longest bar in the table of requests."""
 COLUMNS_MIN = 4
+"""A table keeps at least this many columns, however narrow the terminal is."""
 _TRAFFIC_COLUMNS = ("req/s", "errors", "p50", "p99")
 _MEMBER_COLUMNS = ("node", "state", *_TRAFFIC_COLUMNS, "commit", "link", "lag", "cpu", "free")
 _NO_STATS_REASONS: Mapping[StatsStatus, str] = {
-    "down": "is down, or cut off",
-    "older": "runs an older version, which tells no figures",
-    "changing": "is entering another epoch",
+    "down": "is down or unreachable",
+    "older": "runs an older version, which reports no statistics",
+    "changing": "is switching to another membership epoch",
 }
 
 
 def render_report(report: StatsReport, width: int) -> Text:
-    """What matters most comes first, for a screen may be too short."""
-    title = f"The last 10 s, through {report.node}. Times in ms."
+    """Return the whole screen for one report. The warnings come first, because a small terminal cuts off the end."""
+    title = f"The last 10 s, as reported by {report.node}. Times are in ms."
     sentences = [(title, "dim"), *_findings(report)]
     slow = {entry.member for entry in report.slow}
     lines = [
@@ -44,7 +46,7 @@ def render_report(report: StatsReport, width: int) -> Text:
 
 
 def _findings(report: StatsReport) -> Iterator[tuple[str, str]]:
-    """Sentences, with their styles."""
+    """Yield a sentence and its text style for each slow, unhealthy or missing member, or an all-clear."""
     for slow in report.slow:
         yield f"{slow.detail} {slow.advice}", "bold red"
     for member in report.members:
@@ -53,7 +55,7 @@ def _findings(report: StatsReport) -> Iterator[tuple[str, str]]:
         for reason in member.figures.unfit if member.figures else ():
             yield f"{member.name}: {reason}.", "yellow"
     if not report.slow and all(member.figures and not member.figures.unfit for member in report.members):
-        yield "All members keep pace.", "green"
+        yield "All members are healthy.", "green"
 
 
 def _member_row(member: MemberStats, is_slow: bool) -> Row:
@@ -62,7 +64,7 @@ def _member_row(member: MemberStats, is_slow: bool) -> Row:
     nearest = min(figures.round_trips.values(), key=lambda times: times.now_ms, default=None)
     return (
         member.name,
-        "SLOW" if is_slow else "unfit" if figures.unfit else "ok",
+        "SLOW" if is_slow else "unhealthy" if figures.unfit else "ok",
         *_traffic_cells(figures.total),
         _recent_latency(figures.commit),
         _recent_latency(nearest),
@@ -73,6 +75,7 @@ def _member_row(member: MemberStats, is_slow: bool) -> Row:
 
 
 def _request_table(members: Sequence[MemberStats], width: int) -> list[Text]:
+    """Return the table of requests, with one row for each operation, consistency level and node."""
     requests = [(member.name, stats) for member in members if member.figures for stats in member.figures.requests]
     if not requests:
         return [Text("No requests.", "dim")]
@@ -91,7 +94,7 @@ def _request_table(members: Sequence[MemberStats], width: int) -> list[Text]:
 
 
 def _table(rows: Sequence[Row], width: int) -> list[Text]:
-    """Without the last columns where there is no room for them: a number that is folded can't be read."""
+    """Return a table's lines. Columns that do not fit are dropped, because wrapped numbers are unreadable."""
     rows = [list(map(escape_unprintable, row)) for row in rows]
     while table_width(rows) > width and len(rows[0]) > COLUMNS_MIN:
         rows = [row[:-1] for row in rows]

@@ -1,4 +1,4 @@
-"""`top` at a terminal: a screen of its own, drawn anew until q is pressed."""
+"""Runs `top` in full-screen mode, and redraws the screen until the user quits."""
 
 from __future__ import annotations
 
@@ -27,8 +27,12 @@ QUIT_KEY = "q" if IS_POSIX else "Ctrl-C"
 
 
 async def show_live(source: StatsSource, interval_s: float) -> None:
-    """Returns at q. Raises KvstoreError if there is no first report; later trouble is shown, and outlasted."""
-    drawing = asyncio.create_task(_draw(source, interval_s))  # noqa: TID251 - it is waited for here
+    """Show the statistics full-screen, and refresh them until the user presses q.
+
+    Raises KvstoreError if the first report cannot be fetched. Later errors are shown on the screen, and the refresh
+    continues.
+    """
+    drawing = asyncio.create_task(_draw(source, interval_s))  # noqa: TID251 - awaited below
     with _on_quit_key(drawing.cancel):
         await asyncio.wait([drawing])
     if not drawing.cancelled():
@@ -45,12 +49,14 @@ async def _draw(source: StatsSource, interval_s: float) -> None:
             try:
                 shown = render_report(await source.fetch_report(), console.width)
             except KvstoreError as error:
-                shown = Text(f"{escape_unprintable(describe_error(error))}\nTrying again.", "bold red")
+                shown = Text(f"{escape_unprintable(describe_error(error))}\nRetrying.", "bold red")
 
 
 @contextmanager
 def _on_quit_key(on_quit: Callable[[], object]) -> Iterator[None]:
-    """Reads single keys meanwhile, where there is a keyboard."""
+    """Call `on_quit` if the user presses q or the terminal closes during the `with` block. Without a keyboard, do
+    nothing.
+    """
     if not IS_POSIX or not sys.stdin.isatty():
         yield
         return
@@ -59,7 +65,7 @@ def _on_quit_key(on_quit: Callable[[], object]) -> Iterator[None]:
 
     def read() -> None:
         typed = b""
-        with suppress(OSError):  # the terminal has gone
+        with suppress(OSError):  # The terminal was closed.
             typed = os.read(keyboard, 64)
         if not typed or b"q" in typed.lower():
             on_quit()

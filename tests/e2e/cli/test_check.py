@@ -101,7 +101,7 @@ def test_what_is_no_stopped_nodes_folder_is_refused(alone: ClusterHarness, tmp_p
         (alone.data("n1"), f"process {alone.pid('n1')}"),
         (alone.folder, f"kvstore check {alone.data('n1')}"),
         (tmp_path / "app.db", "embedded"),
-        (tmp_path, "not a node's folder"),
+        (tmp_path, "not a node's data directory"),
     ):
         ended = cli("check", str(path))
         assert (ended.code, words in ended.err) == (2, True), ended.err

@@ -52,7 +52,7 @@ def test_a_killed_node_is_told_and_started_again_and_a_paused_one_keeps_nobody_f
     wait_until(lambda: dev.nodes()["n2"]["pid"] not in {before["n2"]["pid"], None}, "a new pid of n2")
     said = dev.err.read_text()
     assert f"n2 (pid {before['n2']['pid']}) died: killed by SIGKILL" in said
-    assert "n2 starts again in 0.2 s" in said
+    assert "restarting n2 in 0.2 s" in said
     only_n2 = Cli([before["n2"]["http"]])
     wait_until(lambda: only_n2("put", "back", "yes").code == 0, "n2 to take writes again")
     after = dev.nodes()
@@ -66,7 +66,7 @@ def test_never_leaves_the_dead_alone_and_the_others_die_with_a_dev_that_is_kille
     dev.start("--restart-after", "never")
     pids = [node["pid"] for node in dev.nodes().values()]
     os.kill(pids[0], signal.SIGKILL)
-    wait_until(lambda: "n1 stays dead" in dev.err.read_text(), "dev to say so")
+    wait_until(lambda: "n1 will not be restarted" in dev.err.read_text(), "dev to say so")
     assert dev.cli()("put", "k", "v").code == 0
     os.kill(pids[1], signal.SIGSTOP)  # even one that can't notice anything
     dev.end(signal.SIGKILL)
@@ -82,16 +82,17 @@ def test_a_data_folder_that_vanishes_ends_dev_with_one_line(dev: Dev) -> None:
     os.kill(pids[0], signal.SIGKILL)
     assert dev.process.wait(60) == 1
     last = dev.err.read_text().splitlines()[-1]
-    assert "n1 can't be started again, so the nodes are ended" in last
+    assert "Cannot restart n1" in last
+    assert "The other nodes were stopped" in last
     assert str(dev.folder) in last
-    assert "unexpected" not in dev.err.read_text()
+    assert "unexpected" not in dev.err.read_text().lower()
 
 
 def test_a_start_that_is_interrupted_ends_quietly(dev: Dev) -> None:
     dev.spawn()
     wait_until((dev.folder / "n3" / "node.log").exists, "the nodes to be started")
     assert dev.end(signal.SIGINT) == 0, dev.err.read_text()
-    assert dev.err.read_text() == "kvstore dev: ending the nodes\n"
+    assert dev.err.read_text() == "kvstore dev: stopping the nodes\n"
 
 
 def test_a_port_in_use_is_told_and_nothing_is_left_running(dev: Dev) -> None:
@@ -100,7 +101,7 @@ def test_a_port_in_use_is_told_and_nothing_is_left_running(dev: Dev) -> None:
         assert dev.process.wait(60) == 1
     said = dev.err.read_text()
     assert f"port {dev.base_port + 101}" in said
-    assert "nothing was started" in said
+    assert "Nothing was started" in said
     assert "Traceback" not in said
     assert not dev.folder.exists()
 

@@ -45,7 +45,7 @@ def test_commands_work_as_on_nodes(cli: Cli, tmp_path: Path) -> None:
 def test_what_only_nodes_have_is_refused_by_name(cli: Cli) -> None:
     ended = cli("status")
     assert ended.code == ExitCode.USAGE
-    assert "`kvstore status` works on kvstore's own nodes only" in ended.err
+    assert "`kvstore status` works only on kvstore nodes" in ended.err
     assert "`kvstore health`" in ended.err
 
 

@@ -65,7 +65,7 @@ def test_what_begins_with_a_dash_is_a_value_where_it_can_be_one(cli: Cli) -> Non
     assert cli("get", "-5").out == b"-1.5"
     refused = cli("put", "dashes", "--help-like")
     assert refused.code == 2
-    assert "write -- before the arguments: kvstore put -- KEY" in refused.err
+    assert "put -- before the arguments: kvstore put -- KEY" in refused.err
 
 
 def test_files_are_written_and_read_whole(cli: Cli, tmp_path: Path) -> None:

@@ -208,7 +208,7 @@ def test_what_can_not_mean_anything_is_exit_code_2(cli: Cli, name: str) -> None:
         ended = cli(*arguments)
         assert (ended.code, ended.out) == (2, b""), (arguments, ended)
         assert "Traceback" not in ended.err
-        assert "unexpected" not in ended.err
+        assert "unexpected" not in ended.err.lower()
     assert cli("lock", "show", name).code == 3
 
 

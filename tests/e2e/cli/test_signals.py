@@ -67,7 +67,7 @@ def test_a_closed_stdin_is_no_empty_value(cli: Cli) -> None:
 def test_an_answer_that_finds_no_room_says_what_became_of_the_write(cli: Cli) -> None:
     full = shell(cli, '"$@" >/dev/full', "put", "full", "v")
     assert full.returncode == 1
-    assert "can't be written to standard output: No space left on device; the write of 'full' is done" in full.stderr
+    assert "Cannot write to standard output: No space left on device; the write of 'full' is done" in full.stderr
     assert cli("get", "full").out == b"v"
     assert shell(cli, '"$@" >/dev/full', "get", "full").returncode == 1
     assert shell(cli, '"$@" 2>/dev/full', "get", "missing").returncode == 3

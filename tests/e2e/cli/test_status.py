@@ -41,7 +41,7 @@ def test_status_and_replicas_tell_who_is_there_and_who_is_not(cluster: ClusterHa
     assert {member["name"]: member["ready"] for member in status.json()["members"]}["n3"] == "no answer"
     silent = Cli(cluster.endpoints)("status")
     assert silent.code == 0
-    assert f"{cluster.url('n3')} does not answer" in silent.err
+    assert f"{cluster.url('n3')} is unreachable" in silent.err
     assert silent.json()["unanswered"] == [cluster.url("n3")]
     held = {replica["name"]: replica["version"] for replica in cli("replicas", "where").json()["replicas"]}
     assert held == {"n1": version, "n2": version, "n3": "unreachable"}

@@ -75,7 +75,7 @@ def test_a_password_in_an_address_is_sent_in_place_of_the_token_and_warned_of(cl
 
 
 def test_status_names_the_nodes_that_are_still_open(cli: Cli) -> None:
-    assert "open to anybody through n2" in cli("status").err
+    assert "anybody can access all keys through n2" in cli("status").err
 
 
 def test_a_locks_token_and_the_callers_are_kept_apart(cli: Cli) -> None:

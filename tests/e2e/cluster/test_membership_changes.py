@@ -79,7 +79,7 @@ def test_from_one_node_to_five_and_back_to_three_while_it_is_written_to(tmp_path
             assert waiting.get("kept/0", r=2).status == 503, "it does not know N, and clients are to go on"
         plan = do(cli, "join n2", "join n3")
         assert (plan["n_before"], plan["n_after"], plan["keys"]) == (1, 3, 2 * len(VALUES))
-        assert "(one copy more)  n3  64" in cli("cluster", "plan", "-o", "table").out.decode()
+        assert "(added replica)  n3  64" in cli("cluster", "plan", "-o", "table").out.decode()
         status = Cli(cluster.endpoints[::-1])("status").json()
         assert [node["name"] for node in status["members"] + status["candidates"]] == ["n1", "n2", "n3"]
         assert cli("cluster", "commit", "--plan", "another").code == 4
@@ -112,7 +112,7 @@ def test_a_change_outlives_its_terminal_and_its_nodes_until_it_is_aborted(tmp_pa
         do(cli, f"join {cluster.add('n2', *CRAWLING)}")
         with committing(cli) as interrupted:
             interrupted.send_signal(signal.SIGINT)
-            wait_said(interrupted, b"the change goes on")
+            wait_said(interrupted, b"the membership change continues")
             assert interrupted.wait() == 130
         status = cli("status").json()
         assert status["change"]["partitions"] == len(status["moving"]) > 0
@@ -121,7 +121,7 @@ def test_a_change_outlives_its_terminal_and_its_nodes_until_it_is_aborted(tmp_pa
 
         with committing(only_n1) as picked_up:
             cluster.kill("n1", "n4")
-            wait_said(picked_up, b"waits for: n4")
+            wait_said(picked_up, b"Waiting for: n4")
             assert do(cli, "abort")["state"] == "aborted"
             assert picked_up.wait() == 4
         assert list(members(cli)) == ["n1", "n2", "n3"]
@@ -228,7 +228,7 @@ def test_a_member_that_leaves_may_come_back_just_as_that_is_committed(tmp_path: 
         cluster.stop("n3")
         wait_until(lambda: state_of_n3() != "alive", "n3 to be missed")
         ended = cli("cluster", "commit")
-    assert (ended.code, "the plan is made anew" in ended.err) == (0, True), ended.err
+    assert (ended.code, "the plan was recomputed" in ended.err) == (0, True), ended.err
 
 
 def test_dev_starts_again_after_one_of_its_nodes_has_left(dev: Dev) -> None:
@@ -238,5 +238,5 @@ def test_dev_starts_again_after_one_of_its_nodes_has_left(dev: Dev) -> None:
 
     dev.start()
     assert dev.cli()("put", "k", "v").code == 0
-    assert "n1 is no member" in dev.err.read_text()
+    assert "n1 is not a member" in dev.err.read_text()
     assert f":{dev.base_port}/" not in dev.out.read_text().partition("One node is ready")[2]

@@ -140,5 +140,5 @@ def test_nodes_take_no_settings_from_whoever_runs_the_demo(monkeypatch: pytest.M
 def test_ports_in_use_are_named_and_nothing_is_started() -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy:
         port = busy.getsockname()[1]
-        with pytest.raises(CommandFailed, match=f"port .*{port}.* already.*nothing was started.*--base-port"):
+        with pytest.raises(CommandFailed, match=f"already in use.*port .*{port}.*Nothing was started.*--base-port"):
             Stage(False, port - 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -61,6 +62,19 @@ def test_every_option_is_an_environment_variable_too() -> None:
     assert {option.split()[0] for option in mute if option.endswith(" --file")} == {"kvstore", "put", "get", "list"}
     mute = [option for option in mute if not option.endswith("trace --write")]  # no variable makes a look a write
     assert {option.rpartition(" ")[2] for option in mute} == {"--endpoints", "-o", "--version", "--file", *credentials}
+
+
+def test_help_names_every_command_option_that_has_no_variable() -> None:
+    read_elsewhere = {"--endpoints", "-o", "--token", "--token-file", "--ca", "--cert", "--key"}
+    without_variable = {
+        f"{name} {parameter.opts[0]}"
+        for name, command in commands().items()
+        for parameter in command.params
+        if name != "serve" and isinstance(parameter, click.Option) and parameter.envvar is None
+        if parameter.opts[0] not in read_elsewhere
+    }
+    listed = str(program.kvstore.help).split("\b")[1].partition("\n\n")[0]
+    assert set(re.split(r",\s+|\n\s*", listed.strip())) == without_variable | {"--help", "--version"}
 
 
 def test_serve_has_an_option_for_every_setting() -> None:
@@ -221,14 +235,14 @@ def test_a_file_is_made_under_the_name_that_is_meant(tmp_path: Path) -> None:
     for name, sign in {"notes #1.db": "#", "a{1}.db": "{", "a$b.db": "$", "a\\b?c%20.db": "\\"}.items():
         made = Cli([])("vote", "x", "y", "--file", str(tmp_path / name))
         assert (made.code, (tmp_path / name).exists()) == (ExitCode.DONE, True)
-        assert f"check that its {sign!r} is intended" in made.err
+        assert f"check that the {sign!r} in the path is intended" in made.err
     assert Cli([])("vote", "x", "y", "--file", '""').code == ExitCode.USAGE
 
 
 def test_a_variable_that_is_no_setting_is_named_by_the_node() -> None:
     refused = Cli([])("serve", KVSTORE_DATA_DIR="./data")
     assert refused.code == ExitCode.USAGE
-    assert "in the environment, but no settings of a node: KVSTORE_DATA_DIR\n" in refused.err
+    assert "ignoring environment variables that are not node settings: KVSTORE_DATA_DIR\n" in refused.err
     assert "--data is missing" in refused.err
 
 
