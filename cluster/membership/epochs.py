@@ -1,10 +1,11 @@
-"""Which topology follows which. Pure: that only one of them does is for cluster/rebalancing/topology_register.py to see
-to.
+"""Pure functions that compute the sequence of topologies in a membership change, one for each epoch.
 
-    begun ──► ADMITTING ──► JOINT ──► STREAMING ──► SWITCHED ──► DONE
-                  └───────────┴───────────┴──turned back──► RETURNING ──► ABORTED
+    start ──► ADMITTING ──► JOINT ──► STREAMING ──► SWITCHED ──► DONE
+                  └───────────┴───────────┴───── abort ────► RETURNING ──► ABORTED
 
-Of any two that follow one another, one needs the old majority or the new one, and so does the other.
+Any two consecutive epochs both require a majority of the old replicas, or both require a majority of the new ones, so
+their quorums intersect. cluster/rebalancing/topology_register.py makes sure that only one successor of each topology is
+chosen.
 """
 
 from __future__ import annotations
@@ -36,26 +37,33 @@ from kvstore.cluster.model.placement import rebalance_replica_sets
 from kvstore.storage.ballot import NODE_IDS_MAX
 
 FORCED_EPOCH_GAP = 100
-"""Are left out where a lost majority is given up: it may have been further than the survivors know. Times the slot of
-who does it, so that no two arrive at one epoch."""
+"""The number of epochs skipped by a forced recovery, because the lost majority may have reached later epochs.
+
+The gap is multiplied by the forcing node's id plus one, so that two nodes never force the same epoch.
+"""
 
 
 class InvalidChange(ValueError):
-    """These steps can't be taken from this topology; says why, and what to do."""
+    """A membership change cannot be applied to the current topology. The message says why, and what to do."""
 
 
 def begin_change(
     topology: Topology, steps: Sequence[MembershipStep], waiting: Iterable[Member], dead: Collection[int]
 ) -> Topology:
-    """The first epoch of a change. waiting: the nodes that ask to be admitted. Raises Impossible."""
+    """Return the topology for the first epoch of a membership change. Raises InvalidChange.
+
+    Args:
+        topology: The current topology.
+        steps: The steps that the operator has staged.
+        waiting: The nodes that are asking to be admitted.
+        dead: The ids of the members that are down. The change does not wait for those among them that leave.
+    """
     draft = _ChangeDraft(topology, waiting)
     for step in steps:
         draft.apply(step)
     members = tuple(draft.members.values())
     if not members:
-        raise InvalidChange(
-            "no member would be left, and the last copy of every key would go; let another one join first"
-        )
+        raise InvalidChange("Cannot remove the last member: every key would be lost. Add another node first")
     sets = [
         [draft.replacements.get(name, name) for name in map(topology.name_of, node_ids)] for node_ids in topology.owners
     ]
@@ -74,7 +82,8 @@ def begin_change(
             member.node_id for member in topology.members if member.node_id in dead and member.name not in draft.members
         ),
     )
-    # Addresses hold at once, for a member may be reached nowhere else. Zones hold when the partitions have moved.
+    # A new address applies at once, because the member may be unreachable at its old one. A new zone applies only after
+    # the partitions have moved.
     current_members = (
         *(replace(draft.members.get(member.name, member), zone=member.zone) for member in topology.members),
         *joining,
@@ -86,9 +95,12 @@ def begin_change(
 
 
 def advance_change(topology: Topology, keys: int = 0, size_bytes: int = 0) -> Topology:
-    """The next epoch of the change that is under way. keys, size: what was copied in this one, the latter in bytes."""
+    """Return the topology for the next epoch of the membership change in progress.
+
+    `keys` and `size_bytes` are the amounts copied in the current epoch. They are recorded when streaming ends.
+    """
     change = topology.change
-    assert change is not None, "nothing is under way"
+    assert change is not None, "no membership change is in progress"
     next_epoch = replace(topology, epoch=topology.epoch + 1)
     if change.phase in (ChangePhase.ADMITTING, ChangePhase.JOINT):
         phase = ChangePhase.JOINT if change.phase is ChangePhase.ADMITTING else ChangePhase.STREAMING
@@ -116,9 +128,12 @@ def advance_change(topology: Topology, keys: int = 0, size_bytes: int = 0) -> To
 
 
 def abort_change(topology: Topology) -> Topology:
-    """The next epoch of a change that is aborted: all that was acknowledged meanwhile is on the old replicas, too."""
+    """Return the topology that starts rolling back the membership change in progress.
+
+    No data is lost, because every write acknowledged during the change is also on a majority of the old replicas.
+    """
     change = topology.change
-    assert change is not None, "nothing is under way"
+    assert change is not None, "no membership change is in progress"
     members = tuple(member for member in topology.members if member.node_id not in change.joining)
     return replace(
         topology, epoch=topology.epoch + 1, last_change=replace(change, phase=ChangePhase.RETURNING, members=members)
@@ -126,7 +141,7 @@ def abort_change(topology: Topology) -> Topology:
 
 
 def surviving_replicas(topology: Topology, intact: Collection[int]) -> dict[int, tuple[int, ...]]:
-    """Of the partitions that have no majority among these members: which of them hold anything of each."""
+    """For each partition without a majority among the `intact` members, return the intact ones that hold it."""
     return {
         partition: tuple(node_id for node_id in topology.replica_ids[partition] if node_id in intact)
         for partition, node_ids in enumerate(topology.owners)
@@ -137,9 +152,16 @@ def surviving_replicas(topology: Topology, intact: Collection[int]) -> dict[int,
 def force_change(
     topology: Topology, survivors: Collection[int], intact: Collection[int], voters: Sequence[int], by_node_id: int
 ) -> Topology:
-    """The first epoch of a change that nobody has voted for: what is left of a lost majority counts as all there is.
+    """Return the first topology of a forced recovery, which gives up a lost majority without a vote.
 
-    whole: those survivors that have not lost their memory. by: the slot of who does it.
+    The data on the surviving nodes is treated as all the data there is.
+
+    Args:
+        topology: The current topology.
+        survivors: The ids of the members that remain in the cluster.
+        intact: The ids of the survivors that have not lost their state.
+        voters: The ids of the members that vote on the following epochs.
+        by_node_id: The id of the node that forces the change.
     """
     members = tuple(member for member in topology.members if member.node_id in survivors)
     surviving = surviving_replicas(topology, intact)
@@ -176,11 +198,13 @@ def _check_unique_addresses(members: Iterable[Member]) -> None:
     seen: dict[str, str] = {}
     for member in members:
         if (other := seen.setdefault(member.peer.lower(), member.name)) != member.name:
-            raise InvalidChange(f"{other} and {member.name} would both be at {member.peer}; give each an address")
+            raise InvalidChange(
+                f"Duplicate address: {other} and {member.name} would both be at {member.peer}. Change one of them"
+            )
 
 
 class _ChangeDraft:
-    """The members as they will be, step by step."""
+    """Builds the member list and replication factor that result from a membership change, one step at a time."""
 
     def __init__(self, topology: Topology, waiting: Iterable[Member]) -> None:
         self._before: Mapping[str, Member] = topology.by_name
@@ -202,7 +226,9 @@ class _ChangeDraft:
                 del self.members[old]
             case SetAddress(name, host, port):
                 if self._member(name).name not in self._before:
-                    raise InvalidChange(f"{name} is no member yet; start it with the --peer that it shall have")
+                    raise InvalidChange(
+                        f"{name} is not a member yet. To set its address, start it with the right --peer"
+                    )
                 self.members[name] = replace(self._member(name), peer_host=host, peer_port=port)
             case SetZone(name, zone):
                 self.members[name] = replace(self._member(name), zone=zone)
@@ -213,34 +239,37 @@ class _ChangeDraft:
         if name in self.members:
             return self.members[name]
         if name in self._before:
-            raise InvalidChange(f"{name} leaves by a step that is staged")
-        raise InvalidChange(f"{name} is no member; the members are {', '.join(self._before)}")
+            raise InvalidChange(f"{name} is already staged to leave the cluster")
+        raise InvalidChange(f"Unknown node: {name} is not a member. The members are {', '.join(self._before)}")
 
     def _admit(self, name: str, zone: str = "") -> None:
         if name in self._before:
             raise InvalidChange(
-                f"{name} is a member already. If it has lost its folder, start it with an empty one and --join: it "
-                f"learns all anew by itself. If it is at another address than {self._before[name].peer} now, also "
+                f"{name} is a member already. If it has lost its data directory, start it with an empty one and "
+                "--join, and it recovers its data automatically. "
+                f"If its address is no longer {self._before[name].peer}, also "
                 f"commit `kvstore cluster address {name} HOST:PORT`"
             )
         if name in self.members:
-            raise InvalidChange(f"{name} joins by a step that is staged")
+            raise InvalidChange(f"{name} is already staged to join the cluster")
         found = [candidate for candidate in self._waiting if candidate.name == name]
         if not found:
             others = (
-                f" (those that do: {', '.join(candidate.name for candidate in self._waiting)})" if self._waiting else ""
+                f" (waiting nodes: {', '.join(candidate.name for candidate in self._waiting)})" if self._waiting else ""
             )
             raise InvalidChange(
-                f"no node called {name} waits to be admitted{others}; start it with `kvstore serve --name {name} "
-                "--join HOST:PORT`, and its /readyz says whether it gets through"
+                f"Node not found: no node called {name} is waiting to join{others}. Start it with `kvstore serve "
+                f"--name {name} --join HOST:PORT`. Its /readyz shows whether it reaches the cluster"
             )
         if len(found) > 1:
             raise InvalidChange(
-                f"nodes at {' and '.join(candidate.peer for candidate in found)} are called {name}; stop all but one"
+                f"Duplicate node name: the nodes at {' and '.join(candidate.peer for candidate in found)} are called "
+                f"{name}. Stop all but one of them"
             )
         self._last_node_id += 1
         if self._last_node_id >= NODE_IDS_MAX:
             raise InvalidChange(
-                f"a cluster admits {NODE_IDS_MAX} nodes in all its life; export its keys into a new one"
+                f"No node ids left: a cluster can admit only {NODE_IDS_MAX} nodes over its lifetime. "
+                "Export the keys into a new cluster"
             )
         self.members[name] = replace(found[0], node_id=self._last_node_id, zone=found[0].zone or zone)

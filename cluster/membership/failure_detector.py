@@ -1,32 +1,35 @@
-"""Who seems to be alive: a guide for routing, never a part of safety.
+"""Estimates which peers are alive. The estimate guides routing, and safety never depends on it.
 
-Hayashibara et al., "The Phi Accrual Failure Detector" (2004), with exponential intervals as Cassandra has it: what
-counts is the silence, measured in the mean time between signs of life. Slow machines have longer intervals and so are
-given more time.
+The method follows Hayashibara et al., "The Phi Accrual Failure Detector" (2004), with exponentially distributed
+intervals as in Cassandra. A peer's silence is measured in multiples of the mean time between its messages. A slow
+machine has longer intervals and therefore gets more time.
 """
 
 from __future__ import annotations
 
 HEARTBEAT_INTERVAL_S = 0.2
-"""One small message per peer and interval; also the first guess of the mean."""
+"""The time between two heartbeats to each peer. It is also the initial and the smallest mean interval."""
 SUSPECT_AFTER_INTERVALS = 3.0
-"""Mean intervals of silence, 0.6 s at rest: whoever asks shall have an answer within a second, also about a key whose
-primary has just been paused. Cassandra waits for 18; we only lose a detour."""
+"""A peer is suspected after this many mean intervals of silence, which is 0.6 s in an idle cluster.
+
+A client should get a response within a second even if its key's primary has just paused. Cassandra waits for 18
+intervals, but here a false suspicion only routes requests through another replica.
+"""
 MEAN_S_MAX = 1.0
-"""However slow a peer was, it is suspected after three seconds."""
+"""The upper limit on a peer's mean interval, so that even a very slow peer is suspected after three seconds."""
 _WEIGHT = 0.1
-"""Of the newest interval in the running mean."""
+"""The weight of the newest interval in the exponential moving average."""
 
 
 class FailureDetector:
-    """Signs of life per slot."""
+    """Tracks when each peer was last heard from, and decides from that whether the peer appears to be alive."""
 
     def __init__(self) -> None:
         self._heard_s: dict[int, float] = {}
         self._mean_s: dict[int, float] = {}
 
     def record_activity(self, node_id: int, now_s: float) -> None:
-        """A sign of life from that node, at that moment of the monotonic clock."""
+        """Record that data arrived from a peer at this monotonic time."""
         last = self._heard_s.get(node_id)
         if last is not None:
             mean = self._mean_s.get(node_id, HEARTBEAT_INTERVAL_S)
@@ -35,17 +38,20 @@ class FailureDetector:
         self._heard_s[node_id] = now_s
 
     def forget(self, node_id: int) -> None:
-        """The connection broke: nothing is known until it is heard again."""
+        """Forget a peer whose connection has broken. The peer counts as down until it is heard from again."""
         self._heard_s.pop(node_id, None)
         self._mean_s.pop(node_id, None)
 
     def discount_stall(self, seconds: float, now_s: float) -> None:
-        """This node had no time to listen for so long: what was said meanwhile was read late, or is still to be."""
+        """Do not count a stall of this node's own event loop as silence of its peers.
+
+        Messages that arrived during the stall were read late, or have not been read yet.
+        """
         for node_id, heard_s in self._heard_s.items():
             self._heard_s[node_id] = min(heard_s + seconds, now_s)
 
     def is_alive(self, node_id: int, now_s: float) -> bool:
-        """Whether it is worth sending to."""
+        """Return True if the peer was heard from recently enough to be worth sending requests to."""
         last_s = self._heard_s.get(node_id)
         return last_s is not None and now_s - last_s < SUSPECT_AFTER_INTERVALS * self._mean_s.get(
             node_id, HEARTBEAT_INTERVAL_S

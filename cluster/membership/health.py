@@ -1,7 +1,7 @@
-"""Fitness: what stands against a node's taking part just now, told to all in every heartbeat.
+"""Health flags, which say why a node cannot serve reads or writes right now. Every heartbeat carries them.
 
-A node that is unfit refuses by itself; that others know it saves them the detour. As with liveness, no acknowledged
-write rests on what others know, but all rests on what the node itself refuses.
+An unhealthy node rejects requests itself, and only that rejection matters for safety. Peers use the flags to avoid
+sending it requests in vain. As with liveness, no acknowledged write depends on what the peers know.
 """
 
 from __future__ import annotations
@@ -13,32 +13,34 @@ from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, REBALANCING_PROTO
 
 
 class HealthFlag(IntFlag):
-    """What stands against a node."""
+    """A condition that keeps a node from serving some requests."""
 
     READ_ONLY = 1
-    """Its disk is full: it answers reads, and takes no writes but those that need no room (protocol/room.py)."""
+    """The disk is full. The node serves reads, and only writes that need no space (see protocol/disk_full.py)."""
     RECOVERING = 2
-    """It lost what it had promised and accepted, all or some of it, and is learning it anew."""
+    """The node has lost some or all of its promises and accepted values, and is recovering them from its peers."""
     BAD_CLOCK = 4
-    """Its wall clock is off by more than is allowed."""
+    """The node's wall clock differs from the other members' clocks by more than the allowed offset."""
     UNVERIFIED = 8
-    """It has just started, and not enough peers have said yet that its memory is whole."""
+    """The node has just started, and too few peers have confirmed so far that it has lost no state."""
     STUCK = 16
-    """Nothing can be written to its disk: another program holds a write lock on its database, or there is no room even
-    for a deletion. It answers reads."""
+    """The node serves reads but cannot write to its database at all.
+
+    Either another program holds a write lock on the database, or the disk has no space even for a delete.
+    """
     LEAVING = 32
-    """It stops, and begins nothing more for others. It only tells them: what is begun still gets its vote."""
+    """The node is shutting down, so peers should send it no new work. It still votes on work in progress."""
 
 
 FLAG_DESCRIPTIONS = {
     HealthFlag.READ_ONLY: "read-only: its disk is full",
-    HealthFlag.RECOVERING: "recovering: it lost some of what it had promised and accepted",
-    HealthFlag.BAD_CLOCK: "its wall clock is off",
-    HealthFlag.UNVERIFIED: "just started, and not yet sure that its memory is whole",
-    HealthFlag.STUCK: "read-only: nothing can be written to its disk just now",
+    HealthFlag.RECOVERING: "recovering: it has lost state and is restoring it from other replicas",
+    HealthFlag.BAD_CLOCK: "clock skew: its wall clock is off",
+    HealthFlag.UNVERIFIED: "just started: its peers have not yet confirmed that it has lost no state",
+    HealthFlag.STUCK: "read-only: its database cannot be written at the moment",
     HealthFlag.LEAVING: "it is stopping",
 }
-"""What a peer's bars mean, for those who see only the bars."""
+"""A description of each health flag, shown for peers, whose heartbeats carry the flags but not the reasons."""
 WRITE_BLOCKING_FLAGS = (
     HealthFlag.READ_ONLY
     | HealthFlag.STUCK
@@ -55,23 +57,23 @@ def _write_blocking_flags(needs_space: bool) -> HealthFlag:
 
 
 class NodeHealth:
-    """What stands against this node, each with its reason in words."""
+    """The health flags of this node, each with a reason that can be shown to people."""
 
     def __init__(self) -> None:
         self.flags = HealthFlag(0)
         self.recovering: set[int] = set()
-        """The partitions of which this node has still to learn what it holds."""
+        """The partitions whose state this node has not recovered yet."""
         self._reasons: dict[HealthFlag, str] = {}
         self.on_fit: Callable[[], None] = lambda: None
-        """Called when nothing stands against it any longer."""
+        """Called when the last health flag of this node has been cleared."""
 
     def set_flag(self, flag: HealthFlag, reason: str) -> None:
-        """From now on this stands against it."""
+        """Set a health flag on this node, with the reason to report in rejections."""
         self._reasons[flag] = reason
         self.flags |= flag
 
     def clear_flag(self, flag: HealthFlag) -> None:
-        """It does no longer."""
+        """Clear a health flag of this node, and notify the node if no flag is left."""
         previous = self.flags
         self._reasons.pop(flag, None)
         self.flags &= ~flag
@@ -79,25 +81,25 @@ class NodeHealth:
             self.on_fit()
 
     def read_rejection(self) -> str | None:
-        """Why this replica can't say what it holds; None when it can."""
+        """Return the reason why this node cannot serve reads, or None if it can."""
         return self._first_reason(READ_BLOCKING_FLAGS)
 
     def write_rejection(self, needs_space: bool = True) -> str | None:
-        """Why this node neither promises, accepts nor proposes; None when it does."""
+        """Return the reason why this node cannot promise, accept or propose, or None if it can."""
         return self._first_reason(_write_blocking_flags(needs_space))
 
     def partition_rejection(self, partition: int, is_read: bool, needs_space: bool = True) -> str | None:
-        """Why this replica can't answer a read, or a prepare or accept, of a key of the partition; None when it can."""
+        """Return why this replica cannot serve a read, or a prepare or accept, in a partition, or None if it can."""
         flags = HealthFlag.UNVERIFIED if is_read else _write_blocking_flags(needs_space) & ~HealthFlag.RECOVERING
         return self._first_reason(flags | HealthFlag.RECOVERING if partition in self.recovering else flags)
 
     def reason_for(self, flag: HealthFlag) -> str | None:
-        """The reason of this one; None when it does not stand."""
+        """Return the reason why a health flag is set, or None if it is not set."""
         return self._reasons.get(flag)
 
     @property
     def reasons(self) -> list[str]:
-        """All that stands against it, in words."""
+        """Return the reasons for all health flags that are set on this node."""
         return list(self._reasons.values())
 
     def _first_reason(self, flags: HealthFlag) -> str | None:
@@ -105,7 +107,7 @@ class NodeHealth:
 
 
 class PeerHealth:
-    """Whom to ask for what: who seems alive, less those who said that they are unfit."""
+    """Chooses which nodes to send requests to, based on their liveness, health flags and protocol versions."""
 
     def __init__(self, is_alive: Callable[[int], bool], own_id: int, own: NodeHealth) -> None:
         self._is_alive = is_alive
@@ -114,9 +116,9 @@ class PeerHealth:
         self._unreadable: set[int] = set()
         self._unwritable: set[int] = set()
         self.flags: dict[int, HealthFlag] = {}
-        """What each peer last said of itself, by slot."""
+        """The most recent health flags of each peer, by node id."""
         self.protocols = {own_id: LATEST_PROTOCOL}
-        """The highest that each has said that it speaks, by slot."""
+        """The highest protocol version that each node has reported, by node id."""
         self._restarted: set[int] = set()
         """The peers whose entry in `protocols` describes a process that has ended."""
 
@@ -130,7 +132,7 @@ class PeerHealth:
         self._restarted.discard(node_id)
 
     def supports_protocol(self, node_id: int, protocol: int) -> bool:
-        """Return True if the process that runs in this slot now has reported at least this protocol version."""
+        """Return True if the node's current process has reported at least this protocol version."""
         return self.protocols.get(node_id, 0) >= protocol and node_id not in self._restarted
 
     def keeps_request_logs(self, node_id: int) -> bool:
@@ -138,25 +140,25 @@ class PeerHealth:
         return self.supports_protocol(node_id, REQUEST_LOG_PROTOCOL)
 
     def supports_rebalancing(self, node_id: int) -> bool:
-        """Whether the node seems alive, and understands what is said about members that change."""
+        """Return True if the node appears to be alive and its release supports membership changes."""
         return self.protocols.get(node_id, 0) >= REBALANCING_PROTOCOL and self._is_alive(node_id)
 
     def note_flags(self, node_id: int, flags: int) -> None:
-        """A peer has said what stands against it."""
+        """Record the health flags from a peer's heartbeat."""
         reported = HealthFlag(flags)
         self.flags[node_id] = reported
         (self._unreadable.add if reported & READ_BLOCKING_FLAGS else self._unreadable.discard)(node_id)
         (self._unwritable.add if reported & WRITE_BLOCKING_FLAGS else self._unwritable.discard)(node_id)
 
     def is_readable(self, node_id: int) -> bool:
-        """Whether the node seems worth asking for what it holds."""
+        """Return True if the node appears to be alive and has no health flag that blocks reads."""
         if node_id == self._own_id:
             flags = self._own.flags
             return not flags or not flags & READ_BLOCKING_FLAGS
         return node_id not in self._unreadable and self._is_alive(node_id)
 
     def is_writable(self, node_id: int, needs_space: bool = True) -> bool:
-        """Whether the node seems worth asking for a promise or an accept, and may be a primary."""
+        """Return True if the node appears to be alive and able to promise, accept and act as a primary."""
         if node_id == self._own_id:
             flags = self._own.flags
             return not flags or not flags & _write_blocking_flags(needs_space)
@@ -166,15 +168,19 @@ class PeerHealth:
 
     @property
     def is_clock_right(self) -> bool:
-        """Whether nothing is known against this node's own wall clock."""
+        """Return True unless this node's own wall clock is known to be wrong."""
         return not self._own.flags & HealthFlag.BAD_CLOCK
 
     def readable(self, node_ids: Iterable[int]) -> list[int]:
-        """Those of them that are, in order."""
+        """Return the given nodes that can serve reads, in their original order."""
         return [node_id for node_id in node_ids if self.is_readable(node_id)]
 
     def writable(self, node_ids: Sequence[int], needs_space: bool = True) -> list[int]:
-        """Those of them that are, in order; those with a full disk last, who are the primaries of no other writes."""
+        """Return the given nodes that can serve writes, in their original order.
+
+        If the write needs no disk space, nodes with a full disk are included too. They come last, because they are not
+        the primary for any other write.
+        """
         if not self._unwritable and not self._own.flags:
             own_id = self._own_id
             is_alive = self._is_alive
@@ -187,11 +193,14 @@ class PeerHealth:
         return found
 
     def isolation_reason(self, node_ids: Sequence[int], majority: int) -> str | None:
-        """Why this node can propose nothing to these replicas, though others may: a firewall can let their calls in
-        and none of its own out. None where it reaches enough."""
+        """Return an error message if this node reaches too few of these replicas to propose, and otherwise None.
+
+        Other nodes may still reach a majority: a firewall can let their connections in and block this node's outgoing
+        ones.
+        """
         is_enough = sum(map(self._is_alive, node_ids)) >= min(majority, len(node_ids))
-        return None if is_enough else "it reaches too few of the key's replicas"
+        return None if is_enough else "Quorum unavailable: the node reaches too few of the key's replicas"
 
     def primary_of(self, node_ids: Sequence[int]) -> int | None:
-        """The one of a replica set to which strong writes go: the first that is writable; None where there is none."""
+        """Return the primary for strong writes, which is the first writable node of a replica set, or None."""
         return next(iter(self.writable(node_ids, needs_space=False)), None)

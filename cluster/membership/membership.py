@@ -1,13 +1,14 @@
-"""Membership: the topology this node acts under, and how the first one comes to be.
+"""Holds the topology that this node currently uses, and builds the first topology of a cluster.
 
-A folder that knows its topology goes by that. A new one forms epoch 1 from the list of first members, which is the
-same on every node. Zones are part of it, for placement depends on them, but each node may be told only its own: then
-the first topology is complete once every member has said its zone in a handshake, and until then nobody votes.
+A node with a stored topology uses that topology. A node with a new data directory builds epoch 1 from the list of
+initial members, which is the same on every node. Placement depends on zones, but a node may be configured with only its
+own zone. In that case the first topology is complete once every member has reported its zone in a handshake, and no
+node votes before then.
 
-A copy of a folder holds all that its node knew, the cluster's identity and its members' addresses too. A node therefore
-always uses the addresses that it has stored, whatever its settings say. Only an operator can tell a copy from a node
-that has moved, and says so by changing the node's address (epochs.py), or by making the copy part of another cluster,
-which can't reach the first one.
+A copy of a data directory contains everything that its node knew, including the cluster id and the members' addresses.
+A node therefore always uses its stored addresses, whatever its settings say. Only an operator can tell a copy from a
+node that has moved. The operator either changes the node's address (epochs.py), or makes the copy part of a new
+cluster, which cannot talk to the original one.
 """
 
 from __future__ import annotations
@@ -19,44 +20,53 @@ from msgspec import structs
 from kvstore.cluster.membership.topology import RemovedMember, Topology, cluster_id_of
 
 FORMING = 0
-"""The epoch before the first."""
+"""The epoch of a topology that is not complete yet. The first real epoch is 1."""
 PeerAddresses = Mapping[str, tuple[str, int]]
-"""Name -> host and port at which the other members reach it."""
+"""Maps each member's name to the host and port at which the other members reach it."""
 
 
 class Membership:
-    """The current topology. Until it is formed its epoch is 0 and it must not be acted under."""
+    """Holds this node's current topology. Until the topology is formed, its epoch is 0 and it must not be used."""
 
     def __init__(self, topology: Topology, *, unknown_zones: set[str], on_formed: Callable[[Topology], None]) -> None:
-        """unheard: the members whose zones are still to be told. on_formed puts the first topology on disk."""
+        """Start from a stored or initial topology.
+
+        Args:
+            topology: The topology to start from.
+            unknown_zones: The names of the members that still have to report their zones.
+            on_formed: Stores the first topology on disk, once all zones are known.
+        """
         self._on_formed = on_formed
         self._unknown_zones = unknown_zones
         self.topology = structs.replace(topology, epoch=FORMING) if unknown_zones else topology
         self.is_formed = not unknown_zones
-        """Whether requests may be served."""
+        """True once the topology is complete, so that the node may serve requests."""
 
     @property
     def unknown_zones(self) -> list[str]:
-        """The members that have not yet said where they stand."""
+        """Return the sorted names of the members that have not reported their zones yet."""
         return sorted(self._unknown_zones)
 
     def enter(self, topology: Topology) -> None:
-        """From now on it is this one, which a change has made."""
+        """Switch to a topology that a membership change has produced."""
         self.topology = topology
         self._unknown_zones = set()
         self.is_formed = True
 
     def check_peer(self, name: str, zone: str) -> str | None:
-        """A peer has introduced itself and proved the secret. Gives the reason to refuse it, or None."""
+        """Check an authenticated peer's name and zone, and record the zone if it was unknown.
+
+        Return the reason to reject the peer, or None to accept it.
+        """
         member = self.topology.by_name.get(name)
         if member is None:
-            return f"{name} is no member of this cluster; compare --members of both"
+            return f"Unknown node: {name} is not a member of this cluster. Compare --members on both nodes"
         if name in self._unknown_zones:
             self._set_zone(name, zone)
         elif member.zone != zone and not self.topology.is_changed:
             return (
-                f"{name} says it stands in zone {zone!r}, this node knows it in {member.zone!r}; give every node its "
-                "--zone or none, and move a node with `kvstore cluster zone`"
+                f"Zone mismatch: {name} reports zone {zone!r}, but the topology has it in zone {member.zone!r}. "
+                "Set --zone on every node or on none, and change a node's zone with `kvstore cluster zone`"
             )
         return None
 
@@ -73,30 +83,34 @@ class Membership:
 
 
 def zone_mismatch(known: Topology, zones: Mapping[str, str]) -> str | None:
-    """Which member is in another zone than the node was told; None where none is. A zone of "" tells nothing."""
+    """Describe the first member whose configured zone differs from its stored zone, or return None.
+
+    An empty zone in `zones` means that none was configured, and matches any stored zone.
+    """
     for member in known.members:
         zone = zones.get(member.name, "")
         if zone not in {"", member.zone}:
-            return f"{member.name} stands in zone {member.zone!r}, and the settings say {zone!r}"
+            return f"{member.name} is in zone {member.zone!r}, but the settings say {zone!r}"
     return None
 
 
 def address_mismatch(known: Topology, configured: PeerAddresses) -> str | None:
-    """What a node was told of the members that its folder knows otherwise; None where they agree."""
+    """Describe how the configured members differ from the stored members, or return None if they agree."""
     names = [member.name for member in known.members]
     if sorted(names) != sorted(configured):
-        return f"the members are {', '.join(names)}, and --members names {', '.join(sorted(configured))}"
+        return f"the members are {', '.join(names)}, but --members lists {', '.join(sorted(configured))}"
     for member in known.members:
         host, port = configured[member.name]
         if (host.lower(), port) != (member.peer_host.lower(), member.peer_port):
-            return f"{member.name} is at {member.peer_host}:{member.peer_port}, and --members says {host}:{port}"
+            return f"{member.name} is at {member.peer_host}:{member.peer_port}, but --members says {host}:{port}"
     return None
 
 
 def topology_from_copies(known: Topology, cluster_name: str, configured: PeerAddresses, replicas: int) -> Topology:
-    """The first topology of a new cluster, made of copies of folders of `known`: the same on each of them.
+    """Return the first topology of a new cluster that runs on copies of the data directories of the cluster `known`.
 
-    Raises ValueError where some of its keys would have to be on nodes whose folders don't hold them.
+    Every node computes the same result. Raises ValueError if some keys would belong on nodes whose copies do not
+    contain them.
     """
     cluster_id = cluster_id_of(cluster_name, configured, replicas, known.partitions, is_of_copies=True)
     if cluster_id == known.cluster_id:
@@ -104,7 +118,7 @@ def topology_from_copies(known: Topology, cluster_name: str, configured: PeerAdd
     names = ", ".join(member.name for member in known.members)
     if not configured.keys() <= known.by_name.keys():
         raise ValueError(
-            f"copies keep their names, and the members were {names}; --members names {', '.join(configured)}"
+            f"copies must keep their node names. The members were {names}, but --members lists {', '.join(configured)}"
         )
     members = tuple(
         structs.replace(member, peer_host=configured[member.name][0], peer_port=configured[member.name][1])
@@ -114,7 +128,7 @@ def topology_from_copies(known: Topology, cluster_name: str, configured: PeerAdd
     topology = Topology(cluster_id, 1, members, replicas, known.partitions)
     n = min(known.n, len(members))
     copied = topology.by_node_id
-    if known.is_changed:  # a later epoch than the one that a new folder forms from the same settings
+    if known.is_changed:  # The epoch must be later than the one that a new node builds from the same settings.
         owners = tuple(tuple(node_id for node_id in node_ids if node_id in copied) for node_ids in known.owners)
         removed = (
             RemovedMember(member.name, member.node_id, True) for member in known.members if member.node_id not in copied
@@ -125,12 +139,12 @@ def topology_from_copies(known: Topology, cluster_name: str, configured: PeerAdd
     sets = zip(known.owners, topology.owners, strict=True)
     if replicas != known.replicas or any(len(now) < n or not set(now) <= set(before) for before, now in sets):
         raise ValueError(
-            "keys would have to be on other nodes than those that hold them: copy the folders of all members "
+            "some keys would belong on nodes that do not have them. Copy the data directories of all members "
             f"({names}), and start them with --replicas {known.replicas}"
         )
     return topology
 
 
 def copies_have_all_writes(known: Topology, topology: Topology) -> bool:
-    """Whether any majority of these few folders has all that a majority of the cluster had that they are copies of."""
+    """Return True if every majority of the copied nodes has all writes that the original cluster had committed."""
     return known.n - known.majority < topology.majority

@@ -1,4 +1,4 @@
-"""Steps: what an operator stages. Together they make one change of the members."""
+"""The steps that an operator can stage. All staged steps are committed together as one membership change."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import msgspec
 
 
 class _Step(msgspec.Struct, frozen=True, tag_field="step", tag=str.lower):
-    """In JSON each says its kind: {"step": "join", "name": "n4"}."""
+    """Base class of the steps. In JSON the field "step" gives the kind, as in {"step": "join", "name": "n4"}."""
 
 
 class Join(_Step, frozen=True):
-    """Admit a node that waits."""
+    """A membership step that admits a node that is waiting to join."""
 
     name: str
 
@@ -19,7 +19,7 @@ class Join(_Step, frozen=True):
 
 
 class Leave(_Step, frozen=True):
-    """Remove a member, alive or dead."""
+    """A membership step that removes a member, whether it is running or down."""
 
     name: str
 
@@ -28,7 +28,7 @@ class Leave(_Step, frozen=True):
 
 
 class Replace(_Step, frozen=True):
-    """Give all that a member holds to a node that waits, and remove the member."""
+    """A membership step that gives all partitions of a member to a waiting node, and removes the member."""
 
     old: str
     new: str
@@ -38,7 +38,7 @@ class Replace(_Step, frozen=True):
 
 
 class SetAddress(_Step, frozen=True, tag="address"):
-    """From now on the other members reach this one there."""
+    """A membership step that changes the peer address of a member."""
 
     name: str
     host: str
@@ -49,7 +49,7 @@ class SetAddress(_Step, frozen=True, tag="address"):
 
 
 class SetZone(_Step, frozen=True, tag="zone"):
-    """From now on the member stands in that zone."""
+    """A membership step that moves a member to another zone."""
 
     name: str
     zone: str
@@ -59,7 +59,7 @@ class SetZone(_Step, frozen=True, tag="zone"):
 
 
 class SetReplicas(_Step, frozen=True, tag="replicas"):
-    """From now on so many nodes hold each key."""
+    """A membership step that changes the replication factor."""
 
     replicas: int
 
@@ -68,7 +68,7 @@ class SetReplicas(_Step, frozen=True, tag="replicas"):
 
 
 class Balance(_Step, frozen=True):
-    """Move partitions from the fullest members to the emptiest, though no other step demands it."""
+    """A membership step that moves partitions from the members that hold the most to those that hold the fewest."""
 
     def __str__(self) -> str:
         return "balance"
@@ -78,7 +78,7 @@ MembershipStep = Join | Leave | Replace | SetAddress | SetZone | SetReplicas | B
 
 
 def add_step(staged: tuple[MembershipStep, ...], step: MembershipStep) -> tuple[MembershipStep, ...]:
-    """The steps and one more, which takes the place of an earlier one that sets the same thing."""
+    """Return the staged steps with `step` added. The new step replaces an earlier one that sets the same thing."""
     return tuple({_subject(candidate): candidate for candidate in (*staged, step)}.values())
 
 

@@ -1,8 +1,8 @@
-"""The topology: members, replication factor, partitions, and the epoch that numbers it.
+"""The cluster topology: its members, replication factor, partition placement and epoch number.
 
-Everything that depends on who is a member is worked out once, here, when a topology is made. A request runs under
-one topology from its beginning to its end, and replicas serve it for one epoch longer: so any two epochs that follow
-one another have quorums that meet, and no request notices the step from the one to the other.
+Everything that depends on the membership is computed once for each topology and cached. A request uses one topology
+from start to finish, and replicas keep serving that topology for one more epoch. The quorums of any two consecutive
+epochs intersect, so requests are not disturbed when the epoch changes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvstore.storage.keyspace import partition_of, slices_of
 
 
 class Member(msgspec.Struct, frozen=True):
-    """One node of the cluster. The peer address is where other nodes reach it."""
+    """One node of the cluster, with the peer address at which the other nodes reach it."""
 
     name: str
     node_id: int = msgspec.field(name="slot")
@@ -33,134 +33,149 @@ class Member(msgspec.Struct, frozen=True):
 
     @property
     def peer(self) -> str:
-        """HOST:PORT."""
+        """Return the peer address as HOST:PORT."""
         return f"[{self.peer_host}]:{self.peer_port}" if ":" in self.peer_host else f"{self.peer_host}:{self.peer_port}"
 
 
 class RemovedMember(msgspec.Struct, frozen=True):
-    """A node that was a member. Its name may be given again, its slot never."""
+    """A node that has left the cluster. Its name may be used again, but its node id never is."""
 
     name: str
     node_id: int = msgspec.field(name="slot")
     is_given_up: bool
-    """It was dead, and has handed on nothing."""
+    """True if the node was down when it was removed, and so did not hand over its data."""
 
 
 Placement = tuple[tuple[int, ...], ...]
-"""The slots that hold each partition, in order of preference."""
+"""For each partition, the ids of the nodes that hold it, in order of preference."""
 ReplicaQuorum = tuple[tuple[int, ...], VoteCounter]
-"""Slots in ascending order, for whom they prefer is one to those who vote; and what they are counted with."""
+"""The ids of a key's replicas and the function that counts their votes.
+
+The ids are sorted, because the order of preference does not matter for voting.
+"""
 
 
 class ChangePhase(StrEnum):
-    """The epochs of a change, one each."""
+    """The phases of a membership change. Each phase is one epoch."""
 
     ADMITTING = "admitting"
-    """Those who join are members, and hold nothing yet."""
+    """The joining nodes have become members, but hold no data yet."""
     JOINT = "joint"
-    """Requests need both majorities. Those from before, which need the old one alone, are still served."""
+    """New requests need a majority of both the old and the new replicas.
+
+    Requests from the previous epoch, which need only the old majority, are still served.
+    """
     STREAMING = "streaming"
-    """They are not any more: what a majority of the old replicas holds now is all that the new ones may lack."""
+    """Data is copied to the new replicas.
+
+    Requests that need only the old majority are no longer served, so a majority of the old replicas has everything that
+    the new ones may lack.
+    """
     SWITCHED = "switched"
-    """The last step is taken: the new replicas alone count. The old ones still serve requests from before."""
+    """Only the new replicas count towards a quorum. The old ones still serve requests from the previous epoch."""
     DONE = "done"
     RETURNING = "returning"
-    """In place of the last step: the old replicas alone count again, and those who were to join leave."""
+    """The change is being rolled back. Only the old replicas count again, and the joining nodes leave."""
     ABORTED = "aborted"
 
 
 class MembershipChange(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A change of the members that was committed."""
+    """A committed membership change, which is either in progress or finished."""
 
     number: int
-    """Its first epoch."""
+    """The first epoch of the change, which also identifies it."""
     steps: tuple[str, ...]
     phase: ChangePhase
     voters: tuple[int, ...] = msgspec.field(name="electorate", default=())
-    """See Topology.electorate."""
+    """The ids of the members that vote on the next epoch while this change is in progress."""
     members: tuple[Member, ...] = ()
-    """As they will be."""
+    """The members that the cluster will have when the change has finished."""
     replicas: int = 0
     placement: Placement = ()
-    """The other one: as it will be, and after the last step as it was."""
+    """The placement that is not in effect: the new one before the SWITCHED phase, and the old one from then on."""
     joining: tuple[int, ...] = ()
     given_up: tuple[int, ...] = ()
-    """Those who leave and were dead when it was committed: nobody waits for them."""
+    """The ids of leaving members that were down when the change was committed. The change does not wait for them."""
     is_forced: bool = False
-    """A lost majority is given up: there is no way back."""
+    """True for a forced recovery from a lost majority, which cannot be aborted."""
     partitions: int = 0
     keys_copied: int = 0
     bytes_copied: int = 0
-    """What it has moved, for people to look at afterwards."""
+    """The bytes that the change has copied. Like `partitions` and `keys_copied`, this is only for display."""
 
     @property
     def may_abort(self) -> bool:
-        """Whether the last step is still to be taken, and there is something to go back to."""
+        """Return True if the change can still be aborted: it is not forced and has not switched to the new replicas."""
         return self.phase in (ChangePhase.ADMITTING, ChangePhase.JOINT, ChangePhase.STREAMING) and not self.is_forced
 
 
 class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
-    """Who is in the cluster and who holds what. Immutable; a change makes a new one with the next epoch.
+    """The members of the cluster and the partitions that each holds. A change creates a new topology and epoch.
 
-    The first one has none of the fields with defaults, and is byte for byte what nodes of protocol 4 know.
+    A cluster's first topology sets none of the fields that have defaults, so it encodes to exactly the bytes that nodes
+    of protocol version 4 expect.
     """
 
     cluster_id: str
     epoch: int
     members: tuple[Member, ...]
     replicas: int
-    """The replication factor that was asked for; `n` is what the members allow."""
+    """The configured replication factor. The effective one, `n`, is lower if there are too few members."""
     partitions: int
     placement: Placement = ()
-    """Empty where it is that of rendezvous hashing, as it is at first."""
+    """The explicit placement. It is empty until the first membership change, and rendezvous hashing applies instead."""
     last_change: MembershipChange | None = msgspec.field(name="last_move", default=None)
     removed: tuple[RemovedMember, ...] = msgspec.field(name="former", default=())
 
     @property
     def is_changed(self) -> bool:
-        """Whether a change was ever committed: from then on nodes and folders are of version 5."""
+        """Return True if a membership change was ever committed. Nodes and data directories then need version 5."""
         return bool(self.placement)
 
     @cached_property
     def change(self) -> MembershipChange | None:
-        """The change that is under way."""
+        """Return the membership change in progress, or None."""
         change = self.last_change
         return None if change is None or change.phase in (ChangePhase.DONE, ChangePhase.ABORTED) else change
 
     @cached_property
     def n(self) -> int:
-        """Replicas of each key."""
+        """Return the number of replicas of each key."""
         return max(map(len, self.placement), default=min(self.replicas, len(self.members)))
 
     @cached_property
     def majority(self) -> int:
-        """Replicas of which any two groups share one."""
+        """Return the size of a majority of a key's replicas."""
         return majority(self.n)
 
     @cached_property
     def by_node_id(self) -> dict[int, Member]:
-        """Members by slot."""
+        """Return the members, indexed by node id."""
         return {member.node_id: member for member in self.members}
 
     @cached_property
     def by_name(self) -> dict[str, Member]:
-        """Members by name."""
+        """Return the members, indexed by node name."""
         return {member.name: member for member in self.members}
 
     @cached_property
     def voters(self) -> tuple[int, ...]:
-        """Who decides the next epoch: the members, less those who may still be sent back or have nothing left."""
+        """Return the ids of the members that vote on the next epoch.
+
+        During a membership change this excludes joining nodes until the switch to the new replicas, and leaving nodes
+        after it.
+        """
         return tuple(self.by_node_id) if self.change is None else self.change.voters
 
     @cached_property
     def leaving(self) -> frozenset[int]:
-        """Who will be no member once the change has ended."""
+        """Return the ids of the nodes that will no longer be members when the change in progress has finished."""
         staying = self.members if self.change is None else self.change.members
         return frozenset(self.by_node_id) - {member.node_id for member in staying}
 
     @cached_property
     def owners(self) -> Placement:
-        """The replicas that have all of each partition."""
+        """Return the preference list of each partition: the ids of the replicas that hold all of its data."""
         if self.placement:
             return self.placement
         zones = {member.name: member.zone for member in self.members}
@@ -169,7 +184,10 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def replica_sets(self) -> tuple[Placement, ...]:
-        """Of each partition the replica sets in which a vote has to be won: its homes, and while it moves the next."""
+        """Return, for each partition, the replica sets in which a request needs a majority.
+
+        These are the partition's owners and, while the partition is being moved, also its future owners.
+        """
         if self.change is None or self.change.phase not in (ChangePhase.JOINT, ChangePhase.STREAMING):
             return tuple((node_ids,) for node_ids in self.owners)
         pairs = zip(self.owners, self.change.placement, strict=True)
@@ -177,7 +195,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def moving_partitions(self) -> tuple[int, ...]:
-        """The partitions that the change gives another replica set."""
+        """Return the partitions whose replica set is altered by the membership change in progress."""
         others = () if self.change is None else self.change.placement
         return tuple(
             partition for partition, node_ids in enumerate(others) if set(node_ids) != set(self.owners[partition])
@@ -185,14 +203,14 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def replica_ids(self) -> Placement:
-        """Who is asked about each partition, in order of preference: all of its sets."""
+        """Return, for each partition, the ids of the nodes in any of its replica sets, in order of preference."""
         return tuple(
             tuple(dict.fromkeys(node_id for node_ids in sets for node_id in node_ids)) for sets in self.replica_sets
         )
 
     @cached_property
     def votes(self) -> tuple[VoteCounter, ...]:
-        """What the replicas of each partition are counted with."""
+        """Return, for each partition, the function that counts how many votes a set of its replicas is worth."""
         return tuple(
             len if len(sets) == 1 and len(sets[0]) == self.n else JointVotes(self.n, tuple(map(frozenset, sets)))
             for sets in self.replica_sets
@@ -206,7 +224,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def fingerprint(self) -> int:
-        """32 bits that differ, all but surely, where anything in two topologies of one epoch differs."""
+        """Return a 32-bit checksum that almost certainly differs between two different topologies of one epoch."""
         return crc32(encode_topology(self))
 
     @cached_property
@@ -216,47 +234,47 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         }
 
     def name_of(self, node_id: int) -> str:
-        """The name of who is, or was, in that slot."""
+        """Return the name of the current or removed member with this node id."""
         return self._names.get(node_id) or f"slot {node_id}"
 
     def names(self, node_ids: Iterable[int]) -> tuple[str, ...]:
-        """The names of the members in these slots, in order."""
+        """Return the sorted names of the members with these node ids."""
         return tuple(sorted(map(self._names.__getitem__, node_ids)))
 
     def replicas_of(self, key: bytes) -> tuple[int, ...]:
-        """The slots that hold the key, in order of preference."""
+        """Return the ids of the nodes that hold the key, in order of preference."""
         return self.replica_ids[partition_of(key, self.partitions)]
 
     def votes_of(self, key: bytes) -> VoteCounter:
-        """What the replicas of the key are counted with."""
+        """Return the function that counts the votes of the key's replicas."""
         return len if self.change is None else self.votes[partition_of(key, self.partitions)]
 
     def serves(self, epoch: int) -> bool:
-        """Whether a request that runs under that epoch is served."""
+        """Return True if a node with this topology serves requests that were sent under `epoch`."""
         return epoch == self.epoch or (self.is_changed and epoch == self.epoch - 1)
 
     def is_transient(self, node_id: int) -> bool:
-        """Whether that node may be gone soon, and nobody would wait for what it alone has."""
+        """Return True if the node may soon be out of the cluster, so that data that only it holds could be lost."""
         return node_id not in self.by_node_id or node_id in self.leaving or node_id not in self.voters
 
     def holds_partition(self, node_id: int, partition: int) -> bool:
-        """Whether that node may be asked about the partition by a request that is served."""
+        """Return True if the node is a replica of the partition in any epoch that is still served."""
         if node_id in self.replica_ids[partition]:
             return True
         return self.is_ending and self.change is not None and node_id in self.change.placement[partition]
 
     @property
     def is_ending(self) -> bool:
-        """Whether the change is decided, one way or the other, and only what was begun before has still to end."""
+        """Return True if a membership change has switched or been aborted, and only waits for older work to finish."""
         return self.change is not None and self.change.phase in (ChangePhase.SWITCHED, ChangePhase.RETURNING)
 
     def replicas_of_each(self, keys: Iterable[bytes]) -> list[tuple[int, ...]]:
-        """replicas_of() for each of these keys."""
+        """Return the replica ids of each key. This is faster than calling replicas_of() for each key."""
         replica_ids = self.replica_ids
         return [replica_ids[partition] for partition in slices_of(keys, self.partitions)]
 
     def quorum_of_each(self, keys: Iterable[bytes]) -> list[ReplicaQuorum]:
-        """Who votes on each of these keys."""
+        """Return, for each key, its replica ids and the function that counts their votes."""
         quorums = self._quorums
         return [quorums[partition] for partition in slices_of(keys, self.partitions)]
 
@@ -270,14 +288,21 @@ def initial_topology(
     *,
     is_of_copies: bool = False,
 ) -> Topology:
-    """The first topology, epoch 1, the same on every node that is given the same members.
+    """Return a cluster's first topology, with epoch 1. All nodes with the same settings compute the same result.
 
-    addresses: name -> peer host and port of every first member; zones: name -> zone. Slots follow the names'
-    order. The cluster's id covers all that nodes must agree on before they may vote together; is_of_copies: see
-    cluster_id_of().
+    Node ids are assigned in the order of the names. The cluster id covers every setting on which nodes must agree
+    before they may vote together.
+
+    Args:
+        cluster_name: The configured name of the cluster.
+        addresses: The peer host and port of each initial member, by name.
+        zones: The zone of each member, by name.
+        replicas: The replication factor.
+        partitions: The number of partitions.
+        is_of_copies: True if the cluster runs on copies of another cluster's data directories.
     """
     if len(addresses) > NODE_IDS_MAX:
-        raise ValueError(f"{len(addresses)} members, but slots end at {NODE_IDS_MAX - 1}")
+        raise ValueError(f"Too many members: {len(addresses)} were given, but node ids end at {NODE_IDS_MAX - 1}")
     members = tuple(
         Member(name, node_id, *addresses[name], zone=zones.get(name, ""))
         for node_id, name in enumerate(sorted(addresses))
@@ -294,11 +319,13 @@ def cluster_id_of(
     *,
     is_of_copies: bool = False,
 ) -> str:
-    """32 hexadecimal digits that differ when name, members, replication factor or partitions differ.
+    """Return the cluster id, a hash of the name, members, replication factor and partition count in 32 hex digits.
 
-    is_of_copies: it is made of copies of another cluster's folders, so it is not that one, though all else were equal.
+    With `is_of_copies`, the cluster runs on copies of another cluster's data directories, and gets a different id even
+    if all settings are equal.
     """
     listed = ",".join(f"{name}={host}:{port}" for name, (host, port) in sorted(addresses.items()))
+    # The cluster id is stored and compared between nodes, so this text must stay byte for byte.
     description = f"{cluster_name}|{listed}|{replicas}|{partitions}{'|of copies' if is_of_copies else ''}"
     return sha256(description.encode()).hexdigest()[:32]
 

@@ -1,12 +1,12 @@
-"""Whose wall clock is right: what the members' clocks say of one another.
+"""Estimates the offsets between the members' wall clocks, and decides whose clock is wrong.
 
-Cristian, "Probabilistic Clock Synchronization" (1989): a reply's time is compared with the middle between the sending
-of the question and the arrival of the reply, which is off by half of the round trip at most. So the sample with the
-shortest round trip is the best of several.
+The estimate follows Cristian, "Probabilistic Clock Synchronization" (1989). The time in a reply is compared with the
+midpoint between sending the request and receiving the reply, which is wrong by at most half the round trip. The sample
+with the shortest round trip is therefore the best.
 
-Nobody knows the time; but the clocks of a majority that agree are taken to be right, since decisions need a majority
-anyway. What is kept of a peer is its wall clock against our monotonic one, so that a step of our own wall clock shows
-at once, in all of them.
+No node knows the true time. Clocks on which a majority agrees are taken to be right, since decisions need a majority
+anyway. A peer's wall clock is stored relative to this node's monotonic clock, so that a step of this node's own wall
+clock shows at once in the offsets to all peers.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from typing import NamedTuple
 from kvstore.cluster.model.consistency import majority
 
 SAMPLES_MAX = 8
-"""Of one peer: what the heartbeats of the last second and a half said."""
+"""The number of clock samples kept for each peer, which covers about a second and a half of heartbeats."""
 ROUNDING_MS = 50.0
-"""Two samples that differ by no more than this beyond their errors differ by rounding, or by a clock that is slewed."""
+"""The difference between two clock samples, beyond their errors, that is put down to rounding or clock slewing."""
 
 
 class ClockSample(NamedTuple):
-    """One answer of a peer."""
+    """One measurement of a peer's wall clock, taken from a heartbeat reply."""
 
     base_ms: float
-    """Its wall clock less our monotonic clock."""
+    """The peer's wall clock minus this node's monotonic clock."""
     error_ms: float
-    """By how much that may be wrong: half of the round trip."""
+    """The largest possible error of `base_ms`, which is half the round trip time."""
 
 
 class ClockStatus(Enum):
-    """What can be said of a member's wall clock."""
+    """Whether a member's wall clock agrees with a majority of the members."""
 
     RIGHT = "within the allowed offset of a majority of the members, itself included"
     WRONG = "off by more from so many that there can be no such majority"
@@ -42,41 +42,44 @@ class ClockStatus(Enum):
 
 
 class ClockAssessment(NamedTuple):
-    """What the clocks that were heard say."""
+    """The result of comparing the wall clocks of all members that have been heard from."""
 
     status: ClockStatus
-    """Of this node's wall clock."""
+    """The status of this node's own wall clock."""
     differing_ms: dict[int, float]
-    """By slot, each peer whose wall clock differs from ours by more than is allowed: how far it is ahead of ours."""
+    """How far ahead of this node's clock each peer is that differs by more than the allowed offset, by node id."""
     wrong_ms: dict[int, float]
-    """The same of each peer whose wall clock is wrong, as that peer finds for itself once it has heard as much: it may
-    be off from ours and still be right, and so may ours."""
+    """How far ahead of this node's clock each peer is whose clock disagrees with every possible majority, by node id.
+
+    Such a peer reaches the same conclusion about itself once it has as many samples. Two clocks can differ by more than
+    the allowed offset and still both be right.
+    """
 
 
 class WallClocks:
-    """What was heard of the members' wall clocks."""
+    """Collects samples of the peers' wall clocks and compares them with this node's clock."""
 
     def __init__(self, allowed_offset_ms: float) -> None:
         self.allowed_offset_ms = allowed_offset_ms
         self._samples: dict[int, deque[ClockSample]] = {}
 
     def record_sample(self, node_id: int, wall_ms: int, sent_s: float, received_s: float) -> None:
-        """A peer told its wall clock in a reply; when that was asked for, and came, by our monotonic clock.
+        """Record the wall clock time from a peer's reply. `sent_s` and `received_s` are on this node's monotonic clock.
 
-        An answer that was so long on its way that it says nothing about the allowed offset is left out.
+        A sample is ignored if its round trip was too slow to say anything about the allowed offset.
         """
         sample = ClockSample(wall_ms - (sent_s + received_s) * 500, (received_s - sent_s) * 500)
         if sample.error_ms > self.allowed_offset_ms / 2:
             return
         samples = self._samples.setdefault(node_id, deque(maxlen=SAMPLES_MAX))
         if any(abs(sample.base_ms - old.base_ms) > sample.error_ms + old.error_ms + ROUNDING_MS for old in samples):
-            samples.clear()  # it has stepped since
+            samples.clear()  # The peer's clock has stepped since the older samples.
         samples.append(sample)
 
     def offset_ms(self, node_id: int, own_base_ms: float) -> float | None:
-        """How far the peer's wall clock is ahead of ours; None when it was never heard.
+        """Return how far the peer's wall clock is ahead of this node's, or None if there is no sample.
 
-        own_base_ms: our wall clock less our monotonic one.
+        `own_base_ms` is this node's wall clock minus its monotonic clock.
         """
         samples = self._samples.get(node_id)
         if not samples:
@@ -84,9 +87,10 @@ class WallClocks:
         return min(samples, key=lambda sample: sample.error_ms).base_ms - own_base_ms
 
     def assess(self, own_base_ms: float, peers: Iterable[int]) -> ClockAssessment:
-        """Whether our wall clock is right, which peers' differ from it by more than is allowed, and which are wrong.
+        """Decide whether this node's wall clock is right, and which peers' clocks differ from it or are wrong.
 
-        peers: all members but this node. Of two members that differ neither can be right, for no majority agrees.
+        `peers` are all members except this node. If the only two members disagree, both are wrong, because no majority
+        agrees.
         """
         members = 1
         clocks_ms = [0.0]
@@ -108,7 +112,7 @@ class WallClocks:
         )
 
     def _status(self, clock_ms: float, clocks_ms: list[float], members: int) -> ClockStatus:
-        """Of one of these clocks, all told as how far they are ahead of ours."""
+        """Return the status of the clock `clock_ms` among `clocks_ms`. All are offsets from this node's clock."""
         agreeing = sum(abs(other_ms - clock_ms) <= self.allowed_offset_ms for other_ms in clocks_ms)
         if agreeing >= majority(members):
             return ClockStatus.RIGHT
