@@ -1,0 +1,5 @@
+"""Monitors that set a node's health flags when its machine has a problem.
+
+disk.py makes the node read-only when its disk is full or its database is locked. clock_skew.py stops writes when the
+node's wall clock is wrong.
+"""

@@ -1,8 +1,8 @@
-"""The watch over the wall clocks: this node's own is followed or barred, and peers whose clock is off are refused.
+"""Monitors the members' wall clocks, and keeps a node whose clock is wrong from writing.
 
-A node whose wall clock is wrong stamps its weak writes, and dates what expires, with a time that is not. So it takes no
-writes until it is right again, which it finds out by itself; and its peers, who see it too, take none from it. Which of
-the members' clocks are right: membership/wall_clocks.py.
+A node with a wrong wall clock would give wrong timestamps to weak writes and wrong expiry times to keys. It therefore
+rejects writes until its clock is right again, which it detects by itself. Its peers detect the skew too, and reject its
+writes. membership/wall_clocks.py decides which clocks are right.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ log = structlog.get_logger()
 
 
 class ClockSkewMonitor:
-    """One node's view of the members' wall clocks, kept up by its heartbeats."""
+    """Compares wall clocks using heartbeats, sets the BAD_CLOCK health flag, and rejects peers with wrong clocks."""
 
     def __init__(
         self,
@@ -44,30 +44,30 @@ class ClockSkewMonitor:
         self._has_wall_stepped = False
 
     def record_sample(self, node_id: int, wall_ms: int, sent_s: float) -> None:
-        """A peer has answered the heartbeat that was sent at that moment of the monotonic clock."""
+        """Record the wall clock time from a peer's reply to the heartbeat sent at the monotonic time `sent_s`."""
         self._clocks.record_sample(node_id, wall_ms, sent_s, self._clock.monotonic_s())
         self._assess()
 
     def check(self) -> None:
-        """Looks at this node's own clocks; to be called with every beat."""
+        """Check this node's own wall clock for skew and for steps. Call this with every heartbeat."""
         self._assess()
         self._follow_wall_clock()
 
     @property
     def is_skewed(self) -> bool:
-        """Whether this node's own wall clock is off."""
+        """Return True if this node's own wall clock is wrong."""
         return self._assessment.status is ClockStatus.WRONG
 
     def peer_flags(self, node_id: int) -> HealthFlag:
-        """What this node sees against a peer, whatever that says of itself."""
+        """Return BAD_CLOCK if this node has found the peer's clock to be wrong, whatever the peer itself reports."""
         return HealthFlag.BAD_CLOCK if node_id in self._rejected else HealthFlag(0)
 
     def rejection_reason(self, node_id: int) -> str | None:
-        """Why nothing is taken from that peer now; None when its clock is right, or nobody can tell."""
+        """Return why the peer's writes are rejected, or None unless its wall clock is known to be wrong."""
         return self._rejected.get(node_id)
 
     def offsets_s(self) -> dict[int, float]:
-        """How far each peer's wall clock is ahead of ours, in seconds, by slot, of those that were heard."""
+        """Return how many seconds each peer's wall clock is ahead of this node's, for the peers that have a sample."""
         base_ms = self._base_ms()
         offsets = {node_id: self._clocks.offset_ms(node_id, base_ms) for node_id in self._peers()}
         return {node_id: offset_ms / 1000 for node_id, offset_ms in offsets.items() if offset_ms is not None}
@@ -79,42 +79,51 @@ class ClockSkewMonitor:
             reason = self._describe_own_skew(assessment.differing_ms)
             self._health.set_flag(HealthFlag.BAD_CLOCK, reason)
             if not was_skewed:
-                log.error("this node takes no writes: its wall clock is off", reason=reason)
+                log.error("clock skew: this node's wall clock is off, so it rejects writes", reason=reason)
         elif was_skewed:
             self._health.clear_flag(HealthFlag.BAD_CLOCK)
-            log.warning("this node's wall clock is right again")
+            log.warning("clock skew resolved: this node's wall clock is right again")
         self._update_rejected_peers(assessment)
 
     def _update_rejected_peers(self, assessment: ClockAssessment) -> None:
         before = self._rejected
         name_of = self._topology().name_of
         self._rejected = {
-            node_id: f"the wall clock of {name_of(node_id)} is off: {_format_offset(ms)} this node's, "
+            node_id: f"Clock skew: the wall clock of {name_of(node_id)} is off. "
+            f"It is {_format_offset(ms)} this node's, "
             f"and no majority of the members is within {self._allowed_offset_s:g} s of it"
             for node_id, ms in assessment.wrong_ms.items()
         }
         for node_id in self._rejected.keys() - before.keys():
-            log.warning("a peer is refused: its wall clock is off", reason=self._rejected[node_id])
+            log.warning(
+                "clock skew: a peer's wall clock is off, so its writes are rejected", reason=self._rejected[node_id]
+            )
         for node_id in before.keys() - self._rejected.keys():
-            log.warning("a peer is no longer refused for its wall clock", peer=name_of(node_id))
+            log.warning("clock skew resolved: a peer's writes are accepted again", peer=name_of(node_id))
 
     def _follow_wall_clock(self) -> None:
         majority_agrees = self._assessment.status is ClockStatus.RIGHT
         step_s = self._ballots.sync_with_wall_clock(self._allowed_offset_s, is_shared=majority_agrees)
         is_large_step = abs(step_s) > self._allowed_offset_s
         if is_large_step and majority_agrees:
-            log.warning("the wall clock stepped, and a majority agrees with it; followed", step_s=round(step_s, 3))
+            log.warning(
+                "the wall clock stepped and a majority agrees with the new time, so ballots follow it",
+                step_s=round(step_s, 3),
+            )
         elif is_large_step and not self._has_wall_stepped:
-            log.warning("the wall clock stepped; ballots go on from before", step_s=round(step_s, 3))
+            log.warning(
+                "the wall clock stepped; ballots continue from the time before the step", step_s=round(step_s, 3)
+            )
         self._has_wall_stepped = is_large_step and not majority_agrees
 
     def _describe_own_skew(self, off_ms: dict[int, float]) -> str:
         members = self._topology().by_node_id
         offsets = ", ".join(f"{_format_offset(-ms)} {members[node_id].name}" for node_id, ms in sorted(off_ms.items()))
-        two_node_note = " Of two clocks nobody can tell which is right." if len(members) == 2 else ""
+        two_node_note = " With only two members, it is unknown which clock is right." if len(members) == 2 else ""
         return (
-            f"this node's wall clock is off: {offsets}; {self._allowed_offset_s:g} s are allowed.{two_node_note} "
-            "It takes no writes until its clock is right (look after NTP), and needs no restart then"
+            f"Clock skew: this node's wall clock is off: {offsets}. "
+            f"The allowed offset is {self._allowed_offset_s:g} s.{two_node_note} "
+            "The node rejects writes until its clock is right. Check NTP; no restart is needed"
         )
 
     def _base_ms(self) -> float:

@@ -1,9 +1,10 @@
-"""The watch over the disk: a node that can't write to it takes no writes, and takes them again once it can.
+"""Monitors the disk. A node that cannot write to its disk rejects writes, and resumes by itself when it can.
 
-A replica that can't write can't promise either, but it can still say what it holds. So it goes read-only while there
-is some room left: deletions and the steps of locks (protocol/room.py), and the node's own small writes (its clock's
-ceiling, what it remembers of its peers, what is forgotten) go on out of that reserve. Other writes go through the other
-replicas meanwhile. What deletions leave behind is given back to the file system at once, so that they are the way out.
+A replica that cannot write cannot promise either, but it can still serve reads. The node therefore becomes read-only
+while a reserve of disk space is left. The reserve is for deletes and lock operations (protocol/disk_full.py) and for
+the node's own small writes: its clock ceiling, peer history and GC watermarks. Other writes go through the other
+replicas in the meantime. The space that deletes free is returned to the file system at once, so deleting keys is a way
+out of a full disk.
 """
 
 from __future__ import annotations
@@ -19,37 +20,43 @@ from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageEngine, 
 from kvstore.storage.group_commit import GroupCommit
 
 INTERVAL_S = 0.25
-"""Between two looks."""
+"""The time between two checks of the disk."""
 NEARLY_FULL_FACTOR = 8
+"""The disk counts as nearly full when its free space is less than this multiple of the reserve."""
 NEARLY_FULL_INTERVAL_S = 0.01
-"""With less free than so many times the reserve, it looks as often as that: what is written between two looks has to
-fit the reserve."""
+"""The time between two checks of a nearly full disk. Everything written between two checks must fit into the reserve.
+"""
 URGENT_STEP_BYTES = 256 << 10
-"""Given back at a time, without a pause between: deletions wait meanwhile."""
+"""The space returned to the file system in one step when the disk is full. It is small because deletes wait for it."""
 RESERVE_BYTES = 64 << 20
-"""Unless it is set: the log of the database, and some seconds of a fast disk."""
+"""The default reserve of free disk space. It covers the write-ahead log and some seconds of writes to a fast disk."""
 RESERVE_FRACTION_MAX = 0.05
-"""Of a small disk the reserve takes no more than this."""
+"""The largest fraction of a disk that the reserve may take, which matters on small disks."""
 RESUME_FACTOR = 1.25
-"""Times the reserve must be free before writes are taken again, so that a disk at the edge does not flap."""
+"""Writes resume when this multiple of the reserve is free, so that a disk at the limit does not flap."""
 
 STEP_BYTES = 1 << 20
+"""The space returned to the file system in one background step: 256 pages, which take a few milliseconds."""
 PAUSE_S = 0.25
-"""Given back at a time where there is no hurry, 256 pages, which take some milliseconds; and the pause after it."""
+"""The pause between two background steps that return space to the file system, which leaves time for writes."""
 LARGE_WAL_BYTES = 96 << 20
-"""A log as long as this is held open by somebody who reads for a long time: without that it is emptied much earlier."""
+"""A write-ahead log of this size means that a long read transaction holds it open. Normally it is emptied much earlier.
+"""
 LARGE_WAL_CHECKS = 12
-"""The log must be long at so many looks in a row before that is reported: one large commit also makes it long."""
+"""The number of checks in a row that must find a large write-ahead log before a warning is logged.
+
+A single large commit also makes the log large for a moment.
+"""
 
 LOCKED = (
-    "another program holds a write lock on the database of this node (a transaction in a sqlite3 shell or in DB "
-    "Browser, say). It answers reads; once that program lets go, it takes writes by itself"
+    "Database locked: another program holds a write lock on this node's database, for example a transaction in a "
+    "sqlite3 shell or in DB Browser. The node serves reads, and resumes writes as soon as the lock is released"
 )
 log = structlog.get_logger()
 
 
 class DiskMonitor:
-    """Bars and clears this node's writes by the room on its disk."""
+    """Sets and clears this node's READ_ONLY and STUCK health flags according to the state of its disk."""
 
     def __init__(
         self, engine: StorageEngine, commits: GroupCommit, health: NodeHealth, tasks: Tasks, reserve_bytes: int
@@ -60,27 +67,27 @@ class DiskMonitor:
         self._reclaimer = SpaceReclaimer(engine, commits, tasks, NEARLY_FULL_INTERVAL_S, URGENT_STEP_BYTES)
         self._is_nearly_full = False
         self.reserve_bytes = reserve_bytes
-        """Below so much free room, or a twentieth of the disk if that is less, no writes are taken."""
+        """The node becomes read-only below this much free space, or below 5% of the disk if that is less."""
         self._logged_error = ""
         self._is_wal_large = False
         self._large_wal_checks = 0
         self._committed = 0
         self.free_bytes = 0
-        """As they were at the last look."""
+        """The free disk space at the last check."""
 
     @property
     def is_read_only(self) -> bool:
-        """Whether there is too little room."""
+        """Return True if this node is read-only because its disk is full."""
         return bool(self._health.flags & HealthFlag.READ_ONLY)
 
     async def run(self) -> None:
-        """Looks, for ever."""
+        """Check the disk periodically until cancelled."""
         while True:
             call_safely(self.check)
             await asyncio.sleep(NEARLY_FULL_INTERVAL_S if self._is_nearly_full else INTERVAL_S)
 
     def check(self) -> None:
-        """Bars this node's writes, or clears them."""
+        """Check for blocked commits, a large write-ahead log and low disk space, and update the health flags."""
         self._check_commits()
         self._check_wal()
         self._check_free_space()
@@ -94,9 +101,10 @@ class DiskMonitor:
                 log.warning("the database can be written again")
         elif not was_stuck:
             self._health.set_flag(
-                HealthFlag.STUCK, LOCKED if isinstance(held_up_by, WriteLocked) else "not even a deletion fits"
+                HealthFlag.STUCK,
+                LOCKED if isinstance(held_up_by, WriteLocked) else "Disk full: there is no space even for a delete",
             )
-            log.error("nothing can be written to the database just now; this node is read-only", error=str(held_up_by))
+            log.error("cannot write to the database; this node is read-only", error=str(held_up_by))
 
     def _check_wal(self) -> None:
         size = self._engine.log_bytes()
@@ -106,22 +114,23 @@ class DiskMonitor:
         self._large_wal_checks = self._large_wal_checks + 1 if self._is_wal_large else 0
         if self._large_wal_checks == LARGE_WAL_CHECKS:
             log.warning(
-                "another program reads the database in one long transaction (a backup, a sqlite3 shell, DB Browser); "
-                "the write-ahead log grows until that ends",
+                "large write-ahead log: another program reads the database in one long transaction (a backup, a "
+                "sqlite3 shell, DB Browser), and the log grows until that transaction ends",
                 log_bytes=size,
             )
         elif checks >= LARGE_WAL_CHECKS and not self._is_wal_large:
             log.info("the write-ahead log has been emptied", log_bytes=size)
         committed = self._committed
         self._committed = self._commits.committed
-        if self._is_wal_large and committed == self._committed:  # the next write would do it, but nobody writes
+        if self._is_wal_large and committed == self._committed:
+            # The next commit would empty the log, but the node is idle.
             self._reclaimer.start()
 
     def _check_free_space(self) -> None:
         try:
             self.free_bytes, total = self._engine.free_bytes()
         except OSError as error:
-            self._log_once(f"the disk does not tell how much room it has: {error}")
+            self._log_once(f"cannot determine the free disk space: {error}")
             return
         reserve = min(self.reserve_bytes, int(total * RESERVE_FRACTION_MAX))
         needed = reserve * RESUME_FACTOR if self.is_read_only else reserve
@@ -129,20 +138,20 @@ class DiskMonitor:
         if self.free_bytes >= needed and not isinstance(self._commits.blocked_by, OutOfDiskSpace):
             if self.is_read_only:
                 self._health.clear_flag(HealthFlag.READ_ONLY)
-                log.warning("there is room on the disk again; this node takes writes", free_bytes=self.free_bytes)
+                log.warning("disk space is available again; this node accepts writes", free_bytes=self.free_bytes)
             self._logged_error = ""
             return
         self._reclaimer.start()
         was_read_only = self.is_read_only
         self._health.set_flag(
             HealthFlag.READ_ONLY,
-            f"the disk of this node is full: {_mebibytes(self.free_bytes)} are free, and it keeps "
-            f"{_mebibytes(reserve)} for itself. It answers reads and takes deletions, and no other writes; delete "
-            "something or make room, and it goes on by itself",
+            f"Disk full: this node has {_mebibytes(self.free_bytes)} free and needs a reserve of "
+            f"{_mebibytes(reserve)}. It serves reads and deletes, but no other writes. Delete keys or free disk "
+            "space, and writes resume automatically",
         )
         if not was_read_only:
             log.error(
-                "the disk is full: this node is read-only until there is room",
+                "disk full: this node is read-only until space is freed",
                 free_bytes=self.free_bytes,
                 reserve_bytes=reserve,
             )
@@ -158,9 +167,9 @@ def _mebibytes(count: int) -> str:
 
 
 class SpaceReclaimer:
-    """Gives the room that deleted rows leave behind back to the file system, a little at a time; at most one task.
+    """Returns the space of deleted rows to the file system in small steps, using at most one background task.
 
-    It goes through the writer, between two transactions, so a step must be short: a write that comes meanwhile waits.
+    Each step runs on the database's write connection between two transactions. Writes wait for it, so it must be short.
     """
 
     def __init__(
@@ -177,15 +186,16 @@ class SpaceReclaimer:
         self._pause_s = pause_s
         self._step_bytes = step_bytes
         self._task: asyncio.Task[None] | None = None
-        self._is_requested = self._has_failed = False
+        self._is_requested = False
+        self._has_failed = False
 
     def start(self) -> None:
-        """Rows have gone."""
+        """Start reclaiming disk space, or schedule another pass if one is running. Call this after deleting rows."""
         self._is_requested = True
-        self._task = self._tasks.keep_running(self._task, self._run, "reclaim room")
+        self._task = self._tasks.keep_running(self._task, self._run, "reclaim disk space")
 
     async def _run(self) -> None:
-        """Until nothing is left to give back; a disk that is too full for it is left to the next purge."""
+        """Reclaim space until none is left. If the disk is too full even for that, give up until the next start()."""
         try:
             while self._is_requested:
                 self._is_requested = False
@@ -197,7 +207,7 @@ class SpaceReclaimer:
         except CommitFailed:
             raise
         except StorageError as error:
-            if not self._has_failed:  # whoever watches a full disk asks again and again
-                log.warning("room that purged rows left behind can't be given back now", error=str(error))
+            if not self._has_failed:  # Log only once, because the monitor keeps retrying while the disk is full.
+                log.warning("cannot return the space of purged rows to the file system", error=str(error))
             self._has_failed = True
             await asyncio.sleep(PAUSE_S)
