@@ -1,1 +1,6 @@
-"""One node's replica: the acceptor's decisions, the records in memory, the group commit below them."""
+"""This node's replica, which applies the Paxos acceptor's decisions to the record cache and to the disk.
+
+Start with replica.py, which handles reads, prepares and accepts. states.py keeps the cache, the next group commit and
+the hash trees consistent with each other. barriers.py, watermarks.py and partition_operations.py support tombstone
+garbage collection.
+"""

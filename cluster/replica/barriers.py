@@ -1,14 +1,17 @@
-"""Gates: how a member keeps still below a ballot while a floor is raised to it (cluster/repair/tombstone_gc/).
+"""Barriers, which freeze a replica's old records while a GC watermark is raised (see cluster/repair/tombstone_gc/).
 
-    up        nothing at or below the ballot has been accepted or kept aside here since, or the gate is broken
-    sealed    from its confirmation on, an accept at or below the ballot is refused, for any key of the partition
+    open         the barrier breaks if a write at or below its ballot is accepted or displaced on this replica
+    committed    every accept at or below its ballot is rejected, for all keys of the partition
 
-The first only watches, so that replicas can be compared while they work; what they showed then is still true when the
-gate is confirmed. The second keeps it true until the floor itself does. A seal is never lowered, for whoever raises
-the floor may have reached others already; it goes when this replica's own floor has risen to it. A restart forgets
-both, and with them the right to purge: nobody can know then what was accepted between.
+An open barrier only observes, so that the replicas can be compared while they keep working. If it is unbroken when it
+is committed, the result of the comparison still holds. A committed barrier keeps that result true until the watermark
+takes over.
 
-Pure: no I/O, no clock; the time comes in.
+A committed barrier is never lowered, because the node that raises the watermark may have reached other replicas
+already. It is removed when this replica's own watermark has risen to it. A restart loses all barriers and with them the
+permission to purge, because it is then unknown what was accepted in between.
+
+This module does no I/O, and the caller passes in the time.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from __future__ import annotations
 from kvstore.storage.ballot import NONE
 
 BARRIER_TIMEOUT_S = 60.0
-"""How long a gate stays up for a confirmation. Raising a floor takes a few round trips."""
+"""How long an open barrier waits to be committed. Raising a GC watermark takes only a few round trips."""
 
 
 class _Barrier:
@@ -29,7 +32,7 @@ class _Barrier:
 
 
 class Barriers:
-    """One member's gates and seals, by partition; at most one gate each."""
+    """The open and committed tombstone GC barriers of one replica. Each partition has at most one of each."""
 
     def __init__(self) -> None:
         self._pending: dict[int, _Barrier] = {}
@@ -37,56 +40,61 @@ class Barriers:
 
     @property
     def is_active(self) -> bool:
-        """Whether anything has to be looked at: mostly nothing has."""
+        """Return True if any partition has a barrier. Usually none has, and accepts skip the barrier checks."""
         return bool(self._pending or self._committed)
 
     def open(self, partition: int, watermark: int, now_s: float) -> None:
-        """Watches from now on. In place of the gate that was up, unless this very one was."""
+        """Open a barrier at `watermark`. It replaces the partition's open barrier, unless that has the same ballot."""
         barrier = self._pending.get(partition)
         if barrier is None or barrier.watermark != watermark:
             self._pending[partition] = _Barrier(watermark, now_s + BARRIER_TIMEOUT_S)
 
     def note_write(self, partition: int, ballot: int, reason: str) -> None:
-        """Something this old was accepted here, or kept aside: a gate above it is broken."""
+        """Record an accepted or displaced write, which breaks an open barrier at or above its ballot."""
         barrier = self._pending.get(partition)
         if barrier is not None and ballot <= barrier.watermark and not barrier.broken_by:
             barrier.broken_by = reason
 
     def failure_reason(self, partition: int, watermark: int) -> str | None:
-        """Why that gate has not held until now; None when it has."""
+        """Return why the partition's barrier at `watermark` is broken or gone, or None if it is still intact."""
         barrier = self._pending.get(partition)
         if barrier is None or barrier.watermark != watermark:
-            return "its gate is not up any more"
+            return "its GC barrier is no longer open"
         return barrier.broken_by or None
 
     def commit(self, partition: int, watermark: int) -> None:
-        """The gate has held, and all replicas are equal below it: from now on nothing as old is accepted."""
+        """Commit a barrier, so that writes at or below `watermark` are rejected from now on.
+
+        The caller has checked that the barrier is intact and that all replicas are equal up to it.
+        """
         self._committed[partition] = max(watermark, self._committed.get(partition, NONE))
         self.cancel(partition)
 
     def committed_ballot(self, partition: int) -> int:
-        """Nothing at or below this ballot is accepted in the partition; NONE where nothing is sealed."""
+        """Return the ballot up to which accepts are rejected in the partition, or NONE if no barrier is committed."""
         return self._committed.get(partition, NONE)
 
     def may_purge(self, partition: int, watermark: int) -> bool:
-        """Whether what this replica holds up to that ballot is still what it was when it was compared."""
+        """Return True if a committed barrier guarantees that records up to `watermark` are unchanged since the
+        comparison.
+        """
         return self.committed_ballot(partition) >= watermark
 
     def note_purged(self, partition: int, watermark: int) -> None:
-        """The floor is there, and keeps what the seal kept."""
+        """Drop the partition's committed barrier if the GC watermark has reached it, as the watermark replaces it."""
         if self.committed_ballot(partition) <= watermark:
             self._committed.pop(partition, None)
 
     def invalidate(self, partition: int) -> None:
-        """What this replica holds there came by another way than accepts: nothing can be said of it any more."""
+        """Drop all barriers of a partition whose records have changed by other means than accepts, such as recovery."""
         self._pending.pop(partition, None)
         self._committed.pop(partition, None)
 
     def cancel(self, partition: int) -> None:
-        """Nobody will ask for a confirmation of this gate."""
+        """Drop the partition's open barrier. A committed barrier stays."""
         self._pending.pop(partition, None)
 
     def expire(self, now_s: float) -> None:
-        """Takes down the gates of those who have not come back. Seals stay."""
+        """Drop the open barriers that were not committed in time. Committed barriers stay."""
         for partition in [partition for partition, barrier in self._pending.items() if barrier.until_s <= now_s]:
             del self._pending[partition]

@@ -1,12 +1,13 @@
-"""Hash trees: what tells two equal replicas of a million keys apart from two unequal ones in a few hundred bytes.
+"""Merkle trees, with which two replicas of a million keys can find out in a few hundred bytes whether they differ.
 
-Merkle, "A Digital Signature Based on a Conventional Encryption Function" (1987), as Dynamo uses it (DeCandia et al.,
-2007, section 4.7): compare the root, descend where it differs. Here a tree has two levels, one root per partition and
-LEAVES leaves, each the sum of the digests of its entries. A sum can be kept up with each write by one subtraction and
-one addition; it goes to disk in the transaction of the rows that changed it, so no start ever scans.
+See Merkle, "A Digital Signature Based on a Conventional Encryption Function" (1987), and its use in Dynamo (DeCandia et
+al., 2007, section 4.7): compare the roots, and descend where they differ. Here a tree has two levels: one root per
+partition, and LEAVES leaves. A leaf is the sum of the digests of its entries, so a write updates it with one
+subtraction and one addition. The sum is stored in the same transaction as the rows that changed it, so a node needs no
+scan at startup.
 
-An entry is (key, accepted ballot, fences): one ballot never bears two values, but may have been joined with other
-fences on one replica than on another (protocol/acceptor.py). Promises are not compared.
+An entry is (key, accepted ballot, fencing tokens). One ballot never has two values, but replicas may have merged
+different fencing tokens into it (protocol/acceptor.py). Promises are not compared.
 """
 
 from __future__ import annotations
@@ -22,34 +23,35 @@ from kvstore.storage.keyspace import HASH_BITS, hash_of, hash_range_of, partitio
 from kvstore.storage.record import Record
 
 LEAVES = 256
-"""Leaves per partition: a partition's row of sums is 2 KiB, and with 64 partitions a million keys are 61 a leaf."""
+"""The number of leaves per partition. Their sums take 2 KiB, and a million keys in 64 partitions give 61 keys per leaf.
+"""
 DIGEST_BYTES = 8
 RowPosition = tuple[int, bytes]
-"""Where a row stands in the key space: (place of the key, key)."""
+"""The position of a row in hash order, as (hash of the key, key)."""
 ROWS_PER_PAGE = 4_096
-"""Rows that are in memory at a time where all of them are gone through."""
+"""The number of rows read at a time when a range of the key space is scanned, which bounds the memory used."""
 MASK = (1 << 64) - 1
-"""Sums are of 64 bits."""
+"""Keeps the sums in the hash trees to 64 bits."""
 _empty = blake2b(digest_size=DIGEST_BYTES)
-"""Copied, for that is quicker than to set one up anew."""
+"""An empty hash object. Copying it is faster than creating a new one."""
 
 
 def digest_of_record(key: bytes, record: Record | None) -> int:
-    """What stands for this record of the key; 0 for none."""
+    """Return the digest that represents a key's record in the hash tree, or 0 if there is no record."""
     if record is None:
         return 0
     if record.fences:
         return digest(key, record.ballot, fences_digest(record.fences))
-    # digest() without fences, written out: three times a put
+    # This is digest() without fencing tokens, inlined because it runs three times for each put.
     hashing = _empty.copy()
     hashing.update(record.ballot.to_bytes(8, "big") + key)
     return int.from_bytes(hashing.digest(), "big")
 
 
 def digest(key: bytes, ballot: int, fences: int = 0) -> int:
-    """64 bits that stand for this key's record under this ballot, with these fences (fences.digest_of, 0 for none)."""
+    """Return the 64-bit digest of a key, its ballot and the digest of its fencing tokens (0 if it has none)."""
     entry = ballot.to_bytes(8, "big") + key
-    if fences:  # apart from the key, whose end could be taken for them
+    if fences:  # The tokens go into the salt, so that they cannot be confused with the end of the key.
         hashed = blake2b(entry, digest_size=DIGEST_BYTES, salt=fences.to_bytes(8, "big"))
     else:
         hashed = blake2b(entry, digest_size=DIGEST_BYTES)
@@ -57,28 +59,31 @@ def digest(key: bytes, ballot: int, fences: int = 0) -> int:
 
 
 class HashTrees:
-    """The trees of all partitions, in memory: 8 bytes a leaf."""
+    """The Merkle trees of all partitions, kept in memory at 8 bytes per leaf."""
 
     def __init__(self, partitions: int, sums: Mapping[int, int]) -> None:
-        """sums: those on disk, by leaf number 0..partitions*LEAVES-1; a leaf that is not there is empty."""
+        """Create the trees from the leaf sums stored on disk, by leaf number. A missing leaf is empty."""
         self.partitions = partitions
         self._leaf_count = partitions * LEAVES
         self._sums = array("Q", bytes(8 * self._leaf_count))
         self._roots: dict[int, int] = {}
-        """Of the partitions of which nothing has changed since somebody asked."""
+        """The cached root of each partition that has not changed since its root was last computed."""
         for leaf, total in sums.items():
             self._sums[leaf] = total
 
     def leaf_of(self, key: bytes) -> int:
-        """The number of the leaf that the key is in; its partition is leaf // LEAVES."""
+        """Return the number of the leaf that contains the key. The leaf's partition is leaf // LEAVES."""
         return hash_of(key) * self._leaf_count >> HASH_BITS
 
     def partition_of(self, key: bytes) -> int:
-        """The partition that the key is in."""
+        """Return the partition that contains the key."""
         return partition_of(key, self.partitions)
 
     def replace_digest(self, position: int, before: int, after: int) -> tuple[int, int]:
-        """The key at this place went from digest to digest, 0 for no record; gives its leaf and that one's sum."""
+        """Replace the digest of the key whose hash is `position`, and return its leaf and the leaf's new sum.
+
+        A digest of 0 stands for no record.
+        """
         leaf = position * self._leaf_count >> HASH_BITS
         total = self._sums[leaf] = (self._sums[leaf] + after - before) & MASK
         if self._roots:
@@ -86,7 +91,7 @@ class HashTrees:
         return leaf, total
 
     def replace_digests(self, changes: Iterable[tuple[int, int, int]]) -> dict[int, int]:
-        """exchange() for many keys at once; gives the leaves and their sums."""
+        """Apply many (key hash, old digest, new digest) changes, and return the new sum of each affected leaf."""
         sums = self._sums
         leaf_count = self._leaf_count
         totals = {}
@@ -99,9 +104,10 @@ class HashTrees:
         return totals
 
     async def rebuild(self, engine: StorageEngine) -> dict[int, int]:
-        """Sums up all rows anew, for when the sums on disk are lost; gives those that are not 0, for the disk.
+        """Recompute all leaves from the rows on disk, and return the sums that are not 0 for the caller to store.
 
-        Nothing may be written meanwhile, so it has its place before the node serves.
+        This is needed when the stored sums are lost. Nothing may be written meanwhile, so it runs before the node
+        serves requests.
         """
         self._sums = array("Q", bytes(8 * self._leaf_count))
         self._roots.clear()
@@ -112,7 +118,7 @@ class HashTrees:
         return {leaf: total for leaf, total in enumerate(self._sums) if total}
 
     def root(self, partition: int) -> int:
-        """The sum over the whole partition: worked out when somebody compares, not with each write."""
+        """Return the sum of all leaves of a partition. It is computed on demand, not on every write."""
         root = self._roots.get(partition)
         if root is None:
             root = sum(self._sums[partition * LEAVES : (partition + 1) * LEAVES]) & MASK
@@ -120,39 +126,39 @@ class HashTrees:
         return root
 
     def sum_of(self, leaf: int) -> int:
-        """The sum of one leaf."""
+        """Return the sum of the digests in one leaf."""
         return self._sums[leaf]
 
     def set_sum(self, leaf: int, total: int) -> tuple[int, int]:
-        """Puts a leaf right that was summed up anew; gives it and its sum, for the disk."""
+        """Overwrite a leaf with a recomputed sum, and return (leaf, sum) for the caller to store."""
         self._sums[leaf] = total = total & MASK
         self._roots.pop(leaf // LEAVES, None)
         return leaf, total
 
     def leaf_sums(self, partition: int) -> list[int]:
-        """The sums of its leaves, in order."""
+        """Return the sums of a partition's leaves, in order."""
         return list(self._sums[partition * LEAVES : (partition + 1) * LEAVES])
 
     def leaves_of(self, partition: int) -> range:
-        """The numbers of its leaves."""
+        """Return the numbers of a partition's leaves."""
         return range(partition * LEAVES, (partition + 1) * LEAVES)
 
     def partition_bounds(self, partition: int) -> tuple[int, int]:
-        """The range of the key space that a partition covers: its first place, and the first behind it."""
+        """Return the range of key hashes that a partition covers, as (inclusive start, exclusive end)."""
         return hash_range_of(partition, self.partitions)
 
     def leaf_bounds(self, leaf: int) -> tuple[int, int]:
-        """The range of the key space that a leaf covers: its first place, and the first behind it."""
+        """Return the range of key hashes that a leaf covers, as (inclusive start, exclusive end)."""
         return hash_range_of(leaf, self._leaf_count)
 
 
 def position_of(row: RowSummary) -> RowPosition:
-    """Where the row stands."""
+    """Return the position of a row in hash order."""
     return hash_of(row.key), row.key
 
 
 async def row_pages(engine: StorageEngine, first: int, end: int) -> AsyncIterator[Sequence[RowSummary]]:
-    """All rows of a range of the key space, some at a time; see Engine.rows. Raises StorageError."""
+    """Yield, page by page, all rows whose key hash is at least `first` and below `end`. Raises StorageError."""
     is_complete = False
     after = None
     while not is_complete:
@@ -163,14 +169,14 @@ async def row_pages(engine: StorageEngine, first: int, end: int) -> AsyncIterato
 
 
 def pack(numbers: Iterable[int]) -> bytes:
-    """64-bit numbers as one string of bytes."""
+    """Encode 64-bit numbers as consecutive big-endian bytes."""
     return b"".join(number.to_bytes(DIGEST_BYTES, "big") for number in numbers)
 
 
 def unpack(packed: bytes) -> list[int]:
-    """The numbers of pack(). Raises ValueError for a length that no pack() has."""
+    """Decode the numbers that pack() has encoded. Raises ValueError if the length is not a multiple of 8."""
     if len(packed) % DIGEST_BYTES:
-        raise ValueError("sums and digests have 8 bytes each")
+        raise ValueError("Invalid length: each hash tree sum or digest must have 8 bytes")
     return [
         int.from_bytes(packed[offset : offset + DIGEST_BYTES], "big") for offset in range(0, len(packed), DIGEST_BYTES)
     ]

@@ -1,9 +1,10 @@
-"""KeyFilter: keys that this replica surely never held, so that nobody looks for them on disk.
+"""A Bloom filter of the keys that this replica has ever held, which saves a disk read for most new keys.
 
-Bloom, "Space/Time Trade-offs in Hash Coding with Allowable Errors" (1970), with one hash: the key space is cut into 16
-million slices, and each has a bit. It is set when a key of that slice is found on disk or comes into memory, and stays
-set. So a clear bit is certain. A set one may be another key's: among a million keys that is so for one new key in
-seventeen, which is then looked for as if there were no filter.
+See Bloom, "Space/Time Trade-offs in Hash Coding with Allowable Errors" (1970). This filter uses one hash function. The
+key space is divided into 16 million slices with one bit each. A bit is set when a key of its slice is found on disk or
+enters the cache, and is never cleared. A clear bit therefore proves that a key is new. A set bit may come from another
+key: with a million keys this happens to one new key in seventeen, which is then looked up on disk as if there were no
+filter.
 """
 
 from __future__ import annotations
@@ -17,33 +18,34 @@ from kvstore.storage.keyspace import HASH_BITS, hash_of
 
 SLICE_BITS = 24
 KEYS_PER_STEP = 4_096
-"""Read at a time, and the loop is held up for a millisecond or two by each step."""
+"""The number of keys read at a time to fill the key filter. Each step blocks the event loop for a millisecond or two.
+"""
 PAUSE_S = 0.01
-"""Between two steps."""
+"""The pause between two steps of filling the key filter, which leaves time for requests."""
 _BYTE_SHIFT = HASH_BITS - SLICE_BITS + 3
 _BIT_SHIFT = HASH_BITS - SLICE_BITS
 log = structlog.get_logger()
 
 
 class KeyFilter:
-    """One replica's: 2 MiB, whatever it holds."""
+    """A Bloom filter of the keys that one replica has ever held. It takes 2 MiB regardless of the number of keys."""
 
     def __init__(self) -> None:
         self._bits = bytearray(1 << SLICE_BITS - 3)
         self.is_complete = False
-        """Whether all that is on disk is in here; until then nothing is certain."""
+        """True once all keys on disk have been added. Until then, no key is reported as new."""
 
     def add(self, position: int) -> None:
-        """A key with this place (keyspace.hash_of) is held, or may be from now on."""
+        """Add the key whose hash (keyspace.hash_of) is `position` to the filter."""
         self._bits[position >> _BYTE_SHIFT] |= 1 << (position >> _BIT_SHIFT & 7)
 
     def is_new(self, key: bytes) -> bool:
-        """Whether nothing was ever held of the key."""
+        """Return True if this replica has certainly never held the key."""
         position = hash_of(key)
         return self.is_complete and not self._bits[position >> _BYTE_SHIFT] >> (position >> _BIT_SHIFT & 7) & 1
 
     async def fill(self, engine: StorageEngine) -> None:
-        """Adds all keys on disk. What comes into memory meanwhile is added by those who bring it."""
+        """Add all keys on disk to the filter. Keys that enter the cache in the meantime are added by the cache."""
         last = b""
         try:
             while keys := await engine.keys(last, KEYS_PER_STEP):
@@ -52,6 +54,9 @@ class KeyFilter:
                 last = keys[-1]
                 await asyncio.sleep(PAUSE_S)
         except StorageError as error:
-            log.warning("new keys are looked for on disk, too, until the next start", reason=str(error))
+            log.warning(
+                "cannot build the key filter; until the next restart, every new key costs a disk read",
+                reason=str(error),
+            )
         else:
             self.is_complete = True

@@ -1,7 +1,7 @@
-"""Loading: requests for keys that are not in memory wait here until they are, in the order they came.
+"""Loads uncached keys from disk, and queues the requests for each key in arrival order until it is loaded.
 
-Keys are read many at a time: what is asked for during one load makes the next. What surely was never on disk
-(key_filter.py) is not looked for.
+Keys are read in batches: the keys that are requested before a load starts are all read by that load. A key that the key
+filter (key_filter.py) shows to be new is not looked up on disk.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from kvstore.storage.engine import CorruptState, StorageEngine, StorageError
 from kvstore.storage.record import ReplicaState
 
 LOADING_KEYS_MAX = 20_000
-"""Keys that wait to be read from disk; beyond it a request is refused rather than queued in memory."""
+"""The most keys that may be waiting for a disk read. Requests for further keys are rejected, to bound memory use."""
 _EMPTY_STATE = ReplicaState()
 log = structlog.get_logger()
 
 OnLoaded = Callable[[str | None], None]
-"""Told, of a key that was waited for, why it can't be had; None: it is in memory now."""
+"""Called when loading a key has finished, with None if the key is now cached, and otherwise with an error message."""
 
 
 class RecordLoader:
-    """One replica's."""
+    """Reads uncached keys from disk into a replica's cache, and resumes the requests that wait for them."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class RecordLoader:
         tasks: Tasks,
         handle: Callable[[ReplicaRequest, Respond, int], None],
     ) -> None:
-        """handle(request, respond, token) decides a request whose key is in memory now."""
+        """Create the loader. `handle(request, respond, token)` processes a request once its key is cached."""
         self._engine = engine
         self._states = states
         self._tasks = tasks
@@ -50,7 +50,7 @@ class RecordLoader:
         return key in self._waiting
 
     def submit(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
-        """The request is decided once its key is in memory, or refused where it can't be had."""
+        """Load the request's key and then process the request, or reply with Unhealthy if the key cannot be loaded."""
 
         def on_loaded(reason: str | None) -> None:
             if reason is None:
@@ -62,8 +62,9 @@ class RecordLoader:
         self._states.shrink()
 
     def load_keys(self, keys: Collection[bytes], on_loaded: Callable[[], None]) -> None:
-        """Calls back once each of these keys is in memory, or it is clear that it can't be had. Where memory is short,
-        some may have left it again by then.
+        """Load the keys, and call `on_loaded` once each of them is cached or has failed to load.
+
+        If the cache is full, some of the keys may have been evicted again by then.
         """
         outstanding = len(keys)
 
@@ -88,7 +89,7 @@ class RecordLoader:
             self._states.cache_loaded(key, _EMPTY_STATE)
             call_safely(on_loaded, None)
         elif len(self._waiting) >= LOADING_KEYS_MAX:
-            on_loaded("too many keys wait to be read from disk")
+            on_loaded("Overloaded: too many keys are waiting to be read from disk")
         else:
             self._waiting[key] = [on_loaded]
             self._to_load.append(key)
@@ -96,13 +97,13 @@ class RecordLoader:
                 self._tasks.spawn(self._load_batch(), "load records")
 
     async def drain(self) -> None:
-        """Returns when all requests that wait here now are decided."""
+        """Wait until all requests that are currently waiting for a disk read have been processed."""
         decided: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.load_keys(list(self._waiting), partial(set_result_once, decided, None))
         await decided
 
     def invalidate(self, key: bytes) -> None:
-        """The key is changed past its requests: what is being read of it from disk just now is no longer so."""
+        """Discard the result of a disk read in progress for the key, because recovery has just changed the key."""
         if key in self._waiting:
             self._invalidated.add(key)
 
@@ -113,26 +114,26 @@ class RecordLoader:
         try:
             loaded = await self._engine.load(keys)
         except StorageError as error:
-            log.error("records can't be read", keys=len(keys), error=str(error))
+            log.error("cannot read records from disk", keys=len(keys), error=str(error))
         finally:
             for key in keys:
                 call_safely(self._finish_load, key, loaded.get(key))
             self._states.shrink()
 
     def _finish_load(self, key: bytes, found: ReplicaState | CorruptState | None) -> None:
-        """A key's state is here, or it is clear that it can't be had: those who wait are told."""
+        """Cache a key's loaded state or record that it is corrupt, and notify the requests that are waiting for it."""
         waiting = self._waiting.pop(key)
         corrupt = self._states.corrupt
         reason = None
         if key in self._invalidated:
             self._invalidated.discard(key)
-        elif isinstance(found, ReplicaState) and key not in corrupt:  # a scrub may have found more than the load
+        elif isinstance(found, ReplicaState) and key not in corrupt:  # A scrub may have found it corrupt meanwhile.
             self._states.cache_loaded(key, found)
         else:
             if isinstance(found, CorruptState):
                 corrupt[key] = found.reason
-                log.error("a record is damaged; this replica takes no part for its key", key=repr(key),
+                log.error("corrupt record; this replica rejects requests for its key", key=repr(key),
                           reason=found.reason)  # fmt: skip
-            reason = corrupt.get(key, "the disk could not be read")
+            reason = corrupt.get(key, "Disk error: the record could not be read")
         for on_loaded in waiting:
             call_safely(on_loaded, reason)

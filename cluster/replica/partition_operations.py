@@ -1,4 +1,4 @@
-"""What a replica does for all keys of a partition at once, held or not: promises, floors, and the purge below them."""
+"""Replica operations on a whole partition: raising its promise or GC watermark, purging it, and dropping it."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 
 PURGE_KEYS = 500
-"""Rows that go in one transaction: few enough that a write behind it does not notice."""
+"""The number of rows purged in one transaction. It is small enough that a write queued behind it is barely delayed."""
 _EMPTY_STATE = ReplicaState()
 
 
 class PartitionOperations:
-    """One replica's."""
+    """Applies operations to all keys of a partition on one replica, including keys that the replica does not hold."""
 
     def __init__(self, engine: StorageEngine, clock: BallotClock, states: KeyStates, loader: RecordLoader) -> None:
         self._engine = engine
@@ -31,29 +31,32 @@ class PartitionOperations:
         self._watermarks = states.watermarks
 
     def raise_promise(self, partition: int, ballot: int) -> int:
-        """Promises this ballot for every key of the partition; the ticket of the commit after which it holds."""
+        """Promise a ballot for every key of the partition. Return the ticket of the commit that makes this durable."""
         self._clock.absorb(ballot)
         ticket = self._commits.set_metadata(*self._watermarks.raise_promise(partition, ballot))
         self._states.apply_watermarks(partition, ticket)
         return ticket
 
     def raise_watermark(self, partition: int, watermark: int) -> int:
-        """From now on what is absent here has this floor; the ticket of the commit after which it holds.
+        """Raise the partition's GC watermark. Return the ticket of the commit that makes this durable.
 
-        Nothing goes by it: a tombstone that is here says more than a floor does.
+        The watermark applies only to keys that have no record here. This method deletes nothing, because a tombstone
+        carries more information than the watermark does.
         """
         ticket = self._commits.set_metadata(*self._watermarks.raise_watermark(partition, watermark))
         self._states.apply_watermarks(partition, ticket, absent_only=True)
         return ticket
 
     async def drain(self) -> None:
-        """Returns when all that this replica was asked so far is decided, and on disk."""
+        """Wait until every request that this replica has received so far is processed and committed to disk."""
         await self._loader.drain()
         await self._commits.wait(self._commits.ticket)
 
     async def drop(self, partition: int, limit: int) -> int:
-        """Drops so many rows of a partition that nobody asks about any more; how many went. Where none is left, all
-        else goes that is known of it."""
+        """Delete up to `limit` rows of a partition that this node no longer serves, and return how many were deleted.
+
+        When no rows are left, also clear the partition's hash tree, corrupt keys, watermarks and cache entries.
+        """
         states = self._states
         trees = self._trees
         commits = self._commits
@@ -65,7 +68,7 @@ class PartitionOperations:
             if row.ballot != NONE:
                 commits.set_leaf(*trees.replace_digest(hash_of(row.key), digest(row.key, row.ballot, row.fences), 0))
         if not rows:
-            for leaf in filter(trees.sum_of, trees.leaves_of(partition)):  # of rows that were damaged
+            for leaf in filter(trees.sum_of, trees.leaves_of(partition)):  # Corrupt rows leave their digests behind.
                 commits.repair_leaf(*trees.set_sum(leaf, 0))
             for key in [key for key in states.corrupt if first <= hash_of(key) < end]:
                 del states.corrupt[key]
@@ -77,16 +80,17 @@ class PartitionOperations:
         return len(rows)
 
     async def purge(self, partition: int, watermark: int, expired_before_ms: int) -> tuple[int, int]:
-        """Raises the floor of a partition: what it covers goes, and stays gone.
+        """Raise the partition's GC watermark, and permanently delete the tombstones and expired rows that it covers.
 
-        The floor is on disk before the first row goes. A row that is in use at this moment stays
-        for the next time. Gives how many went, and the ticket of the last commit, which is durable.
+        The watermark is on disk before the first row is deleted. A row that is in use is left for the next purge.
+        Return the number of deleted rows and the ticket of the last commit, which is already durable.
         """
         if partition in self._states.purging:
             return 0, self._commits.committed
         touched = self._states.purging[partition] = set()
         try:
-            await self._commits.wait(self._commits.ticket)  # what changed before is read; what changes now is touched
+            # After this wait, earlier changes are visible on disk. Later changes are recorded in `touched`.
+            await self._commits.wait(self._commits.ticket)
             first, end = self._trees.partition_bounds(partition)
             keys = await self._engine.purgeable(first, end, watermark, expired_before_ms)
             ticket = self.raise_watermark(partition, watermark)
@@ -107,25 +111,25 @@ class PartitionOperations:
     def _is_droppable(
         self, key: bytes, found: ReplicaState | CorruptState, watermark: int, touched: set[bytes]
     ) -> bool:
-        """Whether what was read of the key is still all there is of it, and nobody needs it any more."""
+        """Return True if the key's row is covered by the watermark, unchanged since it was read, and not in use."""
         if isinstance(found, CorruptState) or key in touched or key in self._loader or key in self._states.corrupt:
             return False
         if found.record is not None and found.record.fences:
-            return False  # a fence outlives its key: see Record.fences
+            return False  # A fencing token must outlive its key (see Record.fences).
         entry = self._states.cache.get(key)
         return max(found.promised, found.ballot) <= watermark and (
             entry is None or (entry.ticket <= self._commits.committed and entry.state.promised <= watermark)
         )
 
     def _drop(self, key: bytes, found: ReplicaState | CorruptState) -> ReplicaState:
-        """The row goes with the next commit. Until then memory says what the disk does not say yet."""
+        """Delete the key's row in the next commit, and cache the key as absent until that commit is on disk."""
         assert isinstance(found, ReplicaState)
         absent = self._watermarks.apply(key, _EMPTY_STATE)
         self._states.cache.put(key, absent, self._states.drop(key, found.record))
         return absent
 
     def _evict_absent(self, states: Mapping[bytes, ReplicaState]) -> None:
-        """What the disk says now, too, need not be in memory."""
+        """Evict the cache entries that _drop() created, now that the deletions are on disk."""
         for key, absent in states.items():
             entry = self._states.cache.get(key)
             if entry is not None and entry.state is absent:

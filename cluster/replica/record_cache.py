@@ -1,8 +1,9 @@
-"""The states in memory: bounded, those that were not used for long out first, never one that is not yet on disk.
+"""A size-bounded cache of replica states. It evicts keys not used recently, but never one with an uncommitted change.
 
-Corbato, "A Paging Experiment with the Multics System" (1968): a hand goes round over all of them, passes over what was
-used since it came by last, and takes what was not. It leaves about what the exact order of use would, and a use costs
-one mark in what is being looked at anyway; to keep the order costs a few far places of memory each time.
+Eviction uses the CLOCK algorithm (Corbato, "A Paging Experiment with the Multics System", 1968). A hand moves round
+over all entries, skips those that were used since its last pass, and evicts the others. The result is close to LRU, but
+a cache hit only sets a flag in the entry that is being read anyway. Keeping an exact LRU order would touch several
+distant memory locations on each hit.
 """
 
 from __future__ import annotations
@@ -15,20 +16,24 @@ from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 
 ENTRY_OVERHEAD_BYTES = 720
-"""Python's cost of one cached key: entry, state, record, key, dictionary slot; measured with a million entries."""
+"""The memory that Python needs for one cached key apart from its data, as measured with a million entries."""
 SKIPPED_MAX = 8
-"""In a row; then one goes though it was used: where all are in use, to find that out must not take a whole round. As
-many whose commit is under way are met at a time: a key that is written all the time must not keep all others here."""
+"""The most recently used entries that cache eviction skips in a row before it evicts one anyway.
+
+Without this limit, a cache in which every entry is in use would need a full pass to find that out. It is also the
+number of uncommitted entries at which an eviction pass stops. That number is above one, so that a key that is written
+constantly does not block the eviction of all others.
+"""
 STALE_KEYS_MAX = 1_024
-"""Keys of the round that are not here any more, beside as many as are here."""
+"""The eviction queue is rebuilt when its removed keys outnumber its cached keys by more than this."""
 REQUEST_BYTES = 200
 """The memory of one entry of a request log, and of the log itself."""
 FENCE_BYTES = 200
-"""About what one fence costs: the lock's name, its number, their slot."""
+"""The approximate memory for one fencing token in a record: the lock name, the number and the dictionary slot."""
 
 
 class CacheEntry:
-    """A key's state and the ticket of the commit that holds it (0: it came from disk)."""
+    """The cached state of one key, with the ticket of the commit that stores it (0 if it was loaded from disk)."""
 
     __slots__ = ("digest", "is_used", "position", "size", "state", "ticket")
 
@@ -37,38 +42,38 @@ class CacheEntry:
         self.ticket = ticket
         self.size = size
         self.is_used = False
-        """Since the hand came by."""
+        """True if the entry has been used since eviction last passed over it."""
         self.position = position
-        """The key's, in the key space: what partition and leaf are worked out from."""
+        """The hash of the key, from which its partition and its hash tree leaf are computed."""
         self.digest: int | None = None
-        """What stands for the state's record in the hash trees; None until somebody has worked it out."""
+        """The digest of the record in the hash tree, or None if it has not been computed yet."""
 
 
 class RecordCache:
-    """Key -> Entry."""
+    """Maps keys to their cached replica states, within a memory limit."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._entries: dict[bytes, CacheEntry] = {}
         self._clock_queue: deque[bytes] = deque()
-        """All keys, the next one under the hand first; also some that are not here any more."""
+        """All cached keys in the order in which eviction visits them. It may also contain keys that were removed."""
         self.size_bytes = 0
-        """Estimated memory of all entries."""
+        """The estimated memory use of all cache entries."""
         self.key_filter = KeyFilter()
-        """Has every key that was ever here."""
+        """A Bloom filter that contains every key that has ever been cached."""
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def get(self, key: bytes) -> CacheEntry | None:
-        """The entry, which counts as used."""
+        """Return the key's cache entry and mark it as recently used, or return None if the key is not cached."""
         entry = self._entries.get(key)
         if entry is not None:
             entry.is_used = True
         return entry
 
     def put(self, key: bytes, state: ReplicaState, ticket: int) -> None:
-        """Sets a key's state; ticket is the commit that will hold it."""
+        """Cache a key's state. `ticket` identifies the commit that will store the state."""
         entry = self._entries.get(key)
         if entry is None:
             size = _size(key, state)
@@ -84,9 +89,9 @@ class RecordCache:
     def replace(
         self, key: bytes, entry: CacheEntry, state: ReplicaState, ticket: int, digest: int | None = None
     ) -> bool:
-        """The same for an entry that get() has just given; whether there is something to shrink now.
+        """Update an entry that get() has just returned. Return True if the cache is now over its memory limit.
 
-        digest: of the new record, if it is known.
+        `digest` is the digest of the new record, if the caller knows it.
         """
         size = _size(key, state)
         if size != entry.size:
@@ -98,9 +103,9 @@ class RecordCache:
         return self.size_bytes > self._bytes_max
 
     def update_sizes(self, entries: Iterable[tuple[bytes, CacheEntry]]) -> bool:
-        """The states of these are new ones; whether there is something to shrink now."""
+        """Recompute the sizes of entries whose states were replaced. Return True if the cache is now over its limit."""
         for key, entry in entries:
-            size = ENTRY_OVERHEAD_BYTES + len(key)  # _size(), written out
+            size = ENTRY_OVERHEAD_BYTES + len(key)  # This is _size(), inlined for speed.
             record = entry.state.record
             if record is not None:
                 if record.value is not None:
@@ -115,7 +120,7 @@ class RecordCache:
         return self.size_bytes > self._bytes_max
 
     def remove(self, key: bytes) -> None:
-        """Forgets the key, if it is here."""
+        """Remove the key from the cache, if it is cached."""
         entry = self._entries.pop(key, None)
         if entry is not None:
             self.size_bytes -= entry.size
@@ -123,11 +128,11 @@ class RecordCache:
                 self._clock_queue = deque(self._entries)
 
     def entries(self) -> list[tuple[bytes, CacheEntry]]:
-        """All of them, for the rare case that all are to be looked at."""
+        """Return a list of all (key, entry) pairs. This copies the whole cache, so it is only for rare operations."""
         return list(self._entries.items())
 
     def shrink(self, committed: int) -> None:
-        """Drops what was not used, down to the bound; never one whose commit is still under way."""
+        """Evict entries until the cache is within its limit. Entries with a ticket above `committed` stay."""
         entries = self._entries
         hand = self._clock_queue
         skipped = 0

@@ -1,9 +1,9 @@
-"""The replica: applies the acceptor's decisions to memory and disk, in this order and no other.
+"""Handles reads, prepares and accepts on this node, applying each decision first to memory and then to disk.
 
-A request is decided at once, in memory, on the event loop. What changed goes into the group commit; the reply leaves
-after that commit, and so does the reply to every later request that was shown the change: a value that is in memory
-and not yet on disk was never there if the power goes. A key that is not in memory is loaded first, many at a time,
-and requests for it wait in the order they came.
+A request is decided immediately, in memory, on the event loop. The change goes into the next group commit, and the
+reply is sent only after that commit. The reply to any later request that saw the change waits for the commit too,
+because a value that is only in memory is lost in a power failure. A key that is not cached is loaded first, and the
+requests for it wait in arrival order.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ log = structlog.get_logger()
 
 
 class Replica:
-    """One node's share of the data."""
+    """Stores this node's share of the keys, and acts as the Paxos acceptor for them."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class Replica:
         health: NodeHealth,
         on_displaced: Callable[[bytes, Record], None],
     ) -> None:
-        """on_kept_aside(key, record) is told, after it is on disk, of each weak record that was pushed out."""
+        """Create the replica. `on_displaced(key, record)` is called for each displaced weak write once it is stored."""
         self._health = health
         self._engine = engine
         self._commits = commits
@@ -81,17 +81,17 @@ class Replica:
         self._trees = trees
         self._acceptor = Acceptor()
         self.barriers = Barriers()
-        """Where floors are being raised just now."""
+        """The barriers of the partitions whose GC watermark is being raised."""
         self.states = KeyStates(commits, trees, watermarks, cache_bytes_max, on_displaced)
         self._cache = self.states.cache
         self._loader = RecordLoader(engine, self.states, tasks, self.handle)
         self.weak_accepts = [0] * trees.partitions
-        """How many accepts of weak writes have come, by partition."""
+        """The number of accepts of weak writes that this replica has received, by partition."""
         self.partitions = PartitionOperations(engine, clock, self.states, self._loader)
         self.restorer = StateRestorer(engine, tasks, self.states, self._loader, self.barriers, self._acceptor)
 
     def handle(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
-        """Decides the request; respond(token, reply) follows when what the reply shows is on disk."""
+        """Process a read, prepare or accept. The reply is sent once the state that it reports is on disk."""
         if self._health.flags:
             reason = self._rejection_reason(request)
             if reason is not None:
@@ -107,11 +107,11 @@ class Replica:
             self._reply(entry.ticket, respond, token, reply)
 
     def handle_accepts(self, batch: AcceptMany, respond: Respond, token: int) -> None:
-        """Decides each of the accepts, once its key is in memory; one reply follows when all that was granted is on
-        disk.
+        """Process a batch of accepts, and send one reply when all granted accepts are on disk.
 
-        What can't be granted then, for whatever reason, is left out. Where memory had no room for all of them, the
-        others are decided all the same, so that this replica has them although nobody may ask for them again.
+        The reply lists every accept that was not granted, for whatever reason, as skipped. If the cache cannot hold all
+        keys at once, the remaining accepts are reported as skipped but are still processed one by one, so that this
+        replica gets them even if they are never sent again.
         """
         self._accept_all(enumerate(batch.accepts), AcceptedMany([], []), 0, respond, token)
 
@@ -124,9 +124,15 @@ class Replica:
         token: int,
         are_loaded: bool = False,
     ) -> None:
-        """Those at these places. taken: what became of others of it, which are on disk after the commit `last`.
+        """Process some accepts of a batch. Load the uncached keys and call this method again for them, then reply.
 
-        are_loaded: whether they had to be read from disk; then none is waited for a second time.
+        Args:
+            accepts: The accepts to process, each with its index in the batch.
+            result: The reply so far, which covers the accepts that were processed earlier.
+            last_ticket: The commit that stores the accepts that were granted earlier.
+            respond: Sends the reply.
+            token: The first argument for `respond`.
+            are_loaded: True if these keys were just loaded from disk. The reply does not wait for a second load.
         """
         highest = 0
         omitted = result.skipped
@@ -153,7 +159,7 @@ class Replica:
                     self.weak_accepts[self._trees.partition_of(key)] += 1
                 before = entry.state
                 decision = decide(before, accept)
-                if decision.state is not before:  # at once: the next accept may be of the same key
+                if decision.state is not before:  # Update now, as the next accept may be for the same key.
                     entry.state = decision.state
                     entry.ticket = ticket
                     changed.append((key, entry, before.record, decision))
@@ -178,10 +184,10 @@ class Replica:
         self._reply(last_ticket, respond, token, result)
 
     def handle_prepares(self, batch: PrepareMany, respond: Respond, token: int) -> None:
-        """Decides each of the prepares, once all their keys are in memory; one reply follows when all that was promised
-        is on disk.
+        """Process a batch of prepares once their keys are cached, and send one reply when all promises are on disk.
 
-        Left out are those that are refused, and those where something is there that has a say in what is written.
+        The reply lists as skipped the prepares that were rejected, and those whose key has a record that the proposer
+        must examine before it writes.
         """
         missing = [prepare.key for prepare in batch.prepares if self._cache.get(prepare.key) is None]
         self._loader.load_keys(missing, partial(self._promise_all, batch, respond, token))
@@ -222,8 +228,10 @@ class Replica:
         self._reply(last_ticket, respond, token, PromisedMany(omitted, summaries))
 
     def _rejection_reason(self, request: ReplicaRequest) -> str | None:
-        """Why it takes no part in this now. A promise needs no room to speak of; whether an accept does depends on what
-        is in memory."""
+        """Return why this node's health keeps it from serving the request, or None if it can serve it.
+
+        A promise needs almost no disk space. Whether an accept needs any depends on the cached record that it replaces.
+        """
         needs_no_space = type(request) is Prepare
         if type(request) is Accept:
             held = self.peek(request.key)
@@ -235,39 +243,39 @@ class Replica:
         return self._accept_with_barriers if self.barriers.is_active else self._acceptor.accept
 
     def peek_readable(self, key: bytes) -> ReplicaState | None:
-        """The key's state if this replica can vouch for it at once: it takes part, and what it holds is on disk."""
+        """Return the key's state if it is cached and committed and this node is healthy, and otherwise None."""
         if self._health.flags:
             return None
         return self.peek_committed(key)
 
     def handle_digest_read(self, digest_read: DigestRead, respond: Respond, token: int) -> None:
-        """Tells the ballots of what it can vouch for at once."""
+        """Reply with the ballot of each key, or with UNKNOWN_BALLOT for a key that cannot be read immediately."""
         states = map(self.peek_readable, digest_read.keys)
         respond(token, DigestReply([UNKNOWN_BALLOT if state is None else state.ballot for state in states]))
 
     def peek(self, key: bytes) -> ReplicaState | None:
-        """The state in memory, committed or not; None when it is not in memory."""
+        """Return the key's cached state, whether or not it is committed, or None if the key is not cached."""
         entry = self._cache.get(key)
         return entry.state if entry is not None else None
 
     def peek_or_new(self, key: bytes) -> ReplicaState | None:
-        """Return the state in memory, or an empty state for a key that was never stored. None needs a disk read."""
+        """Return the key's cached state, an empty state if it was never stored, or None if a disk read is needed."""
         entry = self._cache.get(key)
         if entry is not None:
             return entry.state
         return ReplicaState() if self._cache.key_filter.is_new(key) else None
 
     def peek_committed(self, key: bytes) -> ReplicaState | None:
-        """The state in memory if it is on disk too: what a read may show without waiting."""
+        """Return the key's cached state if it is also on disk, so that a read may return it at once, or else None."""
         entry = self._cache.get(key)
         return entry.state if entry is not None and entry.ticket <= self._commits.committed else None
 
     def _decide(self, request: Prepare | Accept, entry: CacheEntry) -> PeerReply:
-        """The reply, which may be sent after the commit of the entry's ticket."""
+        """Apply a prepare or accept, and return the reply. The reply must wait for the commit of `entry.ticket`."""
         state = entry.state
         highest = max(request.record.ballot, request.next_ballot) if type(request) is Accept else request.ballot  # type: ignore[union-attr]
         if highest >= self._clock.credible_max:
-            return Unhealthy("a ballot lies more than a year ahead; the clock of its node is wrong")
+            return Unhealthy("Invalid ballot: it is more than a year ahead, so the proposer's clock is wrong")
         self._clock.absorb(highest)
         if type(request) is Accept:
             if request.record.weak:
@@ -281,7 +289,10 @@ class Replica:
         return decision.reply
 
     def _accept_with_barriers(self, state: ReplicaState, request: Accept) -> AcceptorDecision:
-        """An accept while a floor is being raised somewhere: what is as old is refused, or is the end of that."""
+        """Decide an accept while a GC watermark is being raised.
+
+        A committed barrier rejects an accept at or below its ballot. An open barrier is broken by such an accept.
+        """
         partition = self._trees.partition_of(request.key)
         ballot = request.record.ballot
         refusal = self._acceptor.refuse_below_barrier(state, request, self.barriers.committed_ballot(partition))
@@ -289,7 +300,7 @@ class Replica:
             return refusal
         decision = self._acceptor.accept(state, request)
         if decision.state.record is not state.record:
-            self.barriers.note_write(partition, ballot, "a write as old as the floor came late")
+            self.barriers.note_write(partition, ballot, "a write at or below the new GC watermark arrived late")
         return decision
 
     def _reply(self, ticket: int, respond: Respond, token: int, reply: PeerReply) -> None:
@@ -299,8 +310,11 @@ class Replica:
             self._commits.on_durable(ticket, partial(respond, token, reply))
 
     async def scan(self, request: Scan) -> PeerReply:
-        """A page of this replica's committed records; none where a record in its range takes part in nothing, for its
-        row may be gone, and it must not look absent."""
+        """Return a page of this replica's committed records.
+
+        If the page's range contains a corrupt key, return Unhealthy instead. The key's row may be gone, and the key
+        must not appear to be absent.
+        """
         try:
             while True:
                 repaired_before = self.restorer.repaired_count
@@ -308,9 +322,9 @@ class Replica:
                     request.prefix, request.after, request.limit, request.values, SCAN_VALUE_BYTES_MAX
                 )
                 if self.restorer.repaired_count == repaired_before:
-                    break  # else one may have been read without its row that is out of quarantine by now
+                    break  # Otherwise the page may lack a key that was repaired during the scan.
         except StorageError as error:
-            log.error("a listing met a damaged record", prefix=repr(request.prefix), error=str(error))
+            log.error("corrupt record found while listing keys", prefix=repr(request.prefix), error=str(error))
             return Unhealthy(str(error))
         last_ticket = None if page.complete or not page.entries else page.entries[-1].key
         for key, reason in self.states.corrupt.items():
@@ -324,7 +338,7 @@ class Replica:
 
 
 def _discard_reply(token: int, reply: PeerReply) -> None:
-    """Whoever asked has been answered."""
+    """Ignore the reply to an accept that has already been reported to its sender as skipped."""
 
 
 def _read_reply(record: Record | None, value: bool) -> RecordReply:

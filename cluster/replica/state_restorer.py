@@ -1,7 +1,7 @@
-"""Relearning: what a replica has forgotten, or what has rotted, is put back from what the others settled.
+"""Writes records that were recovered from other replicas into this replica, after state loss or corruption.
 
-It comes past the acceptor's rule, for the keys take part in nothing at this time: their partition is recovering, or
-they are damaged.
+These writes bypass the acceptor's rules. That is safe because the replica rejects all requests for the keys at this
+time: either their partition is recovering, or the keys are marked as corrupt.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ from kvstore.storage.engine import CorruptState, StorageEngine
 from kvstore.storage.record import Record, ReplicaState
 
 LEAF_ATTEMPTS = 20
+"""How often rebuilding a hash tree leaf is tried before it gives up because writes keep changing the leaf."""
 _EMPTY_STATE = ReplicaState()
 
 
 class StateRestorer:
-    """One replica's."""
+    """Stores recovered records in a replica, and repairs the hash tree leaves of keys that were corrupt."""
 
     def __init__(
         self,
@@ -45,16 +46,17 @@ class StateRestorer:
         self._trees = states.trees
         self._watermarks = states.watermarks
         self.repaired_count = 0
-        """How many damaged keys became sound again since the start."""
+        """The number of corrupt keys that have been repaired since the node started."""
         self.changes = 0
-        """Grows whenever rows come or go by this way."""
+        """A counter that increases whenever recovery adds or removes rows."""
 
     async def restore(self, records: Mapping[bytes, Record | None], promised: int) -> int:
-        """Puts in what rounds without this replica settled; the ticket of the commit that holds it.
+        """Store the records that the other replicas have chosen. Return the ticket of the commit that stores them.
 
-        `promised` is above all that this replica can have promised for the keys. None: nobody else holds the key.
+        A record of None means that no other replica holds the key. `promised` must be higher than any ballot that this
+        replica can have promised for these keys.
         """
-        # Held on to: with little memory an entry may leave it while the others are loaded and written.
+        # Keep references to the entries, because a small cache may evict them while other keys are loaded and written.
         entries = {key: self._states.cache.get(key) for key in records}
         missing = [key for key, entry in entries.items() if entry is None]
         loaded = await self._engine.load(missing) if missing else {}
@@ -66,7 +68,7 @@ class StateRestorer:
             self._barriers.invalidate(self._trees.partition_of(key))
             is_corrupt = isinstance(state, CorruptState) or key in self._states.corrupt
             if isinstance(state, CorruptState):
-                state = _EMPTY_STATE  # a row that was only lost, behind an index that had rotted, is true
+                state = _EMPTY_STATE  # A readable row that only a corrupt index had hidden is valid, and is kept.
             decision = self._acceptor.restore(self._watermarks.apply(key, state), record, promised)
             self._loader.invalidate(key)
             ticket = self._states.write(key, None, state.record, decision)
@@ -75,13 +77,13 @@ class StateRestorer:
         return ticket
 
     def _restored(self, key: bytes) -> None:
-        """A damaged key is sound again; what its lost row was in the hash tree is not known."""
+        """Mark a corrupt key as repaired, and rebuild its hash tree leaf, because the lost row's digest is unknown."""
         self._states.corrupt.pop(key, None)
         self.repaired_count += 1
         self._tasks.spawn(self.rebuild_leaf(self._trees.leaf_of(key)), "rebuild a leaf")
 
     async def forget(self, keys: Iterable[bytes]) -> None:
-        """Drops what the floor of its partition covers and nobody else holds. The partition is recovering."""
+        """Delete keys of a recovering partition that are below its GC watermark and that no other replica holds."""
         for key, state in (await self._engine.load(list(keys))).items():
             if not isinstance(state, CorruptState):
                 self._loader.invalidate(key)
@@ -90,10 +92,10 @@ class StateRestorer:
                 self._states.drop(key, state.record)
 
     async def rebuild_leaf(self, leaf: int) -> None:
-        """Sums up a leaf of the hash trees anew from its rows: what was in it of a damaged row can't be known.
+        """Recompute a hash tree leaf from its rows, because the digest of a corrupt row cannot be subtracted from it.
 
-        Gives up when the leaf changes all the time; anti-entropy then finds nothing in it that differs, and the next
-        damaged row of it, or start, tries again.
+        Give up if the leaf keeps changing. Anti-entropy then finds no differing keys in the leaf, and the next corrupt
+        row in it, or the next restart, tries again.
         """
         first, end = self._trees.leaf_bounds(leaf)
         for _ in range(LEAF_ATTEMPTS):

@@ -1,6 +1,6 @@
-"""States: what one replica holds of its keys, in memory, in the next commit and in the hash trees, changed together.
+"""Updates a replica's record cache, next group commit and hash trees together, so that they stay consistent.
 
-Memory is always at least as new as the disk: a state stays in the cache until the commit that holds it has ended.
+The cache is always at least as new as the disk: a state stays cached until the commit that stores it has finished.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
 
 StateChange = tuple[bytes, CacheEntry, Record | None, AcceptorDecision]
-"""A key, its entry, the record that was there, and what was decided."""
+"""A change to one key, as (key, cache entry, previous record, the acceptor's decision)."""
 
 BULK_KEYS_MIN = 6
-"""Keys that one message must have changed for steps that take all of them at once to be worth it."""
+"""The number of keys that one message must change before the bulk path of write_all() is faster than single writes."""
 
 
 class KeyStates:
-    """One node's."""
+    """Applies changes to the keys of one replica, in its cache, its next group commit and its hash trees."""
 
     def __init__(
         self,
@@ -34,27 +34,28 @@ class KeyStates:
         cache_bytes_max: int,
         on_displaced: Callable[[bytes, Record], None],
     ) -> None:
-        """on_kept_aside(key, record) is told, after it is on disk, of each weak record that was pushed out."""
+        """Set up the cache. `on_displaced(key, record)` is called for each displaced weak write once it is stored."""
         self.commits = commits
         self.trees = trees
         self.watermarks = watermarks
         self._on_displaced = on_displaced
         self.cache = RecordCache(cache_bytes_max)
         self.corrupt: dict[bytes, str] = {}
-        """Keys whose checksum did not match, and why: they take part in nothing."""
+        """The keys whose checksum did not match, each with an error message. The replica rejects requests for them."""
         self.purging: dict[int, set[bytes]] = {}
-        """Partition -> keys that changed since its purge began."""
+        """For each partition that is being purged, the keys that have changed since the purge began."""
         self._watermarks_ticket = 0
         self.on_accepted: Callable[[bytes, Record | None, Record, int], None] = lambda *_: None
-        """Told of the key, the record that was there, the new one, and its ticket; not of what is learned anew."""
+        """Receives the key, old record, new record and commit ticket of each accepted write, but not of recovery."""
         self.preimage_hooks: list[Callable[[bytes, Record | None], None]] = []
-        """Of the snapshots that are open: each is told of a key that changes, and of the record that was there."""
+        """One callback for each open snapshot. It receives each key that changes, and the key's previous record."""
 
     def write(self, key: bytes, entry: CacheEntry | None, before: Record | None, decision: AcceptorDecision) -> int:
-        """Puts what was decided into memory and into the next commit; the ticket of that. The hash tree follows the
-        record: its ballot, and its fences, which may change under the same ballot.
+        """Apply an acceptor's decision to the cache and to the next commit, and return that commit's ticket.
 
-        entry: what the cache has just given of the key, where it is there and shows the record `before`.
+        The hash tree is updated for the record's ballot and for its fencing tokens, which can change under the same
+        ballot. `entry` is the key's cache entry, which must hold the record `before`, or None if the caller has no
+        entry.
         """
         if self.purging:
             self.purging.get(self.trees.partition_of(key), set()).add(key)
@@ -81,10 +82,11 @@ class KeyStates:
         return ticket
 
     def write_all(self, changed: list[StateChange]) -> None:
-        """write() for what a message has changed, each step for all of it at once: a call for each key costs more than
-        what it does, and three replicas do it for each put.
+        """Apply all changes of one message, like write() but with each step done for all keys at once.
 
-        The entries have their states already, and the ticket of the next commit, which keeps them in memory until then.
+        A call per key would cost more than the work itself, and three replicas do that work for each put. The caller
+        has already given each entry its new state and the ticket of the next commit, which protects the entry from
+        eviction.
         """
         is_bulk = len(changed) >= BULK_KEYS_MIN and not self.purging and not self.preimage_hooks
         if not is_bulk or any(decision.displaced is not None for *_, decision in changed):
@@ -107,7 +109,7 @@ class KeyStates:
             self.shrink()
 
     def store_displaced(self, key: bytes, record: Record, on_durable: Callable[[], None]) -> None:
-        """Keeps a weak write on disk that could not be brought in; calls back when it is there."""
+        """Store an unapplied weak write as a displaced write, and call `on_durable` once it is on disk."""
         self.commits.on_durable(self._write_displaced(key, record), on_durable)
 
     def _write_displaced(self, key: bytes, record: Record) -> int:
@@ -116,23 +118,29 @@ class KeyStates:
         return ticket
 
     def drop(self, key: bytes, record: Record | None) -> int:
-        """The key's row, with this record, goes with the next commit; the ticket of that. Memory is the caller's."""
+        """Delete the key's row, which holds `record`, in the next commit, and return that commit's ticket.
+
+        The caller must update the cache.
+        """
         if record is not None:
             self.commits.set_leaf(*self.trees.replace_digest(hash_of(key), digest_of_record(key, record), 0))
         return self.commits.drop(key)
 
     def cache_loaded(self, key: bytes, found: ReplicaState) -> None:
-        """Brings into memory what was read from disk."""
+        """Cache a state that was read from disk, after applying the partition's watermarks to it."""
         updated = self.watermarks.apply(key, found)
         self.cache.put(key, updated, 0 if updated is found else self._watermarks_ticket)
 
     def apply_watermarks(self, partition: int, ticket: int, *, absent_only: bool = False) -> None:
-        """The partition's marks have risen, and this commit holds them: puts them on what is in memory of it, and from
-        now on on what is taken in."""
+        """Apply a partition's raised GC watermark or promise to its cached keys. `ticket` is the commit that stores it.
+
+        With `absent_only`, keys that have a record are skipped. Keys that are loaded later are updated by
+        cache_loaded().
+        """
         self._watermarks_ticket = ticket
         for key, entry in self.cache.entries():
             if absent_only and entry.state.record is not None:
-                continue  # before its place is worked out: most of them are of other partitions, too
+                continue  # This test comes first because it is cheaper than hashing the key.
             if self.trees.partition_of(key) == partition:
                 updated = self.watermarks.apply(key, entry.state)
                 if updated is not entry.state:
@@ -140,15 +148,15 @@ class KeyStates:
                     entry.ticket = ticket
 
     def mark_corrupt(self, key: bytes, reason: str) -> None:
-        """From now on this replica takes no part for the key: what it holds of it is damaged."""
+        """Record that the key's row is corrupt, so that this replica rejects all requests for the key."""
         self.cache.remove(key)
         self.corrupt[key] = reason
 
     def is_being_written(self, key: bytes) -> bool:
-        """Whether a commit under way writes the key anew."""
+        """Return True if the key has a change that is not yet committed to disk."""
         entry = self.cache.get(key)
         return entry is not None and entry.ticket > self.commits.committed
 
     def shrink(self) -> None:
-        """Lets go of what memory has no room for, and the disk has."""
+        """Evict committed entries until the cache is within its memory limit."""
         self.cache.shrink(self.commits.committed)

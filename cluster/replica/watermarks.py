@@ -1,10 +1,11 @@
-"""Marks: what a replica holds true of all keys of a partition, held or not.
+"""The two ballots that apply to every key of a partition, whether or not this replica holds the key.
 
-    floor     up to this ballot what is absent here is deleted for good: the origin and the promise of every absent key
-    promise   nothing below this ballot is accepted for any key: the promise of a round over the whole partition
+    GC watermark   a key without a record counts as deleted at this ballot, which is its version and its promise
+    promise        no accept below this ballot is granted for any key; it comes from a partition-wide prepare
 
-A key's state on disk does not have them; they are put on when it is loaded, and on what is in memory when they rise.
-Both only rise while the partition is here. They are facts on disk, written in the transaction of what they stand for.
+A key's row on disk does not contain these ballots. They are applied when the key is loaded, and to all cached keys when
+one of them is raised. Both only rise for as long as this node holds the partition. They are stored as node metadata, in
+the same transaction as the changes that depend on them.
 """
 
 from __future__ import annotations
@@ -19,18 +20,18 @@ _PROMISE_PREFIX = "promise/"
 
 
 class PartitionWatermarks:
-    """The marks of this node's partitions."""
+    """Holds the GC watermark and the partition-wide promise of each of this node's partitions."""
 
     def __init__(self, partition_of: Callable[[bytes], int], metadata: Mapping[str, bytes]) -> None:
-        """facts: what is on disk."""
+        """Load the watermarks and promises from the node metadata that is stored on disk."""
         self._partition_of = partition_of
         self.gc_watermarks = _read_ballots(metadata, _WATERMARK_PREFIX)
-        """Partition -> floor; absent is NONE."""
+        """The GC watermark of each partition that has one."""
         self.promises = _read_ballots(metadata, _PROMISE_PREFIX)
-        """Partition -> promise; absent is NONE."""
+        """The partition-wide promise of each partition that has one."""
 
     def apply(self, key: bytes, state: ReplicaState) -> ReplicaState:
-        """The key's state with its partition's marks; identical (`is`) where they say nothing new."""
+        """Return the key's state with its partition's watermark and promise applied, or `state` if unchanged."""
         if not self.gc_watermarks and not self.promises:
             return state
         partition = self._partition_of(key)
@@ -44,17 +45,17 @@ class PartitionWatermarks:
         return ReplicaState(promised, state.record, watermark)
 
     def raise_watermark(self, partition: int, ballot: int) -> tuple[str, bytes]:
-        """The new floor, and the fact that must go to disk with what it stands for."""
+        """Raise a partition's GC watermark, and return the metadata entry that the caller must commit."""
         self.gc_watermarks[partition] = max(ballot, self.gc_watermarks.get(partition, NONE))
         return _WATERMARK_PREFIX + str(partition), str(self.gc_watermarks[partition]).encode()
 
     def raise_promise(self, partition: int, ballot: int) -> tuple[str, bytes]:
-        """The new promise, and the fact that must be on disk before anybody is told."""
+        """Raise a partition's promise, and return the metadata entry that the caller must commit before it replies."""
         self.promises[partition] = max(ballot, self.promises.get(partition, NONE))
         return _PROMISE_PREFIX + str(partition), str(self.promises[partition]).encode()
 
     def clear(self, partition: int) -> list[tuple[str, bytes]]:
-        """This node holds the partition no longer; the facts that say so."""
+        """Forget a partition that this node no longer holds, and return the metadata entries that record this."""
         kinds = ((_WATERMARK_PREFIX, self.gc_watermarks), (_PROMISE_PREFIX, self.promises))
         return [(prefix + str(partition), b"") for prefix, ballots in kinds if ballots.pop(partition, None) is not None]
 
