@@ -1,8 +1,8 @@
-"""Which waits held a request up, and whose time that was. Pure.
+"""Pure functions that find which waits delayed a request, and which node caused each delay.
 
-A node waits for several things at once, and needs only some: a slow third replica costs a majority nothing. So the way
-is walked backwards from the answer. What ended last before it is what it waited for; what ended last before that one
-began is what that waited for, and so on: the critical path.
+A node waits for several things at once but needs only some of them: a slow third replica does not delay a majority. The
+critical path is therefore found by walking backwards from the response. The wait that ended last before the response is
+the one that the response waited for. The wait that ended last before that one began comes next, and so on.
 """
 
 from __future__ import annotations
@@ -18,29 +18,29 @@ from kvstore.cluster.link.span_recorder import FORWARD, LONG_WAIT_S, THIS_NODE, 
 from kvstore.cluster.protocol.trace_messages import DelayCause, TraceSpan
 
 SAME_TICK_S = 0.005
-"""What ends within so long may have ended in one turn of the loop, in any order."""
+"""Waits that end this close together may have ended in the same event loop iteration, in any order."""
 FORWARD_TIMEOUT_S_MIN = 0.25
-"""No primary is given up on sooner."""
+"""The shortest time after which a coordinator gives up on a write that it has forwarded to a primary."""
 GAP_COVERAGE_MIN = 0.8
-"""Of a gap between two waits, what a third must cover to explain it."""
+"""The fraction of a gap in the critical path that another wait must cover to count as its cause."""
 SLOW_LINK_FRACTION = 0.25
-"""Of the time on the slowest link, what another must take to be slow too."""
+"""A network link counts as slow if it took at least this fraction of the time spent on the slowest link."""
 
 
 class TimeShare(msgspec.Struct, frozen=True):
-    """The part of a request's time that has one cause at one node."""
+    """The part of a request's duration that is due to one cause at one node."""
 
     cause: DelayCause
     node: str
     asked_by: str | None
-    """Of the network: the node at its other end."""
+    """For network time, the node that sent the request over the link. None for all other causes."""
     ms: float
 
 
 def critical_path(waits: Sequence[RecordedWait], keys: TracedKeys, from_s: float, to_s: float) -> set[RecordedWait]:
-    """Those of a node's waits that its work on these keys waited for in that time."""
+    """Return the waits that held up this node's work on `keys` between `from_s` and `to_s`."""
     own = sorted((wait for wait in waits if wait.involves(keys)), key=lambda wait: wait.end_s)
-    if keys is None:  # other requests' waits end all the time, and would hide a primary that was given up on
+    if keys is None:  # The waits of other requests end all the time, and would hide a primary that timed out.
         unanswered = [wait for wait in own if wait.label == FORWARD and wait.end_s > to_s]
         min_overlap_s = max(FORWARD_TIMEOUT_S_MIN, GAP_COVERAGE_MIN * (to_s - from_s))
         own = [wait for wait in unanswered if wait.overlap_s(from_s, to_s) > min_overlap_s] or own
@@ -65,8 +65,11 @@ def critical_path(waits: Sequence[RecordedWait], keys: TracedKeys, from_s: float
 def _explain_gap(
     own: Sequence[RecordedWait], others: Sequence[RecordedWait], from_s: float, to_s: float
 ) -> list[RecordedWait]:
-    """What explains a time in which nothing of its own ended, if anything does: the disk, which had to finish with
-    others first; else what was given up on; else a disk that was slow all that time."""
+    """Return the waits that explain a period in which none of the request's own waits ended, or an empty list.
+
+    The candidates are tried in this order: disk work for other keys that had to finish first, a wait of the request
+    that was abandoned, and a disk that was slow for the whole period.
+    """
     before = [[wait] for wait in others if wait.end_s <= to_s]
     slow_disk = [wait for wait in others if wait.overlap_s(from_s, to_s) > LONG_WAIT_S]
     for candidates in (*before, *([wait] for wait in own), slow_disk):
@@ -76,14 +79,14 @@ def _explain_gap(
 
 
 def _likeliest_wait(ended: Sequence[RecordedWait], from_s: float) -> RecordedWait:
-    """Without a key to go by, a long wait that ended at about that moment is a better guess than a short one."""
+    """Guess which wait a request with unknown keys waited for. Among simultaneous waits, prefer a long one."""
     last = ended[-1]
     simultaneous = takewhile(lambda wait: wait.end_s > last.end_s - SAME_TICK_S, reversed(ended))
     return next((wait for wait in simultaneous if from_s <= wait.start_s < wait.end_s - LONG_WAIT_S), last)
 
 
 def time_shares(root: TraceSpan) -> list[TimeShare]:
-    """All of its time, each moment counted once; the largest first."""
+    """Split the duration of a trace by cause and node, largest share first. Each moment is counted once."""
     boundaries = {at for _, span in walk(root) for at in (span.start_ms, span.end_ms)}
     spent: dict[tuple[DelayCause, str, str | None], float] = defaultdict(float)
     for start_ms, end_ms in pairwise(sorted(at for at in boundaries if root.start_ms <= at <= root.end_ms)):
@@ -93,7 +96,11 @@ def time_shares(root: TraceSpan) -> list[TimeShare]:
 
 
 def slowest_node(shares: Sequence[TimeShare], coordinator: str) -> str:
-    """That of the largest share; but a far primary is at one end of several slow links, whoever is at the other."""
+    """Return the name of the node that is most responsible for a request's duration.
+
+    Usually this is the node with the largest share. If several slow network links have one node in common, such as a
+    distant primary, it is that node.
+    """
     largest = shares[0]
     links = [
         {share.node, share.asked_by}
@@ -107,21 +114,22 @@ def slowest_node(shares: Sequence[TimeShare], coordinator: str) -> str:
 
 
 def _innermost(parent: TraceSpan, span: TraceSpan, at_ms: float) -> tuple[TraceSpan, TraceSpan]:
+    """Return the deepest awaited span that contains the time `at_ms`, as (its parent, the span)."""
     children = [child for child in span.spans if child.awaited and child.start_ms <= at_ms < child.end_ms]
-    # A process that stands still does not notice that its disk or its peer is done.
+    # A stall takes precedence, because a stalled process does not notice that its disk or its peer has finished.
     first = min(children, key=lambda child: (child.cause is not DelayCause.STALL, child.end_ms), default=None)
     return (parent, span) if first is None else _innermost(span, first, at_ms)
 
 
 def walk(span: TraceSpan, depth: int = 0) -> Iterator[tuple[int, TraceSpan]]:
-    """It and all within it, each with how deep it lies."""
+    """Yield a span and all its descendants, depth first, each as (depth, span)."""
     yield depth, span
     for child in span.spans:
         yield from walk(child, depth + 1)
 
 
 def shift_span(span: TraceSpan, by_ms: float) -> TraceSpan:
-    """The same so much later, to the microsecond."""
+    """Return a copy of a span and its descendants that is `by_ms` later, rounded to microseconds."""
     start_ms = round(span.start_ms + by_ms, 3)
     end_ms = round(span.end_ms + by_ms, 3)
     return replace(
@@ -130,6 +138,6 @@ def shift_span(span: TraceSpan, by_ms: float) -> TraceSpan:
 
 
 def clip_span(span: TraceSpan, from_ms: float) -> TraceSpan:
-    """The same without what lies before that moment."""
+    """Return a copy of a span and its descendants without the parts before `from_ms`."""
     spans = tuple(clip_span(child, from_ms) for child in span.spans if child.end_ms > from_ms)
     return replace(span, start_ms=max(span.start_ms, from_ms), spans=spans)

@@ -1,7 +1,7 @@
-"""The tracer: tells afterwards what happened to a request, from this node's recorder and those of the nodes it asked.
+"""Builds the trace of a finished request from the waits recorded by this node and by the peers that it called.
 
-Every duration is measured on one clock. What a message took beyond the time that its receiver had it is the network's;
-only its split into the way there and the way back is a guess, half and half.
+Every duration is measured on a single clock. The network time of a message is its round trip minus the time that the
+receiver spent on it. Only the split of that time between the two directions is a guess: half each.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.cluster.tracing.attribution import clip_span, critical_path, shift_span
 
 UNAWAITED_TIMEOUT_S = 1.0
-"""How long a node that was not waited for has to tell its part."""
+"""The timeout for fetching spans from a peer whose reply the traced request did not wait for."""
 UNFINISHED_WAIT_S = 0.5
-"""What is still under way is given so long to end, so that a slow replica shows even where nobody waited for it."""
+"""How long the tracer waits for unfinished work, so that a slow replica shows even if the request did not need it."""
 WAITS_MAX = 12
-"""Shown of one node's part, and asked about. The time of the others, which are shorter, counts as that node's own."""
+"""The most waits shown for one node in a trace. The time of the remaining, shorter waits is attributed to that node."""
 
 
 class Tracer:
-    """One node's. Its spans are in milliseconds of this node's monotonic clock."""
+    """Builds request traces on one node. Span times are milliseconds on this node's monotonic clock."""
 
     def __init__(
         self, context: ProtocolContext, recorder: WaitRecorder, topology: Callable[[], Topology], own_id: int
@@ -58,19 +58,19 @@ class Tracer:
         self._now_s = context.clock.monotonic_s
 
     def record_stall(self, duration_s: float) -> None:
-        """This process has not got to its work for so long, until now."""
+        """Record that this node's event loop was blocked or paused for the last `duration_s` seconds."""
         now_s = self._now_s()
         self._recorder.end(RecordedWait(STALL, b"", now_s - duration_s), now_s)
 
     async def spans(self, keys: TracedKeys, from_s: float, to_s: float) -> tuple[TraceSpan, ...]:
-        """What a request that came to this node waited for in that time."""
+        """Return the spans of a client request for `keys` that this node coordinated between `from_s` and `to_s`."""
         waits = [
             wait
             for wait in self._recorder.waits_between(from_s, to_s)
             if wait.label != FORWARD or wait.start_s >= from_s
         ]
         if keys is not None and (forwards := [wait for wait in waits if wait.label == FORWARD and wait.involves(keys)]):
-            # Keys that it has forwarded, this node commits as a replica: their primary tells of that.
+            # This node commits forwarded keys only as a replica, and the primary's spans already show those commits.
             local_keys = keys.difference(*(wait.matching_keys(keys) for wait in forwards))
             forwards_end_s = max(wait.end_s for wait in forwards)
             waits = [
@@ -81,7 +81,7 @@ class Tracer:
         return await self._spans(waits, keys, from_s, to_s, FETCH_SPANS_TIMEOUT_S)
 
     async def handle(self, request: FetchSpans, respond: Respond, token: int) -> None:
-        """Tells a peer this node's part."""
+        """Reply to a peer that asks for this node's spans for one of the peer's earlier requests."""
         read_s = self._recorder.request_read_s(request.requester, request.number)
         if read_s is None:
             respond(token, FetchSpansReply(None))
@@ -102,7 +102,7 @@ class Tracer:
         respond(token, FetchSpansReply(shift_span(peer_span, -1000 * read_s)))
 
     def _unread_since_s(self, earliest_s: float, read_s: float) -> float:
-        """A message that comes while this process stands still waits for it, and not for the network."""
+        """Return when a message probably arrived. Time that it lay unread during a stall is not network time."""
         stalls = [
             wait.start_s for wait in self._recorder.waits_between(read_s - LONG_WAIT_S, read_s) if wait.label == STALL
         ]
@@ -150,7 +150,7 @@ class Tracer:
         return TraceSpan(f"{label}: no details", node, role, start_ms, end_ms)
 
     async def _fetch_peer_span(self, wait: RecordedWait, key: bytes | None, budget_s: float) -> TraceSpan | None:
-        """None where it can't tell: it is away, of an older version, or has forgotten."""
+        """Fetch a peer's span for one wait. Return None if the peer is down, too old, or has discarded the record."""
         transport = self._context.transport
         replied_s = wait.replied_s
         requested_s = self._now_s()
@@ -163,10 +163,10 @@ class Tracer:
             self._name(THIS_NODE), wait.number, key, wait.label == FORWARD, replied_s, took_s, budget_s / 2
         )
         reply = await send_request(transport, wait.node_id, request, budget_s)
-        if wait.replied_s != replied_s:  # the reply was on its way, so the peer was done sooner than it has now said
+        if wait.replied_s != replied_s:  # The reply was in transit, so the peer finished earlier than its span says.
             return await self._fetch_peer_span(wait, key, budget_s - (self._now_s() - requested_s))
         return reply.span if isinstance(reply, FetchSpansReply) else None
 
     def _name(self, node_id: int) -> str:
         member = self._topology().by_node_id.get(self._own_id if node_id == THIS_NODE else node_id)
-        return "a former member" if member is None else member.name
+        return "a removed member" if member is None else member.name
