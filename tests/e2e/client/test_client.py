@@ -60,7 +60,7 @@ def test_what_was_written_is_read_at_every_level(client: kvstore.Client, level: 
 def test_the_port_for_peers_says_at_once_where_to_ask(cluster3: ClusterHarness) -> None:
     with (
         kvstore.connect([cluster3.peer_address(name) for name in cluster3.names], timeout=9_999) as client,
-        pytest.raises(kvstore.NoNodeReachable, match=f"for its peers.*http://{cluster3.http_address('n1')}"),
+        pytest.raises(kvstore.NoNodeReachable, match=f"is the peer port.*http://{cluster3.http_address('n1')}"),
     ):
         client.put("k", "v")
 

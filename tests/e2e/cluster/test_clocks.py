@@ -128,9 +128,9 @@ def test_an_hour_off_while_it_runs(
     for told in weak.told.values():
         check_weak(clients["n1"], told)
     log = cluster3.log("n1")
-    assert "this node takes no writes: its wall clock is off" in log
+    assert "this node's wall clock is off, so it rejects writes" in log
     assert "this node's wall clock is right again" in log
-    assert "a peer is refused: its wall clock is off" in cluster3.log("n2")
+    assert "a peer's wall clock is off, so its writes are rejected" in cluster3.log("n2")
 
 
 def test_an_hour_off_at_the_start(cluster3: BentCluster, clients: dict[str, Client]) -> None:

@@ -92,7 +92,7 @@ def test_copies_on_other_addresses_are_refused_and_told_what_to_do(
         copies.spawn("n2")
         assert copies.exit_code("n2") == 1
         said = copies.log("n2")
-        assert f"n1 is at {original.peer_address('n1')}, and --members says {copies.peer_address('n1')}" in said
+        assert f"n1 is at {original.peer_address('n1')}, but --members says {copies.peer_address('n1')}" in said
         assert "add --new-cluster on each of its nodes" in said
 
 
@@ -105,7 +105,10 @@ def test_a_copy_that_calls_the_others_is_turned_away(original: ClusterHarness, l
         copies.spawn("n1")
         host, _, port = copies.http_address("n1").partition(":")
         wait_until(
-            lambda: "refused by n2, n3: n1 is the node at" in (unready_because(host, int(port)) or ""),
+            lambda: (
+                "refused by n2, n3: Identity check failed: n1 is the node at"
+                in (unready_because(host, int(port)) or "")
+            ),
             "the copy to say that it was turned away",
         )
         with closing(Client(copies.http_address("n1"))) as client:
@@ -113,7 +116,7 @@ def test_a_copy_that_calls_the_others_is_turned_away(original: ClusterHarness, l
             members_seen = client.call("GET", "/v1/cluster").json()["members"]
         assert [member["http"] for member in members_seen[1:]] == [None, None], "it leads clients to the original"
         (shown, *_) = Cli([copies.url("n1")])("status").json()["members"]
-        assert "refused by n2, n3: n1 is the node at" in shown["ready"]
+        assert "refused by n2, n3: Identity check failed: n1 is the node at" in shown["ready"]
 
 
 def fence_of(client: Client) -> int:

@@ -106,7 +106,7 @@ def test_a_full_disk_is_read_only_until_there_is_room(cluster: SmallDiskCluster,
     for number in range(10):
         until_ok(lambda number=number: n2.put(f"key/{number}", b"before", w=3, timeout=TIMEOUT))  # type: ignore[misc]
     cluster.fill(leave=DISK_BYTES // 40)
-    wait_until(lambda: "disk of this node is full" in unready(n1), "n1 to notice")
+    wait_until(lambda: "Disk full: this node has" in unready(n1), "n1 to notice")
     for level in LEVELS:
         refused = n1.put("key/0", b"x", consistency=level)
         problem = refused.json()
@@ -126,7 +126,7 @@ def test_a_full_disk_is_read_only_until_there_is_room(cluster: SmallDiskCluster,
     told = person("put", "key/0", "x")
     assert (told.code, "507 disk-full" in told.err) == (ExitCode.NOT_APPLIED, True)
     status = person("status", "--output", "json").json()
-    assert "disk of this node is full" in str(next(row for row in status["members"] if row["name"] == "n1")["ready"])
+    assert "Disk full: this node has" in str(next(row for row in status["members"] if row["name"] == "n1")["ready"])
     for client in (n2, n3):
         wait_until(lambda client=client: "read-only" in unfit(client, "n1"), "the others to know")  # type: ignore[misc]
     for number in range(10):
@@ -148,8 +148,8 @@ def test_a_full_disk_is_read_only_until_there_is_room(cluster: SmallDiskCluster,
             check_equal(n3, f"new/{number}/{level}")
     assert cluster.pid("n1") == pid
     log = cluster.log("n1")
-    assert "this node is read-only until there is room" in log
-    assert "there is room on the disk again" in log
+    assert "this node is read-only until space is freed" in log
+    assert "disk space is available again" in log
 
 
 def test_deletions_are_the_way_out(cluster: SmallDiskCluster, clients: dict[str, Client]) -> None:
@@ -162,7 +162,7 @@ def test_deletions_are_the_way_out(cluster: SmallDiskCluster, clients: dict[str,
         until_ok(lambda number=number: n2.put(f"large/{number}", value, w=3, timeout=TIMEOUT))  # type: ignore[misc]
     for stop in (cluster.kill, cluster.terminate):
         cluster.fill(leave=0)
-        wait_until(lambda: "disk of this node is full" in unready(n1), "n1 to notice")
+        wait_until(lambda: "Disk full: this node has" in unready(n1), "n1 to notice")
         wait_until(lambda: "just started" not in unready(n1) + unfit(n2, "n1"), "n1 to take part")
         first = 0 if stop == cluster.kill else 6
         for number in range(first, first + 6):
@@ -189,7 +189,7 @@ def test_a_node_starts_on_a_full_disk(cluster: SmallDiskCluster, clients: dict[s
     cluster.fill(leave)
     cluster.spawn("n1")
     wait_until(lambda: is_up(n1), "n1 to answer")
-    wait_until(lambda: "disk of this node is full" in unready(n1), "n1 to notice")
+    wait_until(lambda: "Disk full: this node has" in unready(n1), "n1 to notice")
     assert until_ok(lambda: n1.get("key", timeout=TIMEOUT)).body == b"before"
     assert n1.put("key", b"x").status == 507
     until_ok(lambda: n2.put("key", b"meanwhile", w=2, timeout=TIMEOUT))
@@ -211,7 +211,7 @@ def test_not_even_room_for_a_transaction(cluster: SmallDiskCluster, clients: dic
         cluster.fill(leave=256 << 10)
         for number in range(64):  # 4 MiB: more than is left
             clients["n2"].put(f"large/{number}", value, timeout="1s")
-        wait_until(lambda: "disk of this node is full" in unready(clients["n1"]), "n1 to notice")
+        wait_until(lambda: "Disk full: this node has" in unready(clients["n1"]), "n1 to notice")
         refused = clients["n1"].put("refused", b"x")
         assert (refused.status, refused.code) == (507, "disk-full")
         for told in stream.told.values():

@@ -241,7 +241,7 @@ def test_nobody_reads_what_rots_while_the_node_runs(cluster: ClusterHarness, led
             assert until_ok(lambda level=level: client.get("key/7", consistency=level)).body == value  # type: ignore[misc]
     wait_until(lambda: metric(cluster, "n3", "kvstore_quarantined_records") == 0, "the record to be sound again")
     wait_until(lambda: are_equal(cluster), "all three to hold the same")
-    assert "a record is damaged" in cluster.log("n3")
+    assert "corrupt record" in cluster.log("n3")
 
 
 @pytest.mark.parametrize("rotten", ["value", "key", "copy of the key in the index"])
@@ -261,7 +261,7 @@ def test_what_rots_under_a_node_that_nobody_asks(cluster: ClusterHarness, ledger
         lambda: metric(cluster, "n3", "kvstore_scrubbed_rows_total") >= swept + 3 * KEYS, "two more whole sweeps"
     )
     said = cluster.log("n3")
-    assert "a record is damaged" in said or LOST in said
+    assert "corrupt record" in said or LOST in said
     ledger.check()
     wait_until(lambda: metric(cluster, "n3", "kvstore_quarantined_records") == 0, "nothing to be quarantined")
     wait_until(lambda: is_well(cluster, "n3"), "n3 to be ready")
@@ -279,7 +279,7 @@ def test_a_listing_never_leaves_out_what_is_damaged(cluster: ClusterHarness, led
     flip(database, places(cluster, b"key/77")[0] + 5)
     cluster.restart("n3")
     cluster.kill("n1")
-    wait_until(lambda: "a record is damaged" in cluster.log("n3"), "the damage to be found")
+    wait_until(lambda: "corrupt record" in cluster.log("n3"), "the damage to be found")
     wait_until(lambda: metric(cluster, "n3", "kvstore_quarantined_records") == 2, "both to be in quarantine")
     with closing(Client(cluster.http_address("n3"))) as client:
         for level in ("weak", "eventual"):

@@ -106,7 +106,10 @@ def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: Mi
     touched = Cli([cluster.url("n3")])("touch", "old/weak", "--ttl", "1h")
     assert (touched.code, "older version" in touched.err) == (2, True), "3 would say that the key has no value"
     joining = cluster.add("n3")
-    wait_until(lambda: "members are fixed" in str(cluster.unready_because(joining)), "the new node to say why it waits")
+    wait_until(
+        lambda: "does not support membership changes" in str(cluster.unready_because(joining)),
+        "the new node to say why it waits",
+    )
     cluster.kill(joining)
     cluster.names.remove(joining)
     staged = cluster.change("POST", "replicas", replicas=2)

@@ -170,12 +170,12 @@ def test_a_secret_is_the_same_however_its_text_was_saved(saved: bytes, means: by
 @pytest.mark.parametrize(
     ("noise", "reason"),
     [
-        (b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", "it speaks HTTP"),
+        (b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n", "an HTTP request was sent to the peer port"),
         (b"\xff\xff\xff\xff" + b"x" * 100, "4294967295 bytes was announced"),
         (b"\x00\x00\x00\x00", "truncated"),
         (b"\x00\x00\x00\x08\xc1\xc1\xc1\xc1\xc1\xc1\xc1\xc1", "MessagePack"),
         (b"\x00\x00\x0f\x02\x92\x04" + b"\x91" * 0xF00, "recursion"),
-        (b"\x00\x00\x00\x02\x91\x04", "order of the handshake"),
+        (b"\x00\x00\x00\x02\x91\x04", "arrived out of order"),
     ],
     ids=["http", "4 GB", "empty", "no msgpack", "deep", "ready at once"],
 )
@@ -218,7 +218,7 @@ def test_the_nodes_own_proof_opens_nothing(n1: Client, stranger: Stranger) -> No
     [
         ({"cluster_id": "0" * 32}, "another cluster"),
         ({"protocol": REBALANCING_PROTOCOL + 1}, f"protocol {REBALANCING_PROTOCOL + 1}"),
-        ({"name": "n1"}, "own name"),
+        ({"name": "n1"}, "Duplicate node name"),
     ],
     ids=["cluster", "version", "name"],
 )
@@ -239,7 +239,7 @@ def test_who_does_not_answer_at_the_members_address_is_refused_though_it_knows_t
     welcome = stranger.hear()
     assert isinstance(welcome, Welcome)
     stranger.say(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
-    assert "start each of them with --new-cluster" in stranger.hear_no()
+    assert "start each copy with --new-cluster" in stranger.hear_no()
     Stranger(guarded.peer_address("n1")).shake_hands(as_n2(n1))
 
 
@@ -251,8 +251,8 @@ def test_an_unknown_name_is_refused_though_it_knows_the_secret(
     welcome = stranger.hear()
     assert isinstance(welcome, Welcome)
     stranger.say(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
-    assert "no member" in stranger.hear_no()
-    wait_logged(guarded, "n9", "no member")
+    assert "not a member" in stranger.hear_no()
+    wait_logged(guarded, "n9", "not a member")
 
 
 def test_handshakes_that_stall_hold_up_nobody_and_are_closed(guarded: ClusterHarness, n1: Client) -> None:
@@ -268,7 +268,7 @@ def test_handshakes_that_stall_hold_up_nobody_and_are_closed(guarded: ClusterHar
     for stranger in idle:
         stranger.is_cut_off()
         stranger.socket.close()
-    wait_logged(guarded, "did not finish the handshake in time")
+    wait_logged(guarded, "handshake did not finish in time")
 
 
 def test_the_4_gb_of_one_who_is_known_are_not_waited_for(

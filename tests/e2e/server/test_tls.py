@@ -113,10 +113,10 @@ def test_a_bad_certificate_is_named_on_both_sides(
 def test_the_node_hears_why_it_is_refused(node: ClusterHarness, tmp_path: Path) -> None:
     with pytest.raises(ssl.SSLCertVerificationError):
         dial(node.http_address("n1"), trusting(Authority(tmp_path).cert))
-    logged(node, "n1", "this node's certificate is from an unknown authority")
+    logged(node, "n1", "this node's certificate is from an unknown CA")
     with pytest.raises(ssl.SSLCertVerificationError):
         dial(node.http_address("n1"), node.tls, "other.example.org")
-    logged(node, "n1", "for the wrong name")
+    logged(node, "n1", "has the wrong name")
 
 
 @pytest.mark.parametrize("dialled", ["n1", ANY_NODE])
@@ -156,7 +156,7 @@ def test_another_server_of_the_authority_is_not_asked_who_the_members_are(tmp_pa
         with dial(cluster.peer_address("n1"), web) as connection, socket.create_server(("127.0.0.1", 0)) as own:
             first = Hello(replace(n1, name="web"), "n1", b"0")
             proof = compute_proof(b"", "dialler", first, n1, greet(connection, first).nonce)
-            assert "no member" in greet(connection, Proof(proof, 9, own.getsockname())).reason
+            assert "not a member" in greet(connection, Proof(proof, 9, own.getsockname())).reason
             assert not select.select([own], [], [], 0)[0]
 
 
@@ -164,8 +164,8 @@ def test_nodes_with_and_without_tls_both_say_so(tmp_path: Path) -> None:
     with closing(encrypt(ClusterHarness(tmp_path, 2), Authority(tmp_path / "certs"), "n1")) as cluster:
         for name in cluster.names:
             cluster.spawn(name)
-        logged(cluster, "n1", "it speaks no TLS")
-        for words in ("it speaks only TLS", "it speaks TLS, and this node has none", "http listens"):
+        logged(cluster, "n1", "the other side does not use TLS")
+        for words in ("accepts only TLS connections", "TLS mismatch: the caller uses TLS", "http listens"):
             logged(cluster, "n2", words)
         with pytest.raises(ssl.SSLError):
             dial(cluster.http_address("n2"), cluster.tls)

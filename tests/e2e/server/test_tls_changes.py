@@ -92,7 +92,7 @@ def test_from_one_authority_to_another_and_to_a_certificate_that_expires(tmp_pat
         step = next(steps)
         for name in cluster.names:
             logged(cluster, name, "certificates were reloaded", 2 * step)
-            logged(cluster, name, "connected to peer anew", step)
+            logged(cluster, name, "reconnected to peer", step)
 
     with cluster, dial(cluster.http_address("n1"), cluster.tls) as of_old:
         assert ask(of_old, request("GET /livez"))[0] == 200

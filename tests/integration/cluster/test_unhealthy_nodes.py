@@ -144,7 +144,7 @@ async def test_of_two_members_that_differ_neither_takes_writes() -> None:
     for at in (0, 1):
         refused = await cluster.put(at, KEY, b"refused", level=Level.WEAK)
         assert isinstance(refused, ReplicasUnavailable)
-        assert "nobody can tell" in refused.reason
+        assert "unknown which clock is right" in refused.reason
     cluster.nodes[0].clock.wall_step_ms = 0
     await soon()
     assert isinstance(await cluster.put(0, KEY, b"taken", level=Level.WEAK, needed=2), WriteOk)
@@ -171,7 +171,7 @@ async def test_peers_refuse_a_node_that_does_not_know_that_its_clock_is_off() ->
     bad.clock.wall_step_ms = HOUR_MS
     await soon()
     assert not bad.health.flags
-    assert "n0 is off: 3600.0 s ahead of this node's" in (cluster.nodes[1].rejection_reason(0) or "")
+    assert "n0 is off. It is 3600.0 s ahead of this node's" in (cluster.nodes[1].rejection_reason(0) or "")
     assert cluster.nodes[1].rejection_reason(2) is None
     for _ in range(20):
         await asyncio.sleep(SOON_S / 20)
@@ -373,7 +373,7 @@ async def test_a_node_with_a_full_disk_reads_and_does_not_write() -> None:
         for level in LEVELS:
             refused = await cluster.put(0, KEY, b"refused", level=level)
             assert isinstance(refused, NoDiskSpace)
-            assert "is full" in refused.reason
+            assert "Disk full" in refused.reason
             read = await cluster.get(0, KEY, level=level)
             assert isinstance(read, ReadOk)
             assert read.record is not None
@@ -422,7 +422,7 @@ async def test_a_full_disk_is_not_filled_with_words_about_it(monkeypatch: pytest
         async with full(cluster, 0):
             await asyncio.sleep(10)
     assert 10 < reclaim.await_count < 50
-    assert len([line for line in said if "given back" in line["event"]]) == 1
+    assert len([line for line in said if "cannot return the space" in line["event"]]) == 1
 
 
 @pytest.mark.parametrize("are_full", [[0], [0, 1], [0, 1, 2]], ids=["one", "a majority", "all"])

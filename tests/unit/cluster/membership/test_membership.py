@@ -154,7 +154,7 @@ def test_zones_and_epoch_are_in_the_fingerprint() -> None:
 def test_slots_end_where_ballots_have_no_room_for_more() -> None:
     """The slot is a part of every ballot."""
     many = {f"n{number}": ("10.0.0.1", number) for number in range(NODE_IDS_MAX + 1)}
-    with pytest.raises(ValueError, match="slots end at 1023"):
+    with pytest.raises(ValueError, match="node ids end at 1023"):
         initial_topology("c", many, {}, 3, 1)
 
 
@@ -190,7 +190,7 @@ def test_a_stranger_and_a_member_that_moved_are_refused_with_a_reason() -> None:
     membership, _ = _forming({"n2", "n3"})
     membership.check_peer("n2", "b")
     before = membership.topology
-    assert "no member of this cluster" in (membership.check_peer("n9", "b") or "")
+    assert "not a member of this cluster" in (membership.check_peer("n9", "b") or "")
     assert "zone 'x'" in (membership.check_peer("n2", "x") or "")
     assert membership.topology == before
 
@@ -310,10 +310,10 @@ def test_what_a_node_is_told_has_to_fit_its_folder() -> None:
     """Whoever is told other members, or other places of theirs, runs on a copy or has moved."""
     known = initial_topology("c", ADDRESSES, {}, 3, 8)
     assert address_mismatch(known, ADDRESSES) is None
-    assert address_mismatch(known, ELSEWHERE) == "n1 is at 10.0.0.1:7101, and --members says 127.0.0.1:7101"
+    assert address_mismatch(known, ELSEWHERE) == "n1 is at 10.0.0.1:7101, but --members says 127.0.0.1:7101"
     assert zone_mismatch(known, {"n1": "", "n2": ""}) is None
-    assert zone_mismatch(known, {"n2": "a"}) == "n2 stands in zone '', and the settings say 'a'"
-    assert "names n1, n2" in (address_mismatch(known, {name: ADDRESSES[name] for name in ("n2", "n1")}) or "")
+    assert zone_mismatch(known, {"n2": "a"}) == "n2 is in zone '', but the settings say 'a'"
+    assert "lists n1, n2" in (address_mismatch(known, {name: ADDRESSES[name] for name in ("n2", "n1")}) or "")
 
 
 def test_copies_make_one_new_cluster_with_the_replicas_where_they_were() -> None:
@@ -341,9 +341,9 @@ def test_a_few_copies_are_enough_where_they_hold_all_keys() -> None:
     assert not copies_have_all_writes(known, one)
     assert copies_have_all_writes(known, two)
     five = initial_topology("c", {name: ("10.0.0.1", port) for port, name in enumerate(NAMES)}, {}, 3, 8)
-    with pytest.raises(ValueError, match="copy the folders of all members"):
+    with pytest.raises(ValueError, match="Copy the data directories of all members"):
         topology_from_copies(five, "c", ELSEWHERE, 3)
     with pytest.raises(ValueError, match="--replicas 3"):
         topology_from_copies(known, "c", ELSEWHERE, 2)
-    with pytest.raises(ValueError, match="copies keep their names"):
+    with pytest.raises(ValueError, match="copies must keep their node names"):
         topology_from_copies(known, "c", {"test": ("127.0.0.1", 1)}, 3)

@@ -44,12 +44,12 @@ def ended(topology: Topology) -> Topology:
     ("steps", "said"),
     [
         ([Join("n1")], "is a member already"),
-        ([Join("typo")], "no node called typo waits"),
-        ([Join("twin")], "stop all but one"),
-        ([Leave("typo")], "the members are n0, n1, n2"),
-        ([Leave("n0"), SetZone("n0", "a")], "leaves by a step that is staged"),
-        ([Leave("n0"), Leave("n1"), Leave("n2")], "the last copy of every key"),
-        ([Replace("n0", "new"), Replace("n1", "new")], "joins by a step that is staged"),
+        ([Join("typo")], "no node called typo is waiting"),
+        ([Join("twin")], "Stop all but one"),
+        ([Leave("typo")], "The members are n0, n1, n2"),
+        ([Leave("n0"), SetZone("n0", "a")], "already staged to leave"),
+        ([Leave("n0"), Leave("n1"), Leave("n2")], "Cannot remove the last member"),
+        ([Replace("n0", "new"), Replace("n1", "new")], "already staged to join"),
         ([SetAddress("n0", "HOST", 1)], "would both be at"),
     ],
 )
@@ -101,5 +101,5 @@ def test_copies_of_a_cluster_that_has_changed_keep_their_partitions() -> None:
     elsewhere = {member.name: ("elsewhere", member.node_id) for member in grown.members}
     assert topology_from_copies(grown, "c", elsewhere, 3).owners == grown.owners
     del elsewhere["n0"]
-    with pytest.raises(ValueError, match="copy the folders of all members"):
+    with pytest.raises(ValueError, match="Copy the data directories of all members"):
         topology_from_copies(grown, "c", elsewhere, 3)
