@@ -1,7 +1,8 @@
-"""Heartbeats: what each member tells every other several times a second, and what is made of it.
+"""Sends and receives the heartbeats that every member exchanges with every other member several times a second.
 
-A beat and its reply carry a node's fitness (membership/fitness.py), its wall clock (wall_watch.py), how far its
-folder is (repair/amnesia/recollection.py), and whether a restore is unfinished (snapshots/restore_status.py).
+A heartbeat and its reply carry the node's health flags (membership/health.py), its wall clock (monitors/clock_skew.py),
+the progress of its data directory, from which peers detect state loss (recovery/state_loss.py), and whether a restore
+is unfinished (snapshots/restore_status.py).
 """
 
 from __future__ import annotations
@@ -22,113 +23,125 @@ from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.recovery.state_loss import Recollection
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 
-QUICK_BEATS = 100
-QUICK_INTERVAL_S = 0.02
-"""A node that has just started asks what others remember of it before it takes part, and asks quickly for a while."""
-HEARD_S = 1.0
-"""How long a node that stops waits for the others to say that they have heard of it."""
-LEAVE_S = 0.03
-"""For what is on the connections that they have opened, which keep no order with its own."""
+STARTUP_HEARTBEATS = 100
+"""How many heartbeats a starting node sends at the shorter startup interval, at most."""
+STARTUP_INTERVAL_S = 0.02
+"""The heartbeat interval of a starting node. It is short because the node cannot serve requests until its peers have
+confirmed that it has not lost state."""
+FLUSH_TIMEOUT_S = 1.0
+"""How long a node waits for its peers to confirm that they have received its latest heartbeat."""
+FLUSH_DELAY_S = 0.03
+"""An extra wait after the peers have confirmed a heartbeat. Their earlier requests travel on other connections, and may
+arrive after the confirmation."""
 
 
 class Heartbeats:
-    """One node's."""
+    """Exchanges heartbeats with the other members, and passes what they report to the components that need it."""
 
     def __init__(
-        self, parts: NodeServices, recollection: Recollection, wall_watch: ClockSkewMonitor, restore: RestoreStatus
+        self, services: NodeServices, state_loss: Recollection, clock_monitor: ClockSkewMonitor, restore: RestoreStatus
     ) -> None:
         self._restore = restore
-        self._parts = parts
-        self._recollection = recollection
-        self._wall_watch = wall_watch
-        self._clock = parts.context.clock
-        self._roster = parts.context.peer_health
-        self._transport = parts.context.transport
-        self._beaten_by_s: dict[int, float] = {}
-        self._bars_heard: dict[int, int] = {}
-        self.is_leaving = False
-        """Whether the others are told that this node stops."""
-        self.on_round_trip: Callable[[int, float], None] = lambda node_id, seconds: None
+        self._services = services
+        self._state_loss = state_loss
+        self._clock_monitor = clock_monitor
+        self._clock = services.context.clock
+        self._peer_health = services.context.peer_health
+        self._transport = services.context.transport
+        self._last_received_s: dict[int, float] = {}
+        self._reported_flags: dict[int, int] = {}
+        self._is_shutting_down = False
+        self._on_round_trip: Callable[[int, float], None] = lambda node_id, seconds: None
+
+    def subscribe_round_trips(self, on_round_trip: Callable[[int, float], None]) -> None:
+        """Register the one callback that receives the node id and round-trip seconds of each heartbeat."""
+        self._on_round_trip = on_round_trip
 
     async def run(self, before_each: Callable[[], None]) -> None:
-        """Beats, for ever."""
-        beats = 0
+        """Send heartbeats until cancelled, and call `before_each` before each round of heartbeats."""
+        rounds = 0
         while True:
             before_each()
-            self.beat_all()
-            self._wall_watch.check()
-            beats += 1
-            is_asking = self._parts.health.flags & HealthFlag.UNVERIFIED and beats < QUICK_BEATS
-            await asyncio.sleep(QUICK_INTERVAL_S if is_asking else HEARTBEAT_INTERVAL_S)
+            self.send_to_all()
+            self._clock_monitor.check()
+            rounds += 1
+            is_starting = self._services.health.flags & HealthFlag.UNVERIFIED and rounds < STARTUP_HEARTBEATS
+            await asyncio.sleep(STARTUP_INTERVAL_S if is_starting else HEARTBEAT_INTERVAL_S)
 
-    def beat_all(self) -> None:
-        """One beat to each other member."""
-        beat = self._beat()
-        answered = partial(self._answered, self._clock.monotonic_s(), self._recollection.boot)
-        for node_id in self._others:
-            self._transport.send(node_id, beat, answered)
+    def send_to_all(self) -> None:
+        """Send one heartbeat to every other member."""
+        heartbeat = self._new_heartbeat()
+        on_reply = partial(self._on_reply, self._clock.monotonic_s(), self._state_loss.boot)
+        for node_id in self._peers:
+            self._transport.send(node_id, heartbeat, on_reply)
 
-    async def be_heard(self, deadline_s: float) -> None:
-        """Until the others have read what this node has said so far, and what they had sent before that is here."""
-        others = list(filter(self._transport.is_alive, self._others))
-        if others and (within_s := min(HEARD_S, deadline_s - self._clock.monotonic_s())) > 0:
-            await broadcast(self._transport, dict.fromkeys(others, self._beat()), within_s)
-            await asyncio.sleep(LEAVE_S)
+    def announce_shutdown(self) -> None:
+        """Tell the other members, now and in every later heartbeat, that this node is shutting down."""
+        self._is_shutting_down = True
+        self.send_to_all()
 
-    def handle(self, beat: Heartbeat, respond: Respond, token: int) -> None:
-        """Answers a peer's beat at once."""
-        parts = self._parts
-        recollection = self._recollection
-        self._beaten_by_s[beat.node_id] = self._clock.monotonic_s()
-        self._bars_heard[beat.node_id] = beat.health_flags
-        self._note(beat.node_id, beat.protocol)
-        self._restore.merge(beat.restore_state)
-        told = recollection.beaten_by(beat)
-        is_noted = recollection.has_noted(beat.node_id)
-        wall_ms = self._clock.wall_ms()
-        sequence = recollection.sequence
-        highest = parts.context.ballots.highest
-        recall = recollection.recall(beat)
-        alive = HeartbeatReply(
-            wall_ms, sequence, self._bars, told, highest, is_noted, recall, LATEST_PROTOCOL, self._restore.state
+    async def flush(self, deadline_s: float) -> None:
+        """Wait until the live peers have received this node's messages so far, and their earlier ones have arrived."""
+        peers = list(filter(self._transport.is_alive, self._peers))
+        if peers and (timeout_s := min(FLUSH_TIMEOUT_S, deadline_s - self._clock.monotonic_s())) > 0:
+            await broadcast(self._transport, dict.fromkeys(peers, self._new_heartbeat()), timeout_s)
+            await asyncio.sleep(FLUSH_DELAY_S)
+
+    def handle(self, heartbeat: Heartbeat, respond: Respond, token: int) -> None:
+        """Record a peer's heartbeat, and reply at once with this node's own status."""
+        state_loss = self._state_loss
+        self._last_received_s[heartbeat.node_id] = self._clock.monotonic_s()
+        self._reported_flags[heartbeat.node_id] = heartbeat.health_flags
+        self._update_peer(heartbeat.node_id, heartbeat.protocol)
+        self._restore.merge(heartbeat.restore_state)
+        peer_history = state_loss.beaten_by(heartbeat)
+        is_recorded = state_loss.has_noted(heartbeat.node_id)
+        reply = HeartbeatReply(
+            self._clock.wall_ms(),
+            state_loss.sequence,
+            self._health_flags,
+            peer_history,
+            self._services.context.ballots.highest,
+            is_recorded,
+            state_loss.recall(heartbeat),
+            LATEST_PROTOCOL,
+            self._restore.state,
         )
-        respond(token, alive)
+        respond(token, reply)
 
-    def _answered(self, sent_s: float, boot: int, node_id: int, answer: PeerResult) -> None:
-        if isinstance(answer, HeartbeatReply):
-            self.on_round_trip(node_id, self._clock.monotonic_s() - sent_s)
-            self._wall_watch.record_sample(node_id, answer.wall_ms, sent_s)
-            # A beat that came meanwhile, on the other connection, may be newer: "fit again", or "stopping".
-            if self._beaten_by_s.get(node_id, -inf) <= sent_s:
-                self._bars_heard[node_id] = answer.health_flags
-            self._note(node_id, answer.protocol)
-            self._restore.merge(answer.restore_state)
-            self._recollection.answered(node_id, answer, sent_s, boot)
+    def _on_reply(self, sent_s: float, boot: int, node_id: int, reply: PeerResult) -> None:
+        if isinstance(reply, HeartbeatReply):
+            self._on_round_trip(node_id, self._clock.monotonic_s() - sent_s)
+            self._clock_monitor.record_sample(node_id, reply.wall_ms, sent_s)
+            # A heartbeat that the peer has since sent on the other connection may have newer health flags.
+            if self._last_received_s.get(node_id, -inf) <= sent_s:
+                self._reported_flags[node_id] = reply.health_flags
+            self._update_peer(node_id, reply.protocol)
+            self._restore.merge(reply.restore_state)
+            self._state_loss.answered(node_id, reply, sent_s, boot)
 
-    def _note(self, node_id: int, protocol: int) -> None:
-        self._roster.note_protocol(node_id, protocol)
-        self._roster.note_flags(node_id, self._bars_heard[node_id] | self._wall_watch.peer_flags(node_id))
+    def _update_peer(self, node_id: int, protocol: int) -> None:
+        self._peer_health.note_protocol(node_id, protocol)
+        self._peer_health.note_flags(node_id, self._reported_flags[node_id] | self._clock_monitor.peer_flags(node_id))
 
-    def _beat(self) -> Heartbeat:
-        boot, sequence = self._recollection.mark()
-        node_id = self._parts.node_id
-        incarnation = self._parts.engine.incarnation
+    def _new_heartbeat(self) -> Heartbeat:
+        boot, sequence = self._state_loss.mark()
         return Heartbeat(
             self._clock.wall_ms(),
             sequence,
-            self._bars,
-            node_id,
-            incarnation,
+            self._health_flags,
+            self._services.node_id,
+            self._services.engine.incarnation,
             boot,
             LATEST_PROTOCOL,
             self._restore.state,
         )
 
     @property
-    def _bars(self) -> HealthFlag:
-        bars = self._parts.health.flags
-        return bars | HealthFlag.LEAVING if self.is_leaving else bars
+    def _health_flags(self) -> HealthFlag:
+        flags = self._services.health.flags
+        return flags | HealthFlag.LEAVING if self._is_shutting_down else flags
 
     @property
-    def _others(self) -> list[int]:
-        return [node_id for node_id in self._parts.topology().by_node_id if node_id != self._parts.node_id]
+    def _peers(self) -> list[int]:
+        return [node_id for node_id in self._services.topology().by_node_id if node_id != self._services.node_id]

@@ -109,7 +109,13 @@ class ProtocolContext:
     """What every conversation of a node needs."""
 
     def __init__(
-        self, transport: Transport, ballots: BallotClock, clock: Clock, random: Random, peer_health: PeerHealth
+        self,
+        transport: Transport,
+        ballots: BallotClock,
+        clock: Clock,
+        random: Random,
+        peer_health: PeerHealth,
+        epoch: int = 0,
     ) -> None:
         self.transport = transport
         self.ballots = ballots
@@ -119,8 +125,15 @@ class ProtocolContext:
         self.deadlines = DeadlineTimer(clock)
         self.submit: Submit = _nobody_proposes
         """Set once the coordinator is there."""
-        self.epoch = 0
-        """The one that this node is in."""
+        self.epoch = epoch
+        """The topology epoch that this node is in."""
+
+    def route_changes_through(self, submit: Submit) -> None:
+        """Register the coordinator's function that sends a change to its primary.
+
+        The function is not a constructor argument, because the coordinator itself needs this context.
+        """
+        self.submit = submit
 
     def for_epoch(self, epoch: float, request: PeerRequest) -> PeerRequest:
         """The request as a conversation of that epoch has to send it: its frame will bear the node's."""

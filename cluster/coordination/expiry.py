@@ -18,7 +18,7 @@ def is_expired(context: ProtocolContext, record: Record | None) -> bool:
     return record is not None and record.expires_at_ms > 0 and record.is_expired(context.ballots.now_ms())
 
 
-def is_doubtful(context: ProtocolContext, record: Record | None) -> bool:
+def needs_read_back(context: ProtocolContext, record: Record | None) -> bool:
     """Whether a strong read has to let the primary say what became of the value, or of an intent.
 
     A node that knows its clock to be wrong can't say of any value that it is still there.
@@ -28,6 +28,6 @@ def is_doubtful(context: ProtocolContext, record: Record | None) -> bool:
     return not context.peer_health.is_clock_right or is_expired(context, record)
 
 
-def settle(context: ProtocolContext, fence: FencingToken | None = None) -> ReadBack:
+def new_read_back(context: ProtocolContext, fence: FencingToken | None = None) -> ReadBack:
     """The change that settles a key as of this node's time, and makes it remember the fence."""
     return ReadBack(now_ms=context.ballots.now_ms() if context.peer_health.is_clock_right else 0, fence=fence)

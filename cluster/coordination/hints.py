@@ -88,8 +88,9 @@ class HintedHandoff:
         topology: Callable[[], Topology],
         own_id: int,
         partition_of: Callable[[bytes], int],
-        keep_aside: StoreDisplaced,
-        kept_aside: Callable[[], tuple[int, int]],
+        store_displaced: StoreDisplaced,
+        displaced_usage: Callable[[], tuple[int, int]],
+        on_added: Callable[[int, int], None],
         bytes_max: int = BYTES_MAX,
     ) -> None:
         """kept_aside(): how many records wait to be merged back, and their bytes, which count with the hints'."""
@@ -98,8 +99,8 @@ class HintedHandoff:
         self._commits = commits
         self._tasks = tasks
         self._partition_of = partition_of
-        self._keep_aside = keep_aside
-        self._kept_aside = kept_aside
+        self._store_displaced = store_displaced
+        self._displaced_usage = displaced_usage
         self._topology = topology
         self._own_id = own_id
         self.bytes_max = bytes_max
@@ -117,7 +118,7 @@ class HintedHandoff:
         """Times that a target was done with a hint, since this node started."""
         self.dropped = 0
         """Hints that were dropped unsent at the bound, since this node started."""
-        self.on_added: Callable[[int, int], None] = _nobody_cares
+        self.on_added = on_added
         """Called with partition and origin of each hint that is added, before it is on disk."""
 
     # -- what is kept ------------------------------------------------------------------------------------------------
@@ -150,12 +151,12 @@ class HintedHandoff:
 
     def has_capacity(self, key: bytes, record: Record) -> bool:
         """Whether one more write could be kept, here or aside, once what may go has gone."""
-        used = self.size_bytes - self._droppable_bytes + self._kept_aside()[1]
+        used = self.size_bytes - self._droppable_bytes + self._displaced_usage()[1]
         return used + stored_size(key, record) <= self.bytes_max
 
     def _make_room(self, size: int) -> bool:
         """Drops the oldest that may go until so many bytes fit; False, and drops none, when they never would."""
-        kept_aside = self._kept_aside()[1]
+        kept_aside = self._displaced_usage()[1]
         has_room = self.size_bytes - self._droppable_bytes + kept_aside + size <= self.bytes_max
         while has_room and self.size_bytes + kept_aside + size > self.bytes_max:
             self._remove(next(iter(self._droppable)))
@@ -251,7 +252,7 @@ class HintedHandoff:
         """One pass over what waits for a target."""
         numbers = deque(sorted(self._waiting[node_id]))
         try:
-            while numbers and self._is_there(node_id) and self._kept_aside()[0] < MERGES_MAX:
+            while numbers and self._is_there(node_id) and self._displaced_usage()[0] < MERGES_MAX:
                 began_s = self._context.clock.monotonic_s()
                 batch = await self._read_first(node_id, numbers)
                 if batch and not await self._deliver(node_id, batch):
@@ -317,7 +318,7 @@ class HintedHandoff:
             self._commits.on_durable(self._commits.ticket, done)
         else:
             kept.is_kept_aside = True
-            self._keep_aside(hint.key, hint.record, done)
+            self._store_displaced(hint.key, hint.record, done)
 
     def _done(self, number: int, node_id: int, hint: Hint) -> None:
         """This target needs it no longer."""
@@ -363,7 +364,3 @@ class HintedHandoff:
 def stored_size(key: bytes, record: Record) -> int:
     """The bytes for which a hint, or a record kept aside, counts at the bound."""
     return OVERHEAD_BYTES + len(key) + len(record.value or b"")
-
-
-def _nobody_cares(partition: int, version: int) -> None:
-    """Until somebody does."""

@@ -59,12 +59,12 @@ def _write_blocking_flags(needs_space: bool) -> HealthFlag:
 class NodeHealth:
     """The health flags of this node, each with a reason that can be shown to people."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_healthy: Callable[[], None] = lambda: None) -> None:
         self.flags = HealthFlag(0)
         self.recovering: set[int] = set()
         """The partitions whose state this node has not recovered yet."""
         self._reasons: dict[HealthFlag, str] = {}
-        self.on_fit: Callable[[], None] = lambda: None
+        self.on_healthy = on_healthy
         """Called when the last health flag of this node has been cleared."""
 
     def set_flag(self, flag: HealthFlag, reason: str) -> None:
@@ -78,7 +78,7 @@ class NodeHealth:
         self._reasons.pop(flag, None)
         self.flags &= ~flag
         if previous and not self.flags:
-            self.on_fit()
+            self.on_healthy()
 
     def read_rejection(self) -> str | None:
         """Return the reason why this node cannot serve reads, or None if it can."""

@@ -50,6 +50,10 @@ class KeyStates:
         self.preimage_hooks: list[Callable[[bytes, Record | None], None]] = []
         """One callback for each open snapshot. It receives each key that changes, and the key's previous record."""
 
+    def subscribe_accepted(self, on_accepted: Callable[[bytes, Record | None, Record, int], None]) -> None:
+        """Register the one callback that is called for every record that this replica accepts."""
+        self.on_accepted = on_accepted
+
     def write(self, key: bytes, entry: CacheEntry | None, before: Record | None, decision: AcceptorDecision) -> int:
         """Apply an acceptor's decision to the cache and to the next commit, and return that commit's ticket.
 

@@ -82,7 +82,7 @@ class Transactions:
         self._checker = IntentChecker(parts)
         self.resolved = 0
         """Intents that this node has ended in their coordinators' place."""
-        lines.look_after = self._look_after
+        lines.subscribe_slow_intents(self._look_after)
 
     # -- what applications ask ---------------------------------------------------------------------------------
 
@@ -105,7 +105,7 @@ class Transactions:
             await poll_until(lambda: self._context.peer_health.protocols.keys() >= set(self.older_members()), MEET_S)
             if older := self.older_members():
                 return NotYetSupported(self._parts.topology().names(older))
-        if (here := self._coordinator.check_writable(request.needed, needs_room=True)) is not None:
+        if (here := self._coordinator.check_writable(request.needed, needs_disk_space=True)) is not None:
             return here
         for place, (key, edit) in enumerate(request.edits):
             if edit.fence is None:

@@ -18,9 +18,9 @@ from unittest.mock import patch
 
 from msgspec import structs
 
-from kvstore.cluster.coordination.coordinator import _Reading
 from kvstore.cluster.coordination.hints import HintedHandoff
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, tell
+from kvstore.cluster.coordination.reading.key_reader import _ReadRun
+from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
@@ -150,7 +150,7 @@ def _all_nack_means_no(self: Proposer, answers: Replies) -> None:
 def _start_at_once(self: Primary, batch: ChangeBatch, places: Iterable[int] = (0,)) -> None:
     for place in places:
         self.queues.setdefault(batch.changes[place][0])
-        self._tick_batch.add((batch, place))
+        self._tick_batch.add(batch.pending(place))
 
 
 def _release_nothing(self: Primary, key: bytes) -> None:
@@ -203,14 +203,14 @@ def _never_doubtful(context: Any, record: Record | None) -> bool:
     return False
 
 
-def _settled_by_nobody(self: _Reading, end: Any) -> None:
+def _settled_by_nobody(self: _ReadRun, end: Any) -> None:
     """As the code has it, but an expired value is merely not shown."""
     if isinstance(end, Agreed):
-        end = Agreed(self._coordinator.shown(end.record), end.node_ids)
+        end = Agreed(self._reader.visible_record(self._request.key, end.record), end.node_ids)
     _reading_ended(self, end)
 
 
-_reading_ended = _Reading._ended
+_reading_ended = _ReadRun._on_result
 
 
 def _always_may_be_sent(self: HintedHandoff, number: int) -> None:
@@ -231,7 +231,7 @@ _answered = ForwardedWrites._on_reply
 
 def _silence_is_no(self: ForwardedWrites, places: list[int]) -> None:
     for place in places:
-        tell((self._batch, place), ReplicasUnavailable(self._batch.needed, 0, ()))
+        self._batch.pending(place).report(ReplicasUnavailable(self._batch.needed, 0, ()))
 
 
 # -- locks -------------------------------------------------------------------------------------------------------
@@ -572,8 +572,8 @@ FAULTS = (
         "a strong read settles what it finds expired",
         "a value is gone, and then there again, by a clock that is behind",
         lambda: [
-            patch("kvstore.cluster.coordination.coordinator.is_doubtful", _never_doubtful),
-            patch.object(_Reading, "_ended", _settled_by_nobody),
+            patch("kvstore.cluster.coordination.reading.key_reader.needs_read_back", _never_doubtful),
+            patch.object(_ReadRun, "_on_result", _settled_by_nobody),
         ],
         replace(ROUGH, expiring=0.7, skew_s=2.0, deletes=0.0, duration_s=15.0, keys=3),
     ),
@@ -752,7 +752,7 @@ FAULTS = (
         "at-least-not-looked-at",
         "a read waits for the version that its session has seen",
         "a client does not see its own write",
-        lambda: [patch("kvstore.cluster.node.read_at_least", lambda _, coordinator, asked: coordinator.read(asked))],
+        lambda: [patch("kvstore.cluster.node.read_at_least", lambda _, reader, request: reader.read(request))],
         replace(_DEALS, partitions_rate=1.0),
     ),
 )

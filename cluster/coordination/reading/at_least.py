@@ -13,7 +13,7 @@ import asyncio
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.reading.key_reader import KeyReader
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.consistency import Level
@@ -29,14 +29,14 @@ LAG_ROUNDS = 3
 """A version that is still missing after this many rounds is compared with the time of the last restore."""
 
 
-async def read_at_least(parts: NodeServices, coordinator: Coordinator, request: ReadRequest) -> ReadOutcome:
+async def read_at_least(parts: NodeServices, reader: KeyReader, request: ReadRequest) -> ReadOutcome:
     """Waits for its version, or a newer one, as long as the request allows."""
     now_s = parts.context.clock.monotonic_s
     key = request.key
     version = request.at_least
     rounds = 0
     deadline_s = now_s() + request.timeout_s
-    outcome = await coordinator.read(request)
+    outcome = await reader.read(request)
     restored_ms = None
     is_on_no_replica = False
     while isinstance(outcome, ReadOk) and (outcome.record is None or outcome.record.version < version):
@@ -56,14 +56,14 @@ async def read_at_least(parts: NodeServices, coordinator: Coordinator, request: 
                 return outcome  # deleted for good
             if held.record is not None and held.record.version >= version and request.level is not Level.STRONG:
                 names = tuple(sorted({*outcome.replicas, *topology.names([node_id])}))
-                return ReadOk(coordinator.shown(key, held.record), len(names), names)
+                return ReadOk(reader.visible_record(key, held.record), len(names), names)
             if held.record is None or held.record.version < version:
                 without_it.add(node_id)
         # A member that is down may hold the write as a hint, even if it is no replica of the key.
         are_all_up = all(map(parts.context.transport.is_alive, topology.by_node_id))
         is_on_no_replica |= are_all_up and without_it.issuperset(topology.replicas_of(key))
         if rounds >= LAG_ROUNDS and restored_ms is None:
-            restored_ms = await _restored_ms(parts, coordinator, min(ASK_S, deadline_s - now_s()))
+            restored_ms = await _restored_ms(parts, reader, min(ASK_S, deadline_s - now_s()))
         if restored_ms and unix_ms_of(version) < restored_ms:
             return VersionMissing(request.needed, 0, (), is_before_restore=True)
         if now_s() + 2 * PAUSE_S * rounds >= deadline_s:
@@ -75,17 +75,17 @@ async def read_at_least(parts: NodeServices, coordinator: Coordinator, request: 
             )
             return ReplicasUnavailable(request.needed, 0, (), why)
         await asyncio.sleep(PAUSE_S * rounds)
-        outcome = await coordinator.read(replace(request, timeout_s=deadline_s - now_s()))
+        outcome = await reader.read(replace(request, timeout_s=deadline_s - now_s()))
         if is_on_no_replica and not isinstance(outcome, ReadOk):  # the last read had too little time
             return VersionMissing(request.needed, 0, ())
     return outcome
 
 
-async def _restored_ms(parts: NodeServices, coordinator: Coordinator, within_s: float) -> int | None:
+async def _restored_ms(parts: NodeServices, reader: KeyReader, within_s: float) -> int | None:
     """Return the Unix time at which the last restore began: 0 if there was none, None if the read fails."""
     if within_s <= 0:
         return None
-    found = await coordinator.read(ReadRequest(RESTORE_KEY, Level.STRONG, parts.topology().majority, within_s))
+    found = await reader.read(ReadRequest(RESTORE_KEY, Level.STRONG, parts.topology().majority, within_s))
     if not isinstance(found, ReadOk):
         return None
     return RestoreMarker.decode(None if found.record is None else found.record.value).began_ms

@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, ProtocolContext
-from kvstore.cluster.coordination.expiry import is_doubtful, is_expired
+from kvstore.cluster.coordination.expiry import is_expired, needs_read_back
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
 from kvstore.cluster.model.requests import (
@@ -178,7 +178,7 @@ class KeyLister:
             entry = next((held[node_id].get(key) for node_id in ballots if ballots[node_id] == ballot), None)
             if request.level is not Level.STRONG and not (entry and is_intent(entry.record)):
                 chosen[key] = None if entry is not None and is_expired(self._context, entry.record) else entry
-            elif entry is not None and is_doubtful(self._context, entry.record):
+            elif entry is not None and needs_read_back(self._context, entry.record):
                 doubtful.append(key)
             else:
                 chosen[key] = entry

@@ -1,6 +1,7 @@
-"""Batches: what changes that are asked for together have in common. A single one is a batch of one.
+"""The two types that carry changes through the write path: ChangeBatch and PendingWrite.
 
-On its way a change is a Write: its batch, and its place there. There is no object of its own for it.
+A ChangeBatch holds what the changes of one request have in common. A single change is a batch of one. A PendingWrite is
+one change of a batch while that change is queued or being proposed.
 """
 
 from __future__ import annotations
@@ -16,59 +17,80 @@ from kvstore.cluster.protocol.messages import Change
 from kvstore.cluster.runtime.tasks import call_safely
 
 OnOutcomes = Callable[[Sequence[tuple[int, Any]]], None]
-"""Told of those that have ended, by their places, until each was told of once. What is told is an Outcome, or, of a
-Compute, a Computed."""
+"""A callback that receives (index in the batch, outcome) pairs as changes finish.
+
+The callback may be called several times, and receives each index exactly once. The outcome is an Outcome, or a Computed
+if the change was a Compute.
+"""
 
 
 class ChangeBatch(msgspec.Struct, eq=False):
-    """Changes of different keys."""
+    """Changes to different keys that were submitted together and share a quorum size, a deadline and a callback."""
 
     changes: Sequence[tuple[bytes, Change | Compute]]
     needed: int
-    """Replicas that must have each of them on disk."""
+    """The number of replicas that must have each change on disk."""
     deadline_s: float
     on_outcomes: OnOutcomes
-    hint_s: float = float("inf")
-    """From when on this node keeps them as hints if no replica has answered: of eventual writes for one copy."""
-    passes: int = 0
-    """How often former primaries have passed them on: see succession.py."""
-    is_folded: bool = False
-    """Its put stands for edits whose versions lie below its first ballot, so it can't begin anew: see coalescing.py."""
+    hint_at_s: float = float("inf")
+    """The time at which this node stores the writes as hints if no replica has replied. It is finite only for eventual
+    writes that need a single acknowledgement."""
+    redirects: int = 0
+    """How many times a previous primary has redirected these changes to a new primary. See primary_handoff.py."""
+    is_coalesced: bool = False
+    """True if the batch's one change stands for several writes whose versions lie below its first ballot. Such a change
+    must not be queued again under another ballot. See coalescing.py."""
 
     @property
     def is_hintable(self) -> bool:
-        """Whether a hint at this node will do in the end."""
-        return self.hint_s < float("inf")
+        """True if a hint on this node is enough to acknowledge the writes when no replica replies."""
+        return self.hint_at_s < float("inf")
 
     @property
-    def asked_until_s(self) -> float:
-        """Until when it is tried to have replicas take them."""
-        return min(self.deadline_s, self.hint_s)
+    def replica_deadline_s(self) -> float:
+        """The time at which this node stops waiting for replicas to accept the changes."""
+        return min(self.deadline_s, self.hint_at_s)
+
+    def pending(self, index: int = 0) -> PendingWrite:
+        """Return the change at `index` as a PendingWrite."""
+        key, change = self.changes[index]
+        return PendingWrite(self, index, key, change, self.deadline_s)
 
 
-PendingWrite = tuple[ChangeBatch, int]
+class PendingWrite(msgspec.Struct, eq=False):
+    """One change of a batch that has no outcome yet.
 
+    Every write allocates one PendingWrite, so the class has only plain fields, and the loops on the path of an ordinary
+    request construct it directly. It stays tracked by the garbage collector, because the batch's callback often refers
+    back to the queue that holds the write.
+    """
 
-def tell(write: PendingWrite, outcome: object) -> None:
-    """Tells whoever asked for this change what became of it."""
-    batch, place = write
-    call_safely(batch.on_outcomes, [(place, outcome)])
+    batch: ChangeBatch
+    index: int
+    """The position of the change in `batch.changes`."""
+    key: bytes
+    change: Change | Compute
+    deadline_s: float
+
+    def report(self, outcome: object) -> None:
+        """Pass the outcome of this write to the caller that submitted it."""
+        call_safely(self.batch.on_outcomes, [(self.index, outcome)])
+
+    def detach(self, on_outcome: Callable[[Any], None]) -> ChangeBatch:
+        """Return a new batch that contains only this change and reports its outcome to `on_outcome`."""
+        batch = self.batch
+        on_outcomes = partial(report_single, on_outcome)
+        changes = (batch.changes[self.index],)
+        return ChangeBatch(changes, batch.needed, self.deadline_s, on_outcomes, redirects=batch.redirects)
 
 
 def batch_of_one(
     key: bytes, change: Change | Compute, needed: int, deadline_s: float, on_outcome: Callable[[Any], None]
 ) -> ChangeBatch:
-    """A single change."""
-    return ChangeBatch(((key, change),), needed, deadline_s, partial(tell_alone, on_outcome))
+    """Return a batch that contains a single change and reports its outcome to `on_outcome`."""
+    return ChangeBatch(((key, change),), needed, deadline_s, partial(report_single, on_outcome))
 
 
-def by_itself(write: PendingWrite, on_outcome: Callable[[Any], None]) -> ChangeBatch:
-    """A change out of its batch, of whose outcome somebody else is told."""
-    batch, place = write
-    told = partial(tell_alone, on_outcome)
-    return ChangeBatch((batch.changes[place],), batch.needed, batch.deadline_s, told, passes=batch.passes)
-
-
-def tell_alone(on_outcome: Callable[[Any], None], outcomes: Sequence[tuple[int, Any]]) -> None:
-    """What a batch of one was told, to who asked for one thing."""
+def report_single(on_outcome: Callable[[Any], None], outcomes: Sequence[tuple[int, Any]]) -> None:
+    """Pass the only outcome of a batch of one to a callback that expects a single outcome."""
     on_outcome(outcomes[0][1])

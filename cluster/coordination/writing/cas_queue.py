@@ -1,14 +1,18 @@
-"""Contests: those who compare and set one key try one after another, whoever has tried for longest first.
+"""A fair queue for clients that compete to compare-and-set (CAS) the same key.
 
-Of clients that read a key, and write if nobody else did, one wins and all others begin anew. Left to themselves they
-all do so at once: the more they are, the more work each success takes, and who is a little further away never wins.
+When many clients read a key and then write it on the condition that it is unchanged, one wins and all others retry. If
+they all retry at once, each success costs more work as clients are added, and a client with higher latency never wins.
 
-So whoever is refused is given a place in line, his turn, and brings it along when he comes again (docs/http.md). Who is
-refused at his second try, or comes while others wait, is not told at once: the longest-waiting is, alone, and has a
-moment to read and write again. Whoever else would write on a condition waits for that moment to end. Only the order is
-decided here, and when who is told: each write still has its own proposal, or a refusal that was true while it waited.
+So a client that loses gets a queue ticket (the `KV-Turn` header, see docs/http.md) and sends the ticket with its retry.
+If the client loses again, or arrives while others are waiting, the primary delays the conflict response. The primary
+responds only to the client with the oldest ticket, and gives that client a grace period to read and write again. Other
+conditional writes of the key wait until the grace period ends.
 
-Plain writes pass, and so does what is asked of whether a key is there: who polls for that does not write after each no.
+This module decides only the order of the writes and the time of each response. Every write still gets either its own
+proposal, or a conflict that was true at some moment while the write waited.
+
+Unconditional writes bypass the queue. So do writes that depend only on whether the key exists, because a client that
+polls for existence does not write again after each conflict.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from typing import NamedTuple, TypeGuard, cast
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite, by_itself, tell
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.model.changes import Compute, PutChange
 from kvstore.cluster.model.intents import WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation
@@ -31,183 +35,200 @@ from kvstore.cluster.protocol.retries import request_id_of
 from kvstore.storage.ballot import NONE
 
 GRACE_PERIOD_S = 0.1
-"""For so long the one who was told has the key for himself: time enough to read and write it from another city."""
+"""How long a key is reserved for the client that has just received its conflict response. This is enough time to read
+and write the key from another city."""
 CONFLICT_DELAY_S_MAX = 0.75
-"""Nobody waits longer to hear of his refusal. Who comes again is where he was in the line."""
+"""The longest time for which a conflict response is delayed. A client that then retries keeps its queue position."""
 RETRY_AFTER_S = 0.1
-Contestant = PutChange | AtomicOperation
+"""The retry delay that is suggested to a client whose write timed out in the compare-and-set queue."""
+CasChange = PutChange | AtomicOperation
 
 
-class _Waiting(NamedTuple):
-    """One who waits for his turn, to write or to be refused. The lowest is next."""
+class _CasRequest(NamedTuple):
+    """A compare-and-set write that waits to be proposed or to receive its conflict. The lowest ticket goes first."""
 
-    turn: int
-    came: int
-    """A number that grows: what was seen in a proposal that began later was so while he waited."""
+    ticket: int
+    sequence: int
+    """The sequence number at which the request was queued. Any state that a proposal with a higher number observed was
+    true while this request waited."""
     write: PendingWrite
-    told_by_s: float
-    refusal: Conflict | None = None
+    respond_by_s: float
+    conflict: Conflict | None = None
 
     @property
-    def put(self) -> Contestant:
-        """What he would write."""
-        return cast(Contestant, contestant_in(self.write[0].changes[self.write[1]][1]))
+    def change(self) -> CasChange:
+        """The conditional put or operation that the request wants to apply."""
+        return cast(CasChange, cas_change_in(self.write.change))
 
 
-class Contests:
-    """Proposes changes that are on the condition that a version is there; where several meet, one at a time."""
+class CasQueues:
+    """Proposes writes that are conditional on a version, and queues them per key when several compete."""
 
     def __init__(self, context: ProtocolContext, propose: Callable[[ChangeBatch], None]) -> None:
         self.context = context
         self.propose = propose
-        self.of: dict[bytes, Contest] = {}
-        """By key."""
-        self._turn = self._number = 0
+        self.by_key: dict[bytes, CasQueue] = {}
+        self._last_ticket = 0
+        self._last_sequence = 0
 
-    def begin(self, write: PendingWrite, put: Contestant) -> None:
-        """Its outcome follows, by its deadline."""
-        batch, place = write
-        key = batch.changes[place][0]
-        told_by_s = min(batch.deadline_s, self.context.clock.monotonic_s() + CONFLICT_DELAY_S_MAX)
-        contest = self.of.get(key)
-        if contest is not None:
-            contest.enter(self._waiting(write, put.queue_ticket, told_by_s))
+    def submit(self, write: PendingWrite, change: CasChange) -> None:
+        """Propose a compare-and-set write, or queue it if its key has a queue. Its outcome follows by its deadline."""
+        respond_by_s = min(write.deadline_s, self.context.clock.monotonic_s() + CONFLICT_DELAY_S_MAX)
+        queue = self.by_key.get(write.key)
+        if queue is not None:
+            queue.add(self._new_request(write, change.queue_ticket, respond_by_s))
             return
-        self.propose(by_itself(write, partial(self.ended, key, put, write, told_by_s)))
+        self.propose(write.detach(partial(self.on_unqueued_outcome, change, write, respond_by_s)))
 
-    def _waiting(self, write: PendingWrite, turn: int, told_by_s: float, refusal: Conflict | None = None) -> _Waiting:
-        """One who waits from now on; a turn of 0 is that of somebody new."""
-        return _Waiting(turn or self._new_turn(), self.next_number(), write, told_by_s, refusal)
+    def _new_request(
+        self, write: PendingWrite, ticket: int, respond_by_s: float, conflict: Conflict | None = None
+    ) -> _CasRequest:
+        """Return a queue entry for the write. A ticket of 0 means that the client has none yet and gets a new one."""
+        return _CasRequest(ticket or self._new_ticket(), self.next_sequence(), write, respond_by_s, conflict)
 
-    def next_number(self) -> int:
-        """See _Waiting.came."""
-        self._number += 1
-        return self._number
+    def next_sequence(self) -> int:
+        """Return the next number of the sequence that orders queue arrivals and proposals."""
+        self._last_sequence += 1
+        return self._last_sequence
 
-    def _new_turn(self) -> int:
-        """Behind all others, also those of another node that was the primary before, as far as clocks agree."""
-        self._turn = max(self._turn + 1, self.context.clock.wall_ms() << 10)
-        return self._turn
+    def _new_ticket(self) -> int:
+        """Return a queue ticket that is higher than all earlier tickets.
 
-    def ended(self, key: bytes, put: Contestant, write: PendingWrite, told_by_s: float, outcome: ChangeOutcome) -> None:
-        """Of one who was alone, or whom the others have left behind."""
-        if not is_beaten(outcome):
-            tell(write, outcome)
-        elif key in self.of or put.queue_ticket:
-            contest = self.of.setdefault(key, Contest(self, key))
-            contest.enter(self._waiting(write, put.queue_ticket, told_by_s, outcome))
+        Tickets are based on the wall clock. So a new ticket is also higher than the tickets of a previous primary, as
+        far as the clocks of the two nodes agree.
+        """
+        self._last_ticket = max(self._last_ticket + 1, self.context.clock.wall_ms() << 10)
+        return self._last_ticket
+
+    def on_unqueued_outcome(
+        self, change: CasChange, write: PendingWrite, respond_by_s: float, outcome: ChangeOutcome
+    ) -> None:
+        """Handle the outcome of a write that had no competitors, or that took so long that its queue moved on."""
+        if not lost_race(outcome):
+            write.report(outcome)
+        elif write.key in self.by_key or change.queue_ticket:
+            queue = self.by_key.setdefault(write.key, CasQueue(self, write.key))
+            queue.add(self._new_request(write, change.queue_ticket, respond_by_s, outcome))
         else:
-            tell(write, replace(outcome, queue_ticket=self._new_turn()))
+            write.report(replace(outcome, queue_ticket=self._new_ticket()))
 
 
-class Contest(HasDeadline):
-    """That of one key, as long as somebody waits."""
+class CasQueue(HasDeadline):
+    """The queue of compare-and-set writes for one key. The queue exists only while clients compete for the key."""
 
-    def __init__(self, contests: Contests, key: bytes) -> None:
-        self._contests = contests
+    def __init__(self, queues: CasQueues, key: bytes) -> None:
+        self._queues = queues
         self._key = key
-        self._line: list[_Waiting] = []
-        """A heap."""
-        self._called = 0
-        """The turn of the one who was told, while it is his moment."""
-        self._proposed = 0
-        """When the one whose write is being decided began, as a number; 0 while there is none, or it takes long."""
-        self._seen: tuple[int, Conflict] | None = None
-        """What the last proposal that ended has shown: true for all who had come before this number."""
-        self._moment_ends_s = float("inf")
+        self._heap: list[_CasRequest] = []
+        self._grace_ticket = 0
+        """The ticket of the client whose grace period is running, or 0."""
+        self._active_proposal = 0
+        """The sequence number of the running proposal. It is 0 if there is none, or if the proposal takes too long."""
+        self._observed: tuple[int, Conflict] | None = None
+        """The sequence number of the last finished proposal, and the key's state that it observed. That state is a
+        valid conflict for every request that was queued before that number."""
+        self._grace_ends_s = float("inf")
 
-    def enter(self, one: _Waiting) -> None:
-        """One more waits."""
-        if one.turn == self._called and one.refusal is None:
-            self._called = 0
-            self._propose(one)
+    def add(self, request: _CasRequest) -> None:
+        """Queue a request, or propose it at once if it comes from the client whose grace period is running."""
+        if request.ticket == self._grace_ticket and request.conflict is None:
+            self._grace_ticket = 0
+            self._propose(request)
         else:
-            heappush(self._line, one)
-            self._go_on()
+            heappush(self._heap, request)
+            self._serve_next()
 
     def expire(self, now_s: float) -> None:
-        """Somebody has waited for too long, or has let his moment pass."""
-        if now_s >= self._moment_ends_s:
-            self._called = self._proposed = 0
-        overdue = [one for one in self._line if one.told_by_s <= now_s]
-        self._line = [one for one in self._line if one.told_by_s > now_s]
-        ends: list[tuple[_Waiting, ChangeOutcome]] = []
-        for one in overdue:
-            if (refusal := self._refusal(one)) is not None:
-                ends.append((one, replace(refusal, queue_ticket=one.turn)))
-            elif one.write[0].deadline_s <= now_s:
-                ends.append((one, NodeOverloaded(RETRY_AFTER_S)))
+        """End a grace period that has run out, and respond to the requests that have waited too long."""
+        if now_s >= self._grace_ends_s:
+            self._grace_ticket = 0
+            self._active_proposal = 0
+        overdue = [request for request in self._heap if request.respond_by_s <= now_s]
+        self._heap = [request for request in self._heap if request.respond_by_s > now_s]
+        finished: list[tuple[_CasRequest, ChangeOutcome]] = []
+        for request in overdue:
+            if (conflict := self._known_conflict(request)) is not None:
+                finished.append((request, replace(conflict, queue_ticket=request.ticket)))
+            elif request.write.deadline_s <= now_s:
+                finished.append((request, NodeOverloaded(RETRY_AFTER_S)))
             else:
-                self._line.append(one._replace(told_by_s=one.write[0].deadline_s))
-        heapify(self._line)
-        self._go_on()
-        for one, outcome in ends:
-            tell(one.write, outcome)
+                self._heap.append(request._replace(respond_by_s=request.write.deadline_s))
+        heapify(self._heap)
+        self._serve_next()
+        for request, outcome in finished:
+            request.write.report(outcome)
 
-    def _go_on(self) -> None:
-        """The next one's turn, unless it is somebody's. Whoever is told something may come again at once."""
-        contests = self._contests
-        one = None
-        if not (self._called or self._proposed):
-            if not self._line:
-                del contests.of[self._key]
-                contests.context.deadlines.discard(self)
-                self.deadline_s = float("inf")  # if this is within expire(), that is all the sweeper goes by
+    def _serve_next(self) -> None:
+        """Serve the request with the oldest ticket, unless a grace period or a proposal is running.
+
+        The queue's state is updated before any outcome is reported, because the callback may submit a retry at once.
+        """
+        queues = self._queues
+        request = None
+        if not (self._grace_ticket or self._active_proposal):
+            if not self._heap:
+                del queues.by_key[self._key]
+                queues.context.deadlines.discard(self)
+                self.deadline_s = float("inf")  # During expire(), the timer looks only at this field.
                 return
-            one = heappop(self._line)
-        refusal = None if one is None else self._refusal(one)
-        if one is not None and refusal is not None:
-            self._called, self._moment_ends_s = one.turn, contests.context.clock.monotonic_s() + GRACE_PERIOD_S
-        self.deadline_s = min((waiting.told_by_s for waiting in self._line), default=float("inf"))
-        self.deadline_s = min(self.deadline_s, self._moment_ends_s)
-        contests.context.deadlines.add(self)
-        if one is not None and refusal is not None:
-            tell(one.write, replace(refusal, queue_ticket=one.turn))
-        elif one is not None:
-            self._propose(one)
+            request = heappop(self._heap)
+        conflict = None if request is None else self._known_conflict(request)
+        if request is not None and conflict is not None:
+            self._grace_ticket = request.ticket
+            self._grace_ends_s = queues.context.clock.monotonic_s() + GRACE_PERIOD_S
+        self.deadline_s = min((waiting.respond_by_s for waiting in self._heap), default=float("inf"))
+        self.deadline_s = min(self.deadline_s, self._grace_ends_s)
+        queues.context.deadlines.add(self)
+        if request is not None and conflict is not None:
+            request.write.report(replace(conflict, queue_ticket=request.ticket))
+        elif request is not None:
+            self._propose(request)
 
-    def _refusal(self, one: _Waiting) -> Conflict | None:
-        """Why he can't write, as far as that is known: the latest that was true while he waited."""
+    def _known_conflict(self, request: _CasRequest) -> Conflict | None:
+        """Return the latest conflict that was true while the request waited, or None if the write might succeed."""
         # Only its own proposal shows whether an earlier attempt of a retry-safe write was applied.
-        if self._seen is None or one.came > self._seen[0] or request_id_of(one.put) is not None:
-            return one.refusal
-        latest = self._seen[1]
-        return None if latest.version == one.put.condition.version and latest is not one.refusal else latest
+        if self._observed is None or request.sequence > self._observed[0] or request_id_of(request.change) is not None:
+            return request.conflict
+        latest = self._observed[1]
+        return None if latest.version == request.change.condition.version and latest is not request.conflict else latest
 
-    def _propose(self, one: _Waiting) -> None:
-        contests = self._contests
-        self._proposed, self._moment_ends_s = (
-            contests.next_number(),
-            contests.context.clock.monotonic_s() + GRACE_PERIOD_S,
-        )
-        self.deadline_s = min(self.deadline_s, self._moment_ends_s)
-        contests.propose(by_itself(one.write, partial(self._ended, one, self._proposed)))
+    def _propose(self, request: _CasRequest) -> None:
+        queues = self._queues
+        self._active_proposal = queues.next_sequence()
+        self._grace_ends_s = queues.context.clock.monotonic_s() + GRACE_PERIOD_S
+        self.deadline_s = min(self.deadline_s, self._grace_ends_s)
+        queues.propose(request.write.detach(partial(self._on_outcome, request, self._active_proposal)))
 
-    def _ended(self, one: _Waiting, proposed: int, outcome: ChangeOutcome) -> None:
-        if proposed != self._proposed:  # it took so long that others went on
-            self._contests.ended(self._key, one.put, one.write, one.told_by_s, outcome)
+    def _on_outcome(self, request: _CasRequest, proposal: int, outcome: ChangeOutcome) -> None:
+        if proposal != self._active_proposal:  # The proposal took so long that the queue moved on.
+            self._queues.on_unqueued_outcome(request.change, request.write, request.respond_by_s, outcome)
             return
-        self._proposed = 0
-        if is_beaten(outcome):
-            if request_id_of(one.put) is None:  # The outcome of a retry can be an old one.
-                self._seen = proposed, outcome
-            heappush(self._line, one._replace(refusal=outcome))
-            self._go_on()
+        self._active_proposal = 0
+        if lost_race(outcome):
+            if (
+                request_id_of(request.change) is None
+            ):  # A retry may replay an old outcome, which says nothing about now.
+                self._observed = proposal, outcome
+            heappush(self._heap, request._replace(conflict=outcome))
+            self._serve_next()
             return
-        if type(outcome) is WriteOk and request_id_of(one.put) is None:
-            is_there = cast(PutChange, one.put).value is not None
-            self._seen = proposed, Conflict(outcome.version if is_there else None, outcome.acks, outcome.replicas)
-        self._go_on()
-        tell(one.write, outcome)
+        if type(outcome) is WriteOk and request_id_of(request.change) is None:
+            exists = cast(PutChange, request.change).value is not None
+            self._observed = proposal, Conflict(outcome.version if exists else None, outcome.acks, outcome.replicas)
+        self._serve_next()
+        request.write.report(outcome)
 
 
-def is_beaten(outcome: ChangeOutcome) -> TypeGuard[Conflict]:
-    """Whether another wrote first, and nothing else is in the way."""
+def lost_race(outcome: ChangeOutcome) -> TypeGuard[Conflict]:
+    """Return True if the write failed only because another client wrote the key first."""
     return type(outcome) is Conflict and outcome.fence is None and not outcome.too_many_fences
 
 
-def contestant_in(change: Change | Compute) -> Contestant | None:
-    """The write that it is, if that is on the condition that a version is there. Who holds other keys can't wait."""
+def cas_change_in(change: Change | Compute) -> CasChange | None:
+    """Return the put or operation in `change` if it is conditional on a version, and None otherwise.
+
+    A transaction's intent counts only if the transaction holds no other keys, because otherwise it must not wait.
+    """
     if type(change) is WriteIntent and change.waits and not change.holds_other_keys and len(change.operations) == 1:
         change = change.operations[0]
     elif type(change) is not PutChange:

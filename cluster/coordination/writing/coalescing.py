@@ -1,22 +1,21 @@
-"""Coalescing: writes of one key that overwrite one another in the same instant need one proposal.
+"""Combines consecutive queued writes of one key into a single proposal.
 
-The strong writes of a key have an order, that of its queue, and each is a round of votes and a commit. Of a run of
-writes that ask for nothing but to be written (no condition, no fence), all but the last are overwritten by the next at
-once: no read could ever come between them. So only the last is proposed. Once it is chosen all of them are applied,
-each under a version of its own below that of the last; if it is unknown whether it is, so it is of all; if nothing was
-sent, none is.
+The strong writes of a key are applied in queue order, and each normally costs a quorum round and a disk commit. In four
+cases, a run of consecutive writes shares that cost:
 
-A run of retry-safe writes is applied one after the other to the same record, whose log then has the result of each.
+1. Plain puts (no condition and no fencing token) overwrite each other, and no read can come between them. So only the
+   last put is proposed. If it is chosen, all puts count as applied, each under its own version below the last one. If
+   its outcome is unknown, so is the outcome of all. If nothing was sent, none was applied.
+2. Retry-safe writes are applied in order to the same record, whose request log then holds the result of each.
+3. Atomic operations, such as increments, are evaluated on the current value and proposed as one compare-and-set.
+4. Conditional writes that fail are rejected together. A record that was chosen, or found on a majority, was the key's
+   state at some moment during that proposal. Writes that waited during the whole proposal could have run at that
+   moment, so they need no quorum round of their own to learn that their condition fails.
 
-A run of edits, such as increments, is worked out on the value that is there, and proposed as one compare-and-set.
-
-And a run of writes whose conditions fail is refused at once. What has been chosen, or was found on a majority, was the
-state of the key at a moment of that turn. Those next in the queue who waited all through it could as well have had
-their own turns at that moment; each would else need a round of votes to be told the same.
-
-A version tells two writes apart: who writes on the condition that his own version is there is refused, for another went
-over it. So each needs a ballot of this node's that nobody else was given, above all that the key has borne. A promised
-ballot is fixed before it is known who will use it; where others wait, it is asked for with room below it.
+Every write needs its own version, because a compare-and-set on the version of an overwritten write must fail. So each
+write in a run needs an unused ballot of this node that is above every earlier ballot of the key. A ballot is prepared
+before the writes that will use it are known. When a key has a queue, the primary therefore reserves a range of ballots
+below the ballot that it prepares.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite, by_itself, tell
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.model.changes import READ_BACK, PutChange, is_plain_put
 from kvstore.cluster.model.operations import AtomicOperation, is_touch_only
 from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Unknown, WriteOk
@@ -41,55 +40,62 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 
 RESERVED_BALLOTS = 63
-"""Ballots below one that is promised while others wait: so many writes can go before it. A millisecond has 4,096."""
-FOLDED_BYTES_MAX = 1 << 20
-"""Each append copies the value."""
+"""How many ballots are reserved below a prepared ballot when the key has a queue. That many additional writes can share
+one proposal. A millisecond has 4,096 ballots."""
+COALESCED_BYTES_MAX = 1 << 20
+"""The limit on the total size of the intermediate values of one run. It bounds the work, as each append copies the
+value."""
 DEADLINE_SPREAD_S_MAX = 1.0
-"""How far apart their deadlines may be: the earliest becomes that of all."""
+"""How far apart the deadlines of coalesced writes may be. The earliest deadline applies to all of them."""
 REMAINING_S_MIN = 0.1
-"""Who has less time left goes alone, so that others are not told `unknown` for his sake."""
+"""A write with less time left than this is proposed alone, so that its timeout does not make other outcomes unknown."""
+
+CoalescedRun = tuple[PendingWrite, Record, int]
+"""The write that stands for a run of writes, the record to propose, and the number of writes in the run."""
+Requeue = Callable[[list[PendingWrite]], None]
+"""A callback that puts writes back at the front of their key's queue."""
 
 
 def coalesce_puts(first: PendingWrite, waiting: deque[PendingWrite], majority: int, now_s: float) -> PendingWrite:
-    """The write whose turn it is and those behind it that can go with it, as one; these wait no longer."""
-    may_go = partial(_may_go, first, majority, now_s, is_plain_put)
-    along = list(takewhile(may_go, islice(waiting, RESERVED_BALLOTS))) if may_go(first) else []
-    if not along:
+    """Combine `first` with the plain puts that directly follow it, and remove those puts from `waiting`.
+
+    Return the write that stands for the whole run, or `first` itself if no other write can join it.
+    """
+    can_join = partial(_can_join, first, majority, now_s, is_plain_put)
+    followers = list(takewhile(can_join, islice(waiting, RESERVED_BALLOTS))) if can_join(first) else []
+    if not followers:
         return first
-    for _ in along:
+    for _ in followers:
         waiting.popleft()
-    together = (first, *along)
-    (last, place) = along[-1]
-    deadline_s = min(batch.deadline_s for batch, _ in together)
-    return ChangeBatch((last.changes[place],), majority, deadline_s, partial(_tell_each, together)), 0
+    run = (first, *followers)
+    last = followers[-1]
+    deadline_s = min(write.deadline_s for write in run)
+    return ChangeBatch(((last.key, last.change),), majority, deadline_s, partial(_report_each, run)).pending()
 
 
-def _may_go(
-    first: PendingWrite, majority: int, now_s: float, is_alike: Callable[[object], bool], write: PendingWrite
+def _can_join(
+    first: PendingWrite, majority: int, now_s: float, is_eligible: Callable[[object], bool], write: PendingWrite
 ) -> bool:
-    batch, place = write
-    apart_s = abs(batch.deadline_s - first[0].deadline_s)
-    left_s = batch.deadline_s - now_s
-    is_in_time = apart_s <= DEADLINE_SPREAD_S_MAX and left_s >= REMAINING_S_MIN
-    return is_in_time and batch.needed <= majority and is_alike(batch.changes[place][1])
+    """Return True if `write` can be part of the run that starts with `first`."""
+    spread_s = abs(write.deadline_s - first.deadline_s)
+    remaining_s = write.deadline_s - now_s
+    is_in_time = spread_s <= DEADLINE_SPREAD_S_MAX and remaining_s >= REMAINING_S_MIN
+    return is_in_time and write.batch.needed <= majority and is_eligible(write.change)
 
 
-def folded(
-    writes: Sequence[PendingWrite],
-    prepared: PreparedBallot,
-    majority: int,
-    now_s: float,
-    again: Callable[[list[PendingWrite]], None],
-) -> tuple[PendingWrite, Record, int] | None:
-    """Those of the first of these that are edits and apply, as one put under the prepared ballot; its record; how many.
+def coalesce_operations(
+    writes: Sequence[PendingWrite], prepared: PreparedBallot, majority: int, now_s: float, requeue: Requeue
+) -> CoalescedRun | None:
+    """Combine the leading atomic operations of `writes` into one conditional put under the prepared ballot.
 
-    The base has not expired. again: is given them where it turns out to be there no longer.
+    The caller ensures that the prepared base record has not expired. If the key turns out to hold another record, the
+    operations are passed to `requeue`. Return None if not even the first write can be combined.
     """
     assert prepared.base is not None
     base = prepared.base
-    edits = list[AtomicOperation]()
+    operations = list[AtomicOperation]()
 
-    def is_alike(change: object) -> bool:
+    def is_eligible(change: object) -> bool:
         return (
             type(change) is AtomicOperation
             and not (change.condition.kind or change.fence or change.request_id)
@@ -98,67 +104,65 @@ def folded(
 
     record = base
     size = 0
-    for batch, place in takewhile(partial(_may_go, writes[0], majority, now_s, is_alike), writes):
-        edit = cast(AtomicOperation, batch.changes[place][1])
-        if size > FOLDED_BYTES_MAX or (after := edit.apply(record, prepared.ballot)) is None:
+    for write in takewhile(partial(_can_join, writes[0], majority, now_s, is_eligible), writes):
+        operation = cast(AtomicOperation, write.change)
+        if size > COALESCED_BYTES_MAX or (after := operation.apply(record, prepared.ballot)) is None:
             break
-        edits.append(edit)
+        operations.append(operation)
         record = after
         size = size + len(after.value or b"")
-    if not edits or base.value is None:
+    if not operations or base.value is None:
         return None
-    together = list(writes[: len(edits)])
-    key = writes[0][0].changes[writes[0][1]][0]
-    unchanged = Condition(ConditionKind.IF_VERSION, base.version)
+    run = list(writes[: len(operations)])
+    if_unchanged = Condition(ConditionKind.IF_VERSION, base.version)
     put = PutChange(
-        record.value, record.content_type, unchanged, record.expires_at_ms, keeps_value=is_touch_only(edits)
+        record.value, record.content_type, if_unchanged, record.expires_at_ms, keeps_value=is_touch_only(operations)
     )
 
-    def ended(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
-        ((_, outcome),), before = outcomes, cast(Record | None, base)
+    def on_outcomes(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
+        ((_, outcome),) = outcomes
+        before: Record | None = base
         if type(outcome) is Conflict:
-            again(together)
+            requeue(run)
         elif type(outcome) is not WriteOk:
-            _tell_each(together, outcomes)
+            _report_each(run, outcomes)
         else:
-            for place, (write, edit) in enumerate(zip(together, edits, strict=True), 1):
-                version = ballot_below(outcome.version, len(edits) - place)
-                tell(write, edit.outcome(before, version, outcome.replicas))
-                before = edit.apply(before, version)
+            for position, (write, operation) in enumerate(zip(run, operations, strict=True), 1):
+                version = ballot_below(outcome.version, len(operations) - position)
+                write.report(operation.outcome(before, version, outcome.replicas))
+                before = operation.apply(before, version)
 
-    deadline_s = min(batch.deadline_s for batch, _ in together)
-    return (
-        (ChangeBatch(((key, put),), majority, deadline_s, ended, is_folded=True), 0),
-        retries.with_request_log(put, base, record),
-        len(edits),
-    )
+    deadline_s = min(write.deadline_s for write in run)
+    batch = ChangeBatch(((writes[0].key, put),), majority, deadline_s, on_outcomes, is_coalesced=True)
+    return batch.pending(), retries.with_request_log(put, base, record), len(operations)
 
 
-def logged_run(
+def coalesce_retry_safe(
     writes: Sequence[PendingWrite],
     prepared: PreparedBallot,
     majority: int,
     now_s: float,
     may_use_ballot: Callable[[object], bool],
-    again: Callable[[list[PendingWrite]], None],
-) -> tuple[PendingWrite, Record, int] | None:
-    """Combine the leading retry-safe writes into one proposal. Return its write, its record and their number.
+    requeue: Requeue,
+) -> CoalescedRun | None:
+    """Combine the leading retry-safe writes of `writes` into one proposal under the prepared ballot.
 
-    The base has not expired. Writes whose results are not in the record that is settled in the end go to `again`.
+    The caller ensures that the prepared base record has not expired. Writes whose results are missing from the record
+    that is finally chosen are passed to `requeue`. Return None if not even the first write can be combined.
     """
 
-    def is_alike(change: object) -> bool:
+    def is_eligible(change: object) -> bool:
         return retries.request_id_of(change) is not None and may_use_ballot(change)
 
-    candidates = list(takewhile(partial(_may_go, writes[0], majority, now_s, is_alike), writes))
+    candidates = list(takewhile(partial(_can_join, writes[0], majority, now_s, is_eligible), writes))
     assert prepared.base is not None
     record = prepared.base
     size = 0
     count = 0
-    for batch, place in candidates:
-        change = cast("PutChange | AtomicOperation", batch.changes[place][1])
+    for candidate in candidates:
+        change = cast("PutChange | AtomicOperation", candidate.change)
         assert change.request_id is not None
-        if size > FOLDED_BYTES_MAX or record.is_expired(change.now_ms):
+        if size > COALESCED_BYTES_MAX or record.is_expired(change.now_ms):
             break
         if retries.look_up(record, change.request_id) is not retries.RequestStatus.NEW:
             break
@@ -169,60 +173,64 @@ def logged_run(
         count = count + 1
     if not count:
         return None
-    together = candidates[:count]
+    run = candidates[:count]
 
-    def ended(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
+    def on_outcomes(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
         ((_, end),) = outcomes
         undecided = []
-        for write in together:
-            request = retries.request_id_of(write[0].changes[write[1]][1])
+        for write in run:
+            request = retries.request_id_of(write.change)
             outcome = (
                 request and type(end) is ReadBackResult and retries.logged_outcome(end.record, request, end.replicas)
             )
             if outcome:
-                tell(write, outcome)
+                write.report(outcome)
             else:
-                undecided.append((by_itself(write, partial(_tell_in_doubt, write)), 0))
+                undecided.append(write.detach(partial(_report_in_doubt, write)).pending())
         if undecided:
-            again(undecided)
+            requeue(undecided)
 
-    key = writes[0][0].changes[writes[0][1]][0]
-    batch = ChangeBatch(
-        ((key, READ_BACK),), majority, min(one.deadline_s for one, _ in together), ended, is_folded=True
-    )
-    return (batch, 0), record.with_ballot(prepared.ballot, weak=False), count
+    deadline_s = min(write.deadline_s for write in run)
+    batch = ChangeBatch(((writes[0].key, READ_BACK),), majority, deadline_s, on_outcomes, is_coalesced=True)
+    return batch.pending(), record.with_ballot(prepared.ballot, weak=False), count
 
 
-def _tell_in_doubt(write: PendingWrite, outcome: ChangeOutcome) -> None:
-    tell(write, retries.outcome_of_retry(outcome, write[0].needed))
+def _report_in_doubt(write: PendingWrite, outcome: ChangeOutcome) -> None:
+    """Report the outcome of a requeued write, allowing for the chance that its first proposal is still applied."""
+    write.report(retries.outcome_of_retry(outcome, write.batch.needed))
 
 
-def _tell_each(together: Sequence[PendingWrite], outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
+def _report_each(run: Sequence[PendingWrite], outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
+    """Report the outcome of a coalesced proposal to every write in its run."""
     ((_, outcome),) = outcomes
-    for place, write in enumerate(together, 1):
-        tell(write, outcome_of_earlier(outcome, len(together) - place))
+    for position, write in enumerate(run, 1):
+        write.report(outcome_of_earlier(outcome, len(run) - position))
 
 
 def outcome_of_earlier(outcome: ChangeOutcome, steps: int) -> ChangeOutcome:
-    """What became of a write so many places before the last, which had this outcome."""
+    """Given the outcome of the last write in a run, return the outcome of the write `steps` positions before it."""
     if (type(outcome) is WriteOk or type(outcome) is Unknown) and outcome.version is not None:
         return replace(outcome, version=ballot_below(outcome.version, steps))
     return outcome
 
 
-def take_refused(waiting: deque[PendingWrite], count: int, settled: Record | None) -> list[PendingWrite]:
-    """Takes the first writes out of the queue, up to `count`, as far as none applies to what is on a majority.
+def pop_conflicting(waiting: deque[PendingWrite], count: int, committed: Record | None) -> list[PendingWrite]:
+    """Remove and return up to `count` leading puts from `waiting` whose conditions fail on the committed record.
 
-    What expires may have done so for one of them and not for another: each finds that out by itself.
+    Nothing is removed if the record is an intent or has a TTL. A value may have expired for one write and not for
+    another, so each write then needs its own proposal.
     """
-    refused: list[PendingWrite] = []
-    if settled is not None and (settled.expires_at_ms or is_intent(settled)):
-        return refused
-    ballot = settled.ballot if settled is not None else NONE
-    while waiting and len(refused) < count:
-        batch, place = waiting[0]
-        change = batch.changes[place][1]
-        if type(change) is not PutChange or change.request_id is not None or change.apply(settled, ballot) is not None:
+    conflicting: list[PendingWrite] = []
+    if committed is not None and (committed.expires_at_ms or is_intent(committed)):
+        return conflicting
+    ballot = committed.ballot if committed is not None else NONE
+    while waiting and len(conflicting) < count:
+        change = waiting[0].change
+        if (
+            type(change) is not PutChange
+            or change.request_id is not None
+            or change.apply(committed, ballot) is not None
+        ):
             break
-        refused.append(waiting.popleft())
-    return refused
+        conflicting.append(waiting.popleft())
+    return conflicting

@@ -1,12 +1,14 @@
-"""Company: whether others may be at work on the keys that this node is the primary of.
+"""Tracks whether other nodes may be writing the keys for which this node is the primary.
 
-A primary that is alone sends the first write of a key at once, under a fresh ballot. Whoever else writes there
-meanwhile could leave that write unknown, though never lost (protocol/acceptor.py). Two may be there:
+Without contention, a primary skips the prepare and sends the first write of a key directly under a fresh ballot. A
+concurrent writer could then make the outcome of that write unknown, although it could never cause a lost write (see
+protocol/acceptor.py). There are two kinds of concurrent writer:
 
-* who was the primary while this node was away, or takes this one for dead. After any sign of that a primary asks first
-  for a while.
-* who writes at the weak levels, which have no primary. So the first weak writes of a partition reach the primary before
-  they reach anybody else; after that it knows, as a replica, that there are some.
+* Another node that acted as primary while this node was down, or that believes this node is down. After any sign of
+  such a node, the primary prepares before each write for a while.
+* A node that coordinates weak or eventual writes, which do not go through the primary. That node sends its first weak
+  write in a partition to the primary's replica before any other replica. From then on, the primary sees the weak writes
+  arrive at its own replica.
 """
 
 from __future__ import annotations
@@ -19,71 +21,71 @@ from kvstore.cluster.protocol.messages import Accept, NoReply, PeerResult
 from kvstore.storage.ballot import NONE, node_id_of
 from kvstore.storage.record import ReplicaState
 
-ANNOUNCED_S = 2.0
-"""How long after its latest weak write in a partition a node relies on it that the primary knows."""
-QUIET_PERIOD_S = 2 * ANNOUNCED_S
-"""How long a primary must have heard of nobody."""
-ANNOUNCING_S_MAX = 0.05
-"""How long a weak write waits for the primary at most: far longer than a healthy answer takes."""
+ANNOUNCEMENT_VALID_S = 2.0
+"""How long after its last weak write in a partition a node assumes that the primary still knows about weak writes."""
+QUIET_PERIOD_S = 2 * ANNOUNCEMENT_VALID_S
+"""How long a primary must have seen no other writer before it skips prepares. This outlasts any announcement."""
+ANNOUNCEMENT_TIMEOUT_S = 0.05
+"""The longest time that a weak write waits for the primary's reply. A healthy node replies much sooner."""
 
 
 class ContentionTracker:
-    """What a primary knows of others."""
+    """Records signs of other writers, so that the primary knows when it can skip the prepare phase."""
 
     def __init__(self, own_id: int, now_s: Callable[[], float], weak_accepts: Sequence[int]) -> None:
-        """weak_accepts: how many accepts of weak writes have come to this node's replica, by partition."""
+        """`weak_accepts` is the live count, per partition, of the weak writes that reached this node's replica."""
         self._own_id = own_id
         self._now_s = now_s
         self._weak_accepts = weak_accepts
-        self._seen = [0] * len(weak_accepts)
-        self._alone_from_s = [0.0] * len(weak_accepts)
+        self._seen_weak_accepts = [0] * len(weak_accepts)
+        self._weak_writers_until_s = [0.0] * len(weak_accepts)
         self.note_other_proposer()
 
     def note_other_proposer(self) -> None:
-        """Others were there as primaries, or may have been."""
-        self._others_until_s = self._now_s() + QUIET_PERIOD_S
+        """Record that another node has acted, or may have acted, as the primary for this node's keys."""
+        self._other_proposers_until_s = self._now_s() + QUIET_PERIOD_S
 
     def is_uncontended(self, partition: int, state: ReplicaState | None) -> bool:
-        """Whether nobody else seems to be at a key. state: what this node's replica has of it in memory."""
+        """Return True if no other node seems to write a key. `state` is the key's cached state in the local replica."""
         now_s = self._now_s()
-        if (count := self._weak_accepts[partition]) != self._seen[partition]:
-            self._seen[partition] = count
-            self._alone_from_s[partition] = now_s + QUIET_PERIOD_S
-        if now_s < self._others_until_s or now_s < self._alone_from_s[partition]:
+        if (count := self._weak_accepts[partition]) != self._seen_weak_accepts[partition]:
+            self._seen_weak_accepts[partition] = count
+            self._weak_writers_until_s[partition] = now_s + QUIET_PERIOD_S
+        if now_s < self._other_proposers_until_s or now_s < self._weak_writers_until_s[partition]:
             return False
         highest = NONE if state is None else max(state.promised, state.ballot)
         return highest == NONE or node_id_of(highest) == self._own_id
 
 
-class Announcements:
-    """Of the weak writes of one node."""
+class WeakWriteAnnouncer:
+    """Makes sure that a partition's primary learns of this node's weak writes before the other replicas get them."""
 
     def __init__(self, context: ProtocolContext, partitions: int) -> None:
         self._context = context
-        self._known_until_s = [float("-inf")] * partitions
+        self._valid_until_s = [float("-inf")] * partitions
 
-    def is_known(self, partition: int) -> bool:
-        """Whether the primary knows that this node writes there; called for each weak write."""
+    def renew(self, partition: int) -> bool:
+        """Extend the partition's announcement for one more weak write. Return False if there is no valid one."""
         now_s = self._context.clock.monotonic_s()
-        if now_s >= self._known_until_s[partition]:
+        if now_s >= self._valid_until_s[partition]:
             return False
-        self._known_until_s[partition] = now_s + ANNOUNCED_S
+        self._valid_until_s[partition] = now_s + ANNOUNCEMENT_VALID_S
         return True
 
-    def make(self, partition: int, primary: int, accept: Accept, proceed: Callable[[PeerResult], None]) -> None:
-        """Has the primary's replica asked before all others, who may be asked when go_on(answer) is called."""
-        answers: list[PeerResult] = []
+    def announce(self, partition: int, primary: int, accept: Accept, proceed: Callable[[PeerResult], None]) -> None:
+        """Send a weak write to the primary's replica only, and call `proceed` once with the reply or on a timeout."""
+        replies: list[PeerResult] = []
 
-        def end(answer: PeerResult) -> None:
-            answers.append(answer)
-            if len(answers) == 1:
+        def finish(reply: PeerResult) -> None:
+            replies.append(reply)
+            if len(replies) == 1:
                 timer.cancel()
-                proceed(answer)
+                proceed(reply)
 
-        def answered(_: int, answer: PeerResult) -> None:
-            if type(answer) is not NoReply:
-                self._known_until_s[partition] = self._context.clock.monotonic_s() + ANNOUNCED_S
-            end(answer)
+        def on_reply(_: int, reply: PeerResult) -> None:
+            if type(reply) is not NoReply:
+                self._valid_until_s[partition] = self._context.clock.monotonic_s() + ANNOUNCEMENT_VALID_S
+            finish(reply)
 
-        timer = asyncio.get_running_loop().call_later(ANNOUNCING_S_MAX, end, NoReply(sent=True))
-        self._context.transport.send(primary, accept, answered)
+        timer = asyncio.get_running_loop().call_later(ANNOUNCEMENT_TIMEOUT_S, finish, NoReply(sent=True))
+        self._context.transport.send(primary, accept, on_reply)

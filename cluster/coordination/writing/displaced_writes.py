@@ -1,8 +1,8 @@
-"""Merging back what is kept aside.
+"""Re-proposes displaced writes until they are committed or superseded.
 
-A weak write that was pushed out or refused lies on this node's disk until the key is settled on it or on something
-newer. It comes back by a merge round under its own origin (protocol/changes.py, Merge), so it does not matter how
-many nodes try, or how often.
+A displaced write is a weak write that a strong proposal pushed out of a replica, or that a replica rejected. The write
+stays on this node's disk until its key has committed that write or a newer one. It is re-proposed as a Merge change
+(model/changes.py) under its original version, so any number of nodes can retry it any number of times.
 """
 
 from __future__ import annotations
@@ -24,47 +24,58 @@ from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 
 INTERVAL_S = 0.5
-"""Pause between two looks. What was just pushed out is mostly superseded by what pushed it out, and that takes a
-moment to be settled."""
+"""The pause between two passes over the displaced writes. A write is usually superseded by the proposal that displaced
+it, and the pause gives that proposal time to commit."""
 CONCURRENT_MERGES_MAX = 16
-"""Merges under way at a time, so that a long list does not crowd out the applications."""
+"""The limit on concurrent merge proposals, so that a large backlog does not crowd out client requests."""
 MERGE_TIMEOUT_S = 5.0
+"""The timeout of one merge proposal. A later pass retries a proposal that timed out."""
 
 
 class DisplacedWrites:
-    """The records kept aside by this node, in memory with their values, and the task that brings them back."""
+    """Holds this node's displaced writes in memory, with their values, and runs the task that re-proposes them."""
 
     def __init__(
-        self, context: ProtocolContext, topology: Callable[[], Topology], forget: Callable[[bytes, int], object]
+        self,
+        context: ProtocolContext,
+        topology: Callable[[], Topology],
+        delete_from_disk: Callable[[bytes, int], object],
+        on_added: Callable[[int, int], None],
     ) -> None:
-        """forget(key, origin) removes a record from the disk."""
+        """Create an empty collection.
+
+        Args:
+            context: The node's protocol context.
+            topology: Returns the current topology.
+            delete_from_disk: Called with the key and version of a displaced write that is no longer needed.
+            on_added: Called with the partition and version of each write that is added.
+        """
         self._context = context
         self._topology = topology
-        self._forget = forget
+        self._delete_from_disk = delete_from_disk
+        self.on_added = on_added
         self._records: dict[bytes, dict[int, Record]] = {}
-        self._under_way: set[bytes] = set()
-        self._next: deque[bytes] = deque()
+        self._in_flight: set[bytes] = set()
+        self._queue: deque[bytes] = deque()
         self._failures_left = CONCURRENT_MERGES_MAX
         self._versions = PendingVersions()
         self._count = 0
         self.size_bytes = 0
-        """Of all of them, as hints count (cluster/coordination/hints.py)."""
-        self.on_added: Callable[[int, int], None] = _nobody_cares
-        """Called with partition and origin of each record that is added."""
+        """The total size of the displaced writes. It counts toward the same limit as the hints."""
 
     def __len__(self) -> int:
         return self._count
 
     def oldest_version(self, partition: int) -> int | None:
-        """The lowest origin of the partition that is kept aside; None when there is none."""
+        """Return the lowest version among the partition's displaced writes, or None if there are none."""
         return self._versions.oldest(partition)
 
     def keys_and_versions(self) -> set[tuple[bytes, int]]:
-        """Key and origin of each."""
+        """Return the key and version of every displaced write."""
         return {(key, version) for key, records in self._records.items() for version in records}
 
     def add(self, key: bytes, record: Record) -> None:
-        """This record is on disk among the kept-aside ones."""
+        """Start tracking a displaced write that is already stored on disk."""
         records = self._records.setdefault(key, {})
         if record.version in records:
             return
@@ -76,68 +87,65 @@ class DisplacedWrites:
         call_safely(self.on_added, partition, record.version)
 
     async def run(self) -> None:
-        """Merges, for ever. A slow primary holds back its own keys only."""
+        """Re-propose displaced writes until cancelled. A slow primary delays only its own keys."""
         while True:
             await asyncio.sleep(INTERVAL_S)
             self._failures_left = CONCURRENT_MERGES_MAX
-            if not self._next:
-                self._next.extend(key for key in self._records if key not in self._under_way)
-            self._merge_next()
+            if not self._queue:
+                self._queue.extend(key for key in self._records if key not in self._in_flight)
+            self._start_merges()
 
-    def _merge_next(self) -> None:
-        """As many as may be under way. Once too many of them failed, the rest waits for the next look."""
-        while self._next and self._failures_left > 0 and len(self._under_way) < CONCURRENT_MERGES_MAX:
-            key = self._next.popleft()
-            if key in self._records and key not in self._under_way:
+    def _start_merges(self) -> None:
+        """Start merges up to the concurrency limit. After too many failures, the other keys wait for the next pass."""
+        while self._queue and self._failures_left > 0 and len(self._in_flight) < CONCURRENT_MERGES_MAX:
+            key = self._queue.popleft()
+            if key in self._records and key not in self._in_flight:
                 call_safely(self._merge, key)
 
     def _merge(self, key: bytes) -> None:
-        """Merges the newest of a key: what is older is superseded by it."""
+        """Propose the newest displaced write of a key, which supersedes the older ones."""
         record = max(self._records[key].values(), key=lambda record: record.version)
-        # To the end of the line, so that keys whose primary is silent don't stand in front for ever.
+        # Move the key to the end, so that keys whose primary does not reply cannot block the others forever.
         self._records[key] = self._records.pop(key)
-        self._propose(key, Merge(record), partial(self._merged, key, record.version))
+        self._propose(key, Merge(record), partial(self._on_merge_outcome, key, record.version))
 
-    def _propose(self, key: bytes, change: Change, ended: Callable[[ChangeOutcome], None]) -> None:
+    def _propose(self, key: bytes, change: Change, on_outcome: Callable[[ChangeOutcome], None]) -> None:
         deadline_s = self._context.clock.monotonic_s() + MERGE_TIMEOUT_S
-        self._under_way.add(key)
+        self._in_flight.add(key)
         try:
-            self._context.submit(key, change, self._topology().majority, deadline_s, ended)
+            self._context.submit(key, change, self._topology().majority, deadline_s, on_outcome)
         except BaseException:
-            self._under_way.discard(key)
+            self._in_flight.discard(key)
             self._failures_left -= 1
             raise
 
-    def _merged(self, key: bytes, version: int, outcome: ChangeOutcome) -> None:
+    def _on_merge_outcome(self, key: bytes, version: int, outcome: ChangeOutcome) -> None:
         if isinstance(outcome, WriteOk | ReadBackResult):
-            self._settled(key, version)
+            self._remove_up_to(key, version)
         else:
             self._failures_left -= 1
         if isinstance(outcome, ReadBackResult) and outcome.record is not None and outcome.record.version == version:
-            # A majority had it already, so nothing was proposed: whoever refused it still lacks it.
-            self._propose(key, FORCED_READ_BACK, partial(self._ended, key))
+            # A majority already had the write, so nothing was proposed and the replica that rejected it still lacks it.
+            self._propose(key, FORCED_READ_BACK, partial(self._finish, key))
         else:
-            self._ended(key, outcome)
+            self._finish(key, outcome)
 
-    def _ended(self, key: bytes, outcome: ChangeOutcome) -> None:
-        self._under_way.discard(key)
-        asyncio.get_running_loop().call_soon(self._merge_next)  # not here: this may be called before submit returns
+    def _finish(self, key: bytes, outcome: ChangeOutcome) -> None:
+        self._in_flight.discard(key)
+        # Defer the next merges, because this callback may run before submit() returns.
+        asyncio.get_running_loop().call_soon(self._start_merges)
 
-    def _settled(self, key: bytes, version: int) -> None:
-        """The key is settled on this origin or a newer one."""
+    def _remove_up_to(self, key: bytes, version: int) -> None:
+        """Delete the key's displaced writes up to `version`, after the key has committed that or a newer version."""
         records = self._records[key]
         partition = self._partition_of(key)
         for old in [old for old in records if old <= version]:
             self._count -= 1
             self.size_bytes -= stored_size(key, records.pop(old))
             self._versions.remove(partition, (key, old))
-            self._forget(key, old)
+            self._delete_from_disk(key, old)
         if not records:
             del self._records[key]
 
     def _partition_of(self, key: bytes) -> int:
         return partition_of(key, self._topology().partitions)
-
-
-def _nobody_cares(partition: int, version: int) -> None:
-    """Until somebody does."""

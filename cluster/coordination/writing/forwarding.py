@@ -1,11 +1,12 @@
-"""Forwarding: changes go to the primary of their keys, where that is another node.
+"""Forwards changes from the coordinator to the primary of their keys, and handles forwarded changes at the primary.
 
-A write has one proposer. A put that may have reached a node is never handed to another and never sent again: a paused
-primary that wakes up would apply it a second time. What surely was not taken may go to the next in line, and so may
-what changes nothing when it is done twice. Nobody waits for a primary that has fallen silent.
+Each write has exactly one proposer. A put that may have reached a node is never sent again, to that node or another,
+because a paused primary could wake up and apply it a second time. A change moves on to the next replica only if the
+first certainly did not take it, or if applying it twice has no effect. The coordinator stops waiting for a primary as
+soon as that node seems to be down.
 
-What comes to a primary with its time used up, or can't be done in it, is refused before anything is done with it:
-whoever asked has told its client by then that nobody knows, and to apply it after that would surprise.
+The primary rejects a change, without starting it, if the change's deadline has passed or cannot be met. By the deadline
+the coordinator has reported an unknown outcome, and applying the change later would surprise the client.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.coordination.driver import BUDGET_SHARE, SLOW_REPLICA_S, HasDeadline, ProtocolContext
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, tell
+from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
@@ -44,175 +45,181 @@ from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.keyspace import slices_of
 
-OfferToOthers = Callable[[ChangeBatch, Sequence[int], tuple[int, ...]], None]
-"""See Coordinator.submit."""
+Resubmit = Callable[[ChangeBatch, Sequence[int], tuple[int, ...]], None]
+"""The signature of Coordinator.submit: a batch, the indexes of the changes to send, and the node ids to skip."""
 
 
 class ForwardedWrites(HasDeadline):
-    """Some changes of a batch that have one primary, until each has an outcome or goes on to another node.
+    """Tracks changes that were forwarded to one primary, until each has an outcome or moves on to another node.
 
-    The primary tells of each as soon as it has ended, so that one that hangs holds up none of the others.
+    The primary reports each outcome as soon as it is known, so one slow change does not delay the others.
     """
 
     def __init__(
-        self, context: ProtocolContext, batch: ChangeBatch, places: Sequence[int], offer_to_others: OfferToOthers
+        self, context: ProtocolContext, batch: ChangeBatch, indexes: Sequence[int], resubmit: Resubmit
     ) -> None:
         self._context = context
         self._batch = batch
-        self._offer_to_others = offer_to_others
+        self._resubmit = resubmit
         self.deadline_s = batch.deadline_s
         self.slow_after_s = context.clock.monotonic_s() + SLOW_REPLICA_S
-        self._waiting = dict(enumerate(places))
-        """Those without an outcome: their places in the message, and in the batch."""
+        self._waiting = dict(enumerate(indexes))
+        """The changes that have no outcome yet, as a map from the index in the message to the index in the batch."""
 
-    def send(self, primary: int, refused_by: tuple[int, ...]) -> None:
-        """Hands them over. refused_by: the nodes that surely did not take them."""
+    def send(self, primary: int, rejected_by: tuple[int, ...]) -> None:
+        """Send the changes to `primary`. `rejected_by` lists the nodes that were tried before and must be skipped."""
         context = self._context
         batch = self._batch
         self._primary = primary
-        self._refused_by = refused_by
+        self._rejected_by = rejected_by
         context.deadlines.add(self)
         budget_ms = int((batch.deadline_s - context.clock.monotonic_s()) * BUDGET_SHARE * 1000)
-        changes = cast("list[tuple[bytes, PutChange]]", [batch.changes[place] for place in self._waiting.values()])
+        changes = cast("list[tuple[bytes, PutChange]]", [batch.changes[index] for index in self._waiting.values()])
         request: Forward | ForwardMany
         if len(changes) == 1:
             if request_id_of(changes[0][1]) is not None and not context.peer_health.keeps_request_logs(primary):
-                self._go_on(batch)  # An older release would apply the write without logging its id.
+                self._try_next_node(batch)  # An older release would apply the write without logging its id.
                 return
-            request = Forward(*changes[0], batch.needed, budget_ms, batch.passes)
-        else:  # only puts come in batches
+            request = Forward(*changes[0], batch.needed, budget_ms, batch.redirects)
+        else:  # A batch of several changes contains only puts.
             request = ForwardMany(changes, batch.needed, budget_ms)
         context.transport.send(primary, request, self._on_reply)
 
     def expire(self, now_s: float) -> None:
-        """They were handed over, and for these nothing came back in time."""
-        self._report_unknown(self._end())
+        """Report an unknown outcome for the forwarded changes that got no reply before the deadline."""
+        self._report_unknown(self._finish())
 
     def on_slow_replicas(self) -> None:
-        """An answer takes its time; but who is silent altogether is not waited for."""
+        """Stop waiting if the primary seems to be down. A primary that is only slow is still awaited."""
         if not self._context.transport.is_alive(self._primary):
-            self._lost()
+            self._on_primary_lost()
 
-    def _on_reply(self, node_id: int, answer: PeerResult) -> None:
+    def _on_reply(self, node_id: int, reply: PeerResult) -> None:
         if not self._waiting:
             return
-        if type(answer) is ForwardReply and len(self._waiting) == 1:
-            (place,) = self._end()
-            tell((self._batch, place), answer.outcome)
-        elif type(answer) is ForwardManyReply:
-            told = [(self._waiting.pop(at), outcome) for at, outcome in answer.outcomes if at in self._waiting]
-            if not self._waiting:
-                self._end()
-            if told:
-                call_safely(self._batch.on_outcomes, told)
-        elif type(answer) is NoReply and answer.sent:
-            self._lost()
-        else:  # not sent, or refused before anything was done with them
-            self._go_on(self._batch)
+        if type(reply) is ForwardReply and len(self._waiting) == 1:
+            (index,) = self._finish()
+            call_safely(self._batch.on_outcomes, [(index, reply.outcome)])
+        elif type(reply) is ForwardManyReply:
+            waiting = self._waiting
+            outcomes = [(waiting.pop(position), outcome) for position, outcome in reply.outcomes if position in waiting]
+            if not waiting:
+                self._finish()
+            if outcomes:
+                call_safely(self._batch.on_outcomes, outcomes)
+        elif type(reply) is NoReply and reply.sent:
+            self._on_primary_lost()
+        else:  # The request was never sent, or the primary rejected it without starting any change.
+            self._try_next_node(self._batch)
 
-    def _lost(self) -> None:
-        """They may be done there, now or later."""
-        change = self._batch.changes[next(iter(self._waiting.values()))][1]
+    def _on_primary_lost(self) -> None:
+        """Handle changes that an unreachable primary may have applied already, or may still apply."""
+        _, change = self._batch.changes[next(iter(self._waiting.values()))]
         if isinstance(change, PutChange | AtomicOperation):
-            self._report_unknown(self._end())
+            self._report_unknown(self._finish())
         elif isinstance(change, Merge):
-            self._go_on(replace(self._batch, on_outcomes=partial(_tell_in_doubt, self._batch)))
+            self._try_next_node(replace(self._batch, on_outcomes=partial(_report_in_doubt, self._batch)))
         else:
-            self._go_on(self._batch)
+            self._try_next_node(self._batch)
 
-    def _go_on(self, batch: ChangeBatch) -> None:
-        self._offer_to_others(batch, self._end(), (*self._refused_by, self._primary))
+    def _try_next_node(self, batch: ChangeBatch) -> None:
+        self._resubmit(batch, self._finish(), (*self._rejected_by, self._primary))
 
-    def _end(self) -> list[int]:
-        """Those that were left, which are no longer waited for here."""
+    def _finish(self) -> list[int]:
+        """Stop waiting for the primary, and return the batch indexes of the changes that have no outcome."""
         self._context.deadlines.discard(self)
-        left = list(self._waiting.values())
+        unfinished = list(self._waiting.values())
         self._waiting = {}
-        return left
+        return unfinished
 
-    def _report_unknown(self, places: list[int]) -> None:
-        if places:
+    def _report_unknown(self, indexes: list[int]) -> None:
+        if indexes:
             batch = self._batch
-            call_safely(batch.on_outcomes, [(place, _unknown(batch, place)) for place in places])
+            call_safely(batch.on_outcomes, [(index, _unknown_outcome(batch, index)) for index in indexes])
 
 
-def _unknown(batch: ChangeBatch, place: int) -> Unknown:
-    change = batch.changes[place][1]
+def _unknown_outcome(batch: ChangeBatch, index: int) -> Unknown:
+    _, change = batch.changes[index]
     return Unknown(batch.needed, 0, (), change.record.version if isinstance(change, Merge) else None)
 
 
-def _tell_in_doubt(batch: ChangeBatch, outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
-    """Somebody may do it who is not waited for any more: nobody may say that it is surely not done."""
-    for place, outcome in outcomes:
-        is_refused = isinstance(outcome, ReplicasUnavailable | NodeOverloaded)
-        tell((batch, place), _unknown(batch, place) if is_refused else outcome)
+def _report_in_doubt(batch: ChangeBatch, outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
+    """Report outcomes with "not applied" replaced by "unknown", as an earlier primary may still apply the changes."""
+    for index, outcome in outcomes:
+        is_rejected = isinstance(outcome, ReplicasUnavailable | NodeOverloaded)
+        batch.pending(index).report(_unknown_outcome(batch, index) if is_rejected else outcome)
 
 
 class ForwardHandler:
-    """What other nodes forward to this one, because it is the primary of their keys."""
+    """Admits and proposes the changes that other nodes forward to this node as the primary of their keys."""
 
     def __init__(
-        self, primary: Primary, fitness: NodeHealth, topology: Callable[[], Topology], own_id: int, clock: Clock
+        self, primary: Primary, health: NodeHealth, topology: Callable[[], Topology], own_id: int, clock: Clock
     ) -> None:
         self._primary = primary
-        self._fitness = fitness
+        self._health = health
         self._topology = topology
         self._own_id = own_id
         self._now_s = clock.monotonic_s
         self.admission = AdmissionController()
-        self.is_closed = False
-        """Whether this node stops, and begins nothing more for others."""
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Reject all forwarded changes from now on, because this node is shutting down."""
+        self._is_closed = True
 
     def handle(self, forward: Forward | ForwardMany, age_ms: int, respond: Respond, token: int) -> None:
-        """Proposes each of the changes for itself, and tells of each as soon as it has ended."""
+        """Propose each forwarded change separately, and reply with each outcome as soon as it is known."""
         began_s = self._now_s()
-        left_s = (forward.budget_ms - age_ms) / 1000
-        is_alone = isinstance(forward, Forward)
+        remaining_s = (forward.budget_ms - age_ms) / 1000
+        is_single = isinstance(forward, Forward)
         changes = [(forward.key, forward.change)] if isinstance(forward, Forward) else forward.puts
         count = len(changes)
-        if (why_unfit := self._why_unfit(left_s, changes)) is not None:
-            respond(token, Unhealthy(why_unfit))
+        if (reason := self._rejection_reason(remaining_s, changes)) is not None:
+            respond(token, Unhealthy(reason))
             return
         self.admission.advance(began_s)
-        if not self.admission.can_finish_within(left_s) and not blocks_other_writes(changes[0][1]):
+        if not self.admission.can_finish_within(remaining_s) and not blocks_other_writes(changes[0][1]):
             self.admission.rejected += count
-            refusal = NodeOverloaded(self.admission.expected_s())
-            many = ForwardManyReply([(place, refusal) for place in range(count)], is_last=True)
-            respond(token, ForwardReply(refusal) if is_alone else many)
+            rejection = NodeOverloaded(self.admission.expected_s())
+            rejections = ForwardManyReply([(index, rejection) for index in range(count)], is_last=True)
+            respond(token, ForwardReply(rejection) if is_single else rejections)
             return
-        if is_alone:
+        if is_single:
             self.admission.begin()
         else:
             self.admission.begin_batch(count, began_s)
 
-        def ended(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
+        def on_outcomes(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
             nonlocal count
             count -= len(outcomes)
             took_s = self._now_s() - began_s
             for _, outcome in outcomes:
                 self.admission.end(took_s, type(outcome) in (WriteOk, OperationResult), type(outcome) is Unknown)
             respond(
-                token, ForwardReply(outcomes[0][1]) if is_alone else ForwardManyReply(list(outcomes), is_last=not count)
+                token,
+                ForwardReply(outcomes[0][1]) if is_single else ForwardManyReply(list(outcomes), is_last=not count),
             )
 
-        passes = forward.hops if isinstance(forward, Forward) else 0
-        self._primary.submit(ChangeBatch(changes, forward.needed, began_s + left_s, ended, passes=passes), range(count))
+        redirects = forward.hops if isinstance(forward, Forward) else 0
+        batch = ChangeBatch(changes, forward.needed, began_s + remaining_s, on_outcomes, redirects=redirects)
+        self._primary.submit(batch, range(count))
 
-    def _why_unfit(self, left_s: float, changes: Sequence[tuple[bytes, Change]]) -> str | None:
-        """Why nothing is done with these changes; None where they may be begun."""
-        if left_s <= 0:
-            return "its time was used up when it arrived"
-        if self.is_closed:
-            return "it is stopping"
-        if self._fitness.flags:
-            is_room_needed = any(change_needs_disk_space(key, change) for key, change in changes)
-            if (reason := self._fitness.write_rejection(is_room_needed)) is not None:
+    def _rejection_reason(self, remaining_s: float, changes: Sequence[tuple[bytes, Change]]) -> str | None:
+        """Return why this node must not start the forwarded changes, or None if it may start them."""
+        if remaining_s <= 0:
+            return "the request had already timed out when it arrived"
+        if self._is_closed:
+            return "the node is shutting down"
+        if self._health.flags:
+            needs_disk_space = any(change_needs_disk_space(key, change) for key, change in changes)
+            if (reason := self._health.write_rejection(needs_disk_space)) is not None:
                 return reason
         topology = self._topology()
-        roster = self._primary.context.peer_health
+        peer_health = self._primary.context.peer_health
         for partition in set(slices_of([key for key, _ in changes], topology.partitions)):
             if not topology.holds_partition(self._own_id, partition):
                 return "this node holds no replica of the key"
-            if (reason := roster.isolation_reason(topology.replica_ids[partition], topology.majority)) is not None:
+            if (reason := peer_health.isolation_reason(topology.replica_ids[partition], topology.majority)) is not None:
                 return reason
         return None

@@ -1,8 +1,11 @@
-"""Lines: at a key that a transaction holds, other changes wait for the end of its intent, in the order they came.
+"""Queues the changes that wait, in arrival order, for a transaction's intent on their key to be resolved.
 
-Only speed and fairness rest on this: to an intent no change applies that depends on the value. Plain puts wait as well,
-or no transaction would get through at a key that is written all the time. Who holds other keys does not wait for an
-attempt with precedence, which may be waiting for those.
+These queues affect only speed and fairness. Safety does not depend on them, because a change that depends on the value
+never applies to an intent. Plain puts wait too. Otherwise no transaction could finish on a key that is written
+constantly.
+
+To avoid deadlock, a transaction that holds other keys does not wait for a transaction with priority, which may be
+waiting for those keys.
 """
 
 from __future__ import annotations
@@ -12,146 +15,163 @@ from collections.abc import Callable
 from itertools import takewhile
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
-from kvstore.cluster.coordination.writing.batch import PendingWrite, tell
+from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.coordination.writing.key_queue import QUEUE_MAX, RETRY_AFTER_S
 from kvstore.cluster.model.changes import ReadBack
 from kvstore.cluster.model.intents import BUSY, ResolveIntent, TxnAttempt, WriteIntent, intent_of
 from kvstore.cluster.model.requests import NodeOverloaded
 from kvstore.storage.record import Record
 
-PATIENCE_S = 0.25
-"""How long an intent stands before it is asked whether its coordinator is still at work, and between two askings."""
-LONG = 8
-HOLDS_LEFT_MIN = 2
-"""Where so many wait, who gets the key should have so many times as long left as the one before has held it."""
+INTENT_CHECK_INTERVAL_S = 0.25
+"""How long an intent may exist before the primary checks that its transaction is still running, and the time between
+two such checks."""
+LONG_QUEUE = 8
+"""With at least this many waiters, transactions that are about to time out are moved to the back of the queue."""
+HOLD_TIMES_LEFT_MIN = 2
+"""In a long queue, a transaction gets the key only if its remaining time is at least this multiple of the time for
+which the previous transaction held the key."""
 NEVER = float("inf")
 
 
 class IntentWaitQueue(HasDeadline):
-    """That of one key, while it is held or somebody waits."""
+    """The changes that wait for the intent on one key. The queue exists while the key has an intent or waiters."""
 
-    def __init__(self, lines: IntentWaitQueues, key: bytes) -> None:
-        self._lines = lines
+    def __init__(self, queues: IntentWaitQueues, key: bytes) -> None:
+        self._queues = queues
         self.key = key
         self.holder: TxnAttempt | None = None
+        """The transaction attempt whose intent is on the key."""
         self.held_since_s = 0.0
         self.waiting: deque[PendingWrite] = deque()
 
     def expire(self, now_s: float) -> None:
-        """Those whose time ran out here are told so: nothing of them is applied."""
-        overdue = [write for write in self.waiting if write[0].deadline_s <= now_s]
-        self.waiting = deque(write for write in self.waiting if write[0].deadline_s > now_s)
-        self.deadline_s = min((batch.deadline_s for batch, _ in self.waiting), default=NEVER)
-        self._lines.context.deadlines.add(self)
+        """Reject the waiting changes whose deadline has passed. None of them was applied."""
+        overdue = [write for write in self.waiting if write.deadline_s <= now_s]
+        self.waiting = deque(write for write in self.waiting if write.deadline_s > now_s)
+        self.deadline_s = min((write.deadline_s for write in self.waiting), default=NEVER)
+        self._queues.context.deadlines.add(self)
         for write in overdue:
-            tell(write, NodeOverloaded(RETRY_AFTER_S))
+            write.report(NodeOverloaded(RETRY_AFTER_S))
 
     def on_slow_replicas(self) -> None:
-        """The holder takes its time; or who was let go has not become one."""
+        """Check on a slow intent holder, or wake more waiters if the last woken transaction wrote no intent."""
         if self.holder is None:
-            self._lines.let_go(self)
+            self._queues.wake_next(self)
         else:
             self.slow_after_s = NEVER
-            self._lines.look_after(self, self.holder)
+            self._queues.check_intent(self, self.holder)
 
-    def pass_over(self, until_s: float) -> None:
-        """The first go to the end if their time is up by then. In a long line all would else get the key too late."""
-        hopeless = takewhile(lambda write: write[0].deadline_s < until_s and _is_first_lock(write), self.waiting)
-        self.waiting.rotate(-len(list(hopeless)))
+    def defer_expiring(self, until_s: float) -> None:
+        """Move the leading transactions whose deadline is before `until_s` to the back of the queue.
 
-    def reject_intents(self, is_in_vain: Callable[[WriteIntent], bool]) -> None:
-        """These locks wait no longer; their coordinators try anew."""
-        waiting, self.waiting, turned = self.waiting, deque(), deque[PendingWrite]()
+        Without this step, every transaction in a long queue would get the key too late to finish.
+        """
+        expiring = takewhile(lambda write: write.deadline_s < until_s and _is_first_intent(write), self.waiting)
+        self.waiting.rotate(-len(list(expiring)))
+
+    def reject_intents(self, should_reject: Callable[[WriteIntent], bool]) -> None:
+        """Reject the waiting intents that match `should_reject` as busy. Their coordinators retry the transactions."""
+        waiting = self.waiting
+        self.waiting = deque()
+        rejected: list[PendingWrite] = []
         for write in waiting:
-            is_turned = isinstance(change := _change_of(write), WriteIntent) and is_in_vain(change)
-            (turned if is_turned else self.waiting).append(write)
-        for write in turned:
-            tell(write, BUSY)
+            if isinstance(write.change, WriteIntent) and should_reject(write.change):
+                rejected.append(write)
+            else:
+                self.waiting.append(write)
+        for write in rejected:
+            write.report(BUSY)
 
     def on_checked(self, holder: TxnAttempt, *, is_over: bool) -> None:
-        """is_over: whether there is no reason to watch that intent any longer."""
+        """Finish a check of `holder`'s intent: wake the waiters if `is_over`, and otherwise schedule the next check."""
         if self.holder == holder and is_over:
-            self._lines.let_go(self)
+            self._queues.wake_next(self)
         elif self.holder == holder:
-            self.slow_after_s = self._lines.context.clock.monotonic_s() + PATIENCE_S
+            self.slow_after_s = self._queues.context.clock.monotonic_s() + INTENT_CHECK_INTERVAL_S
 
 
 class IntentWaitQueues:
-    """One primary's."""
+    """The intent wait queues of one primary, by key."""
 
-    look_after: Callable[[IntentWaitQueue, TxnAttempt], None]
-    """Ends the intent if its attempt was left, and tells the line. Set by transactions/transactions.py."""
+    check_intent: Callable[[IntentWaitQueue, TxnAttempt], None]
+    """The callback that was registered with `subscribe_slow_intents`."""
 
-    def __init__(self, context: ProtocolContext, put_first: Callable[[bytes, list[PendingWrite]], None]) -> None:
-        """put_first: has these proposed before all others that wait for their turn at the key."""
+    def __init__(self, context: ProtocolContext, requeue: Callable[[bytes, list[PendingWrite]], None]) -> None:
+        """`requeue(key, writes)` must put the writes at the front of the primary's queue for the key."""
         self.context = context
-        self._put_first = put_first
+        self._requeue = requeue
         self.by_key: dict[bytes, IntentWaitQueue] = {}
 
-    def settled(self, key: bytes, change: object, record: Record | None, *, is_new: bool) -> None:
-        """The change has left this on a majority. is_new: whether it put it there."""
-        intent = intent_of(record)
-        line = self.by_key.get(key)
-        if intent is None:
-            if line is not None and (line.holder is not None or type(change) is WriteIntent):
-                self.let_go(line)
-            return
-        if line is None:
-            line = self.by_key[key] = IntentWaitQueue(self, key)
-            self.context.deadlines.add(line)
-        if line.holder != intent.attempt:
-            line.holder, line.held_since_s = intent.attempt, self.context.clock.monotonic_s()
-            line.slow_after_s = line.held_since_s + (PATIENCE_S if is_new else 0)
-            if intent.attempt.has_priority:
-                line.reject_intents(lambda lock: lock.holds_other_keys)
+    def subscribe_slow_intents(self, check_intent: Callable[[IntentWaitQueue, TxnAttempt], None]) -> None:
+        """Register the one callback that checks intents which have been on their key for a long time.
 
-    def take(self, write: PendingWrite) -> bool:
-        """Whether its key is held by another; then it waits here, or is told why not."""
-        batch, place = write
-        key, change = batch.changes[place]
-        line = self.by_key.get(key)
-        if line is None or line.holder is None:
+        The callback must resolve the intent if its transaction was abandoned, and then call the queue's `on_checked`.
+        It is not a constructor argument, because the transaction service that provides it depends on the primary.
+        """
+        self.check_intent = check_intent
+
+    def on_committed(self, key: bytes, change: object, record: Record | None, *, is_new: bool) -> None:
+        """Update the key's queue after a proposal has left `record` on a majority.
+
+        `is_new` is True if `change` wrote the record, and False if the proposal only found it there.
+        """
+        intent = intent_of(record)
+        queue = self.by_key.get(key)
+        if intent is None:
+            if queue is not None and (queue.holder is not None or type(change) is WriteIntent):
+                self.wake_next(queue)
+            return
+        if queue is None:
+            queue = self.by_key[key] = IntentWaitQueue(self, key)
+            self.context.deadlines.add(queue)
+        if queue.holder != intent.attempt:
+            queue.holder = intent.attempt
+            queue.held_since_s = self.context.clock.monotonic_s()
+            queue.slow_after_s = queue.held_since_s + (INTENT_CHECK_INTERVAL_S if is_new else 0)
+            if intent.attempt.has_priority:
+                queue.reject_intents(lambda waiter: waiter.holds_other_keys)
+
+    def intercept(self, write: PendingWrite) -> bool:
+        """Queue or reject the write if another transaction's intent blocks it. Return False if it may proceed."""
+        queue = self.by_key.get(write.key)
+        if queue is None or queue.holder is None:
             return False
-        match change:
-            case ResolveIntent() | ReadBack(force_accept=True) | WriteIntent(attempt=line.holder):
+        match write.change:
+            case ResolveIntent() | ReadBack(force_accept=True) | WriteIntent(attempt=queue.holder):
                 return False
             case WriteIntent(waits=False):
-                tell(write, BUSY)
-            case WriteIntent(holds_other_keys=True) if line.holder.has_priority:
-                tell(write, BUSY)
-            case _ if len(line.waiting) >= QUEUE_MAX:
-                tell(write, NodeOverloaded(RETRY_AFTER_S))
+                write.report(BUSY)
+            case WriteIntent(holds_other_keys=True) if queue.holder.has_priority:
+                write.report(BUSY)
+            case _ if len(queue.waiting) >= QUEUE_MAX:
+                write.report(NodeOverloaded(RETRY_AFTER_S))
             case WriteIntent(holds_other_keys=True):
-                line.waiting.insert(sum(map(_holds_others, line.waiting)), write)
+                queue.waiting.insert(sum(map(_holds_other_keys, queue.waiting)), write)
             case _:
-                line.waiting.append(write)
-        line.deadline_s = min(line.deadline_s, batch.deadline_s)
+                queue.waiting.append(write)
+        queue.deadline_s = min(queue.deadline_s, write.deadline_s)
         return True
 
-    def let_go(self, line: IntentWaitQueue) -> None:
-        """Nobody holds it: those go on that are before the next who will, and that one."""
+    def wake_next(self, queue: IntentWaitQueue) -> None:
+        """Wake the waiters of a key whose intent is gone, up to and including the next one that writes an intent."""
         now_s = self.context.clock.monotonic_s()
-        line.holder = None
-        line.slow_after_s = now_s + PATIENCE_S
-        if len(line.waiting) >= LONG:
-            line.pass_over(now_s + HOLDS_LEFT_MIN * (now_s - line.held_since_s))
-        going: list[PendingWrite] = []
-        while line.waiting and not (going and type(_change_of(going[-1])) is WriteIntent):
-            going.append(line.waiting.popleft())
-        if not line.waiting:
-            del self.by_key[line.key]
-            self.context.deadlines.discard(line)
-        if going:
-            self._put_first(line.key, going)
+        queue.holder = None
+        queue.slow_after_s = now_s + INTENT_CHECK_INTERVAL_S
+        if len(queue.waiting) >= LONG_QUEUE:
+            queue.defer_expiring(now_s + HOLD_TIMES_LEFT_MIN * (now_s - queue.held_since_s))
+        woken: list[PendingWrite] = []
+        while queue.waiting and not (woken and type(woken[-1].change) is WriteIntent):
+            woken.append(queue.waiting.popleft())
+        if not queue.waiting:
+            del self.by_key[queue.key]
+            self.context.deadlines.discard(queue)
+        if woken:
+            self._requeue(queue.key, woken)
 
 
-def _change_of(write: PendingWrite) -> object:
-    return write[0].changes[write[1]][1]
+def _is_first_intent(write: PendingWrite) -> bool:
+    return isinstance(write.change, WriteIntent) and not write.change.holds_other_keys
 
 
-def _is_first_lock(write: PendingWrite) -> bool:
-    return isinstance(change := _change_of(write), WriteIntent) and not change.holds_other_keys
-
-
-def _holds_others(write: PendingWrite) -> bool:
-    return isinstance(change := _change_of(write), WriteIntent) and change.holds_other_keys
+def _holds_other_keys(write: PendingWrite) -> bool:
+    return isinstance(write.change, WriteIntent) and write.change.holds_other_keys

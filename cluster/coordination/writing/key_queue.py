@@ -1,9 +1,11 @@
-"""KeyQueue: those that wait for their turn at one key, and whether one more may.
+"""The primary's queue of writes for one key, with admission control.
 
-The writes of a key are proposed one after another, so a hot key has a rate of its own, far below the node's. The queue
-knows how long a turn takes of late, and so how long its last place waits. Refused is who would wait past its deadline;
-and, once the queue has been long for a while, who would make it long again: a queue that is always long serves nobody
-sooner than a short one, and some of those in it have hung up by their turn.
+The writes of a key are proposed one after another, so a hot key has its own throughput limit, far below the node's. The
+queue measures how long recent proposals took, and estimates from that how long a new write would wait.
+
+A write is rejected if it would wait past its deadline. Once the queue has been long for a while, a write is also
+rejected if it would keep the queue long. A queue that is always long has no more throughput than a short one, and some
+of its clients have disconnected by the time their write is proposed.
 """
 
 from __future__ import annotations
@@ -12,73 +14,78 @@ from collections import deque
 from itertools import islice
 
 from kvstore.cluster.coordination.driver import HasDeadline
-from kvstore.cluster.coordination.writing.batch import PendingWrite, tell
+from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.model.requests import NodeOverloaded
 
 QUEUE_MAX = 1_000
-"""Changes that wait for one key. At some hundred a second and key the last would wait longer than any timeout."""
+"""The limit on writes that wait for one key. At a few hundred writes per second, more would outlast any timeout."""
 QUEUE_MIN = 32
-"""So many may wait in any case, if they make their deadlines: where turns are slow, for values are large, few clients
-are a long queue."""
+"""This many writes may always wait for a key, provided that they can meet their deadlines. With large values, proposals
+are slow, and even a few clients would otherwise count as a long queue."""
 SHORT_WAIT_S = 0.3
-"""A queue that takes no longer is short. 96 clients that write one key make 0.1 to 0.2 s."""
+"""A key's queue counts as short if its wait is at most this long. With 96 clients on one key, it is 0.1 to 0.2 s."""
 BURST_S = 0.5
-"""How long it may be longer: a burst goes away by itself."""
-WEIGHT = 0.2
-"""Of the newest turn in the running mean."""
+"""How long a key's queue may stay long before writes are rejected. A shorter burst drains by itself."""
+NEWEST_SAMPLE_WEIGHT = 0.2
+"""The weight of the latest proposal in the moving average of the time per write."""
 RETRY_AFTER_S = 1.0
+"""The retry delay that is suggested to a client whose write timed out in a key's queue, or found the queue full."""
 
 
 class KeyQueue(HasDeadline):
-    """The queue of one key; somebody's turn it is, whether others wait or not. Made and dropped with each write."""
+    """The writes that wait behind the running proposal of one key. The queue is dropped when the key becomes idle."""
 
     def __init__(self) -> None:
         self.waiting: deque[PendingWrite] = deque()
-        self.behind = 0
-        """How many of these had come already when replicas were first asked for what becomes of the present turn."""
-        self.roomy = 0
-        """The prepared ballot with room below it for writes that go together; see coalescing.py."""
+        self.queued_before_proposal = 0
+        """How many of the waiting writes were already queued when the running proposal first contacted the replicas."""
+        self.reserved_ballot = 0
+        """The prepared ballot that has reserved ballots below it for coalesced writes. See coalescing.py."""
         self.served = 1
-        """Writes that have this turn together."""
-        self._turn_s = 0.0
-        """How long a turn takes for each write in it; 0 before one was seen from its beginning to its end."""
-        self._began_s = self._short_s = float("-inf")
+        """The number of writes that the running proposal completes."""
+        self._time_per_write_s = 0.0
+        """The moving average of a proposal's duration per write. It is 0 until one whole proposal has been timed."""
+        self._proposal_began_s = float("-inf")
+        self._last_short_s = float("-inf")
 
     def excessive_wait_s(self, now_s: float, deadline_s: float) -> float:
-        """How long one more would wait, where that is too long; 0 where it may join."""
+        """Return the estimated wait of a new write if that wait is too long, or 0 if the write may join the queue."""
         count = len(self.waiting)
-        wait_s = (count + 1) * self._turn_s
-        if wait_s <= SHORT_WAIT_S / 2:  # not at SHORT_S itself, where a queue is that others are kept out of
-            self._short_s = now_s
-        is_long = count >= QUEUE_MIN and wait_s > SHORT_WAIT_S and now_s - self._short_s > BURST_S
+        wait_s = (count + 1) * self._time_per_write_s
+        # Use half of the limit here, because a queue that is rejecting writes hovers at the limit itself.
+        if wait_s <= SHORT_WAIT_S / 2:
+            self._last_short_s = now_s
+        is_long = count >= QUEUE_MIN and wait_s > SHORT_WAIT_S and now_s - self._last_short_s > BURST_S
         if count >= QUEUE_MAX or is_long or now_s + wait_s > deadline_s:
             return max(wait_s, SHORT_WAIT_S / QUEUE_MAX)
         return 0.0
 
     def join(self, write: PendingWrite) -> None:
-        """One more waits."""
+        """Add a write to the back of the queue."""
         self.waiting.append(write)
-        self.deadline_s = min(self.deadline_s, write[0].deadline_s)
+        self.deadline_s = min(self.deadline_s, write.deadline_s)
 
     def put_first(self, writes: list[PendingWrite]) -> None:
-        """These have waited elsewhere, since before the present turn."""
+        """Add writes to the front of the queue. They must have arrived before the running proposal began."""
         self.waiting.extendleft(reversed(writes))
-        self.deadline_s = min(self.deadline_s, *(batch.deadline_s for batch, _ in writes))
+        self.deadline_s = min(self.deadline_s, *(write.deadline_s for write in writes))
 
     def begin_proposal(self, now_s: float) -> None:
-        """The next one's, right after that of the one before."""
-        if self._began_s > float("-inf"):
-            took_s = (now_s - self._began_s) / self.served
-            self._turn_s += (took_s - self._turn_s) * (WEIGHT if self._turn_s else 1.0)
-        self._began_s = now_s
+        """Record that the key's next proposal starts now, directly after the previous one, and update the average."""
+        if self._proposal_began_s > float("-inf"):
+            took_s = (now_s - self._proposal_began_s) / self.served
+            weight = NEWEST_SAMPLE_WEIGHT if self._time_per_write_s else 1.0
+            self._time_per_write_s += (took_s - self._time_per_write_s) * weight
+        self._proposal_began_s = now_s
         self.served = 1
-        self.behind = 0
+        self.queued_before_proposal = 0
 
     def expire(self, now_s: float) -> None:
-        """Those whose time ran out here are told so: nothing of them was sent."""
-        self.behind = sum(batch.deadline_s > now_s for batch, _ in islice(self.waiting, self.behind))
-        overdue = [write for write in self.waiting if write[0].deadline_s <= now_s]
-        self.waiting = deque(write for write in self.waiting if write[0].deadline_s > now_s)
-        self.deadline_s = min((batch.deadline_s for batch, _ in self.waiting), default=float("inf"))
+        """Reject the waiting writes whose deadline has passed. None of them was sent to a replica."""
+        queued_before = islice(self.waiting, self.queued_before_proposal)
+        self.queued_before_proposal = sum(write.deadline_s > now_s for write in queued_before)
+        overdue = [write for write in self.waiting if write.deadline_s <= now_s]
+        self.waiting = deque(write for write in self.waiting if write.deadline_s > now_s)
+        self.deadline_s = min((write.deadline_s for write in self.waiting), default=float("inf"))
         for write in overdue:
-            tell(write, NodeOverloaded(RETRY_AFTER_S))
+            write.report(NodeOverloaded(RETRY_AFTER_S))

@@ -1,21 +1,20 @@
-"""The primary: the one proposer of a key's strong writes, while everybody agrees on who it is.
+"""The primary, which proposes all strong writes of a key as long as the nodes agree on which node that is.
 
-Strong writes of a key queue here instead of duelling. Only speed depends on it: two nodes that both believe to be
-the primary are two proposers, and CASPaxos is safe with any number of them. One attempt at a time per key: a prepared
-ballot shared by two would be one ballot used twice.
+Strong writes of a key queue at the primary instead of competing with each other. This affects only speed: two nodes
+that both act as primary are simply two proposers, and CASPaxos is safe with any number of proposers. The primary runs
+one proposal per key at a time, because two concurrent proposals would use the same prepared ballot twice.
 
-All that begins in one turn of the loop goes out together (rounds.py):
+Writes that start in the same event loop iteration share their messages (see rounds.py). Each takes one of these paths:
 
-    a ballot is prepared, and the change applies ....... an accept round
-    none is, the change is a plain put:
-        nobody else seems to be there (company.py) ..... an accept round under a fresh ballot
-        others may be .................................. a prepare round, and then an accept round
-    none is, and this node's replica knows the key ..... a prepare round that compares the replicas, and then as above
-    all else, and what a round has left ................ a conversation of its own (protocol/proposer.py)
+    a ballot is prepared and the change applies ........ an accept round
+    no ballot is prepared, and the change is a plain put:
+        no other writer is seen (contention.py) ........ an accept round under a fresh ballot
+        other writers may exist ........................ a prepare round, then an accept round
+    no ballot is prepared, and the key is in memory .... a prepare round that compares replicas, then an accept round
+    any other change, or a round that failed ........... a full Paxos run for that key (protocol/proposer.py)
 
-A plain put does not depend on what is there, so nobody has to be asked for that. But of an accept that is refused, as
-others were at the key, nobody can say what becomes of it, while a prepare that is refused has changed nothing. So where
-others may be at work, they are asked first.
+A plain put does not depend on the current value, so it needs no prepare to read that value. But a rejected accept has
+an unknown outcome, whereas a rejected prepare has changed nothing. So the primary prepares first under contention.
 """
 
 from __future__ import annotations
@@ -28,159 +27,137 @@ from typing import cast
 import structlog
 
 from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite, tell
-from kvstore.cluster.coordination.writing.cas_queue import Contests, contestant_in
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
+from kvstore.cluster.coordination.writing.cas_queue import CasQueues, cas_change_in
 from kvstore.cluster.coordination.writing.coalescing import (
     RESERVED_BALLOTS,
+    coalesce_operations,
     coalesce_puts,
-    folded,
-    logged_run,
-    take_refused,
+    coalesce_retry_safe,
+    pop_conflicting,
 )
 from kvstore.cluster.coordination.writing.contention import ContentionTracker
+from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueues
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
-from kvstore.cluster.coordination.writing.rounds import Turn, messages_of, votes_of
+from kvstore.cluster.coordination.writing.outcomes import outcome_of, replicate_and_report
+from kvstore.cluster.coordination.writing.rounds import TickBatch, split_accepts, vote_counter
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound, ComparingPrepareRound, PrepareRound
-from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.changes import (
-    READ_BACK,
-    Compute,
-    ComputeResult,
-    Merge,
-    PutChange,
-    ReadBack,
-    is_plain_put,
-    is_unconditional_put,
-)
-from kvstore.cluster.model.intents import ResolveIntent, WriteIntent, blocks_other_writes
+from kvstore.cluster.model.changes import READ_BACK, Compute, ComputeResult, PutChange, ReadBack, is_plain_put
+from kvstore.cluster.model.intents import ResolveIntent, blocks_other_writes
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
-from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
+from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol import retries
-from kvstore.cluster.protocol.extra_replication import ExtraReplication
 from kvstore.cluster.protocol.fast_path import accept_after_promises, fast_path_accept
-from kvstore.cluster.protocol.messages import Accept, Change, ChangeOutcome, Prepare, PrepareMany, ReadBackResult
+from kvstore.cluster.protocol.messages import Accept, Change, ChangeOutcome, Prepare, PrepareMany
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
 from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.runtime.tasks import call_safely
-from kvstore.storage.ballot import NONE, unix_ms_of
-from kvstore.storage.keyspace import partition_of
-from kvstore.storage.record import Record, ReplicaState, is_intent
+from kvstore.storage.record import Record
 
-FROM_THE_FUTURE = "the time in its idempotency key is ahead of this node's clock"
+KEY_FROM_THE_FUTURE = "the timestamp in the request's idempotency key is ahead of this node's clock"
 PREPARES_MAX = 512
-"""Keys of one prepare round: each is loaded from disk if need be before the reply to all of them."""
+"""The limit on keys in one prepare round. A replica may have to load every key from disk before it can reply."""
 log = structlog.get_logger()
 
 
 class Primary:
-    """Proposes changes, key by key."""
+    """Queues and proposes the strong changes of the keys for which this node is the primary."""
 
     def __init__(
         self,
         context: ProtocolContext,
         prepared: PreparedBallots,
         topology: Callable[[], Topology],
-        company: ContentionTracker,
+        contention: ContentionTracker,
+        rules: FastPathRules,
         *,
         clock_offset_max_s: float,
-        unprepared: UnpreparedPuts,
-        floor_of: Callable[[bytes], int],
-        known_state: Callable[[bytes], ReplicaState | None],
     ) -> None:
-        """floor_of(key) returns the ballot up to which tombstones of the key's partition may have been purged.
-
-        known_state(key) returns the key's state in this node's replica, or None if that needs a disk read.
-        """
-        self._known_state = known_state
-        self._topology = topology
-        self.unprepared = unprepared
-        self._floor_of = floor_of
         self.context = context
         self.prepared = prepared
-        self.contention = company
+        self._topology = topology
+        self.contention = contention
+        self._rules = rules
         self._clock_offset_max_ms = int(clock_offset_max_s * 1000)
         self._now_s = context.clock.monotonic_s
         self.queues: dict[bytes, KeyQueue | None] = {}
-        """Of the keys at which somebody has the turn; None where nobody has waited for his."""
-        self._tick_batch = Turn(context, topology, self._propose, in_any_order=True)
-        self._contests = Contests(context, partial(self.submit, is_called=True))
-        self.intent_waiters = IntentWaitQueues(context, self._put_first)
+        """One entry for each key that has a running proposal. The value is None until a second write has to wait."""
+        self._tick_batch = TickBatch(context, topology, self._propose, in_any_order=True)
+        self._cas_queues = CasQueues(context, partial(self.submit, from_cas_queue=True))
+        self.intent_waiters = IntentWaitQueues(context, self._requeue)
         self.rejected = 0
-        """Changes that found the queue of their key too long."""
-        self.may_begin: Callable[[PendingWrite], bool] | None = None
-        """Set while primaries change (succession.py), and then asked about each write whose turn it is."""
-        self.resume = self._tick_batch.add
+        """The number of changes that were rejected because their key's queue was too long."""
+        self._start_filter: Callable[[PendingWrite], bool] | None = None
 
-    def submit(self, batch: ChangeBatch, places: Sequence[int] = (0,), *, is_called: bool = False) -> None:
-        """Proposes the changes at these places, each once those before it on its key have ended.
+    def submit(self, batch: ChangeBatch, indexes: Sequence[int] = (0,), *, from_cas_queue: bool = False) -> None:
+        """Propose the batch's changes at `indexes`, each after the earlier changes of its key have finished.
 
-        Each has its outcome exactly once, by the deadline. is_called: it is this one's turn among those that compare
-        and set the key; see contests.py.
+        Each change gets exactly one outcome, by its deadline. `from_cas_queue` is True if the compare-and-set queue has
+        already admitted the change, so that it must not be queued there again.
         """
-        if not is_called and len(places) == 1 and not self._admit((batch, places[0])):
-            return
-        if len(places) == 1 and not is_called and (change := contestant_in(batch.changes[places[0]][1])) is not None:
-            self._contests.begin((batch, places[0]), change)
-            return
+        changes = batch.changes
+        is_new_single = len(indexes) == 1 and not from_cas_queue
         queues = self.queues
-        for place in places:
-            key = batch.changes[place][0]
-            if key in queues:
-                self._wait(key, (batch, place))
+        for index in indexes:
+            key, change = changes[index]
+            write = PendingWrite(batch, index, key, change, batch.deadline_s)
+            if is_new_single and not self._admit(write):
+                return
+            if is_new_single and (cas_change := cas_change_in(change)) is not None:
+                self._cas_queues.submit(write, cas_change)
+            elif key in queues:
+                self._enqueue(write)
             else:
                 queues[key] = None
-                self._tick_batch.add((batch, place))
+                self._tick_batch.add(write)
+
+    def set_start_filter(self, may_start: Callable[[PendingWrite], bool] | None) -> None:
+        """Install a callback that is consulted just before each write is proposed, or remove it by passing None.
+
+        primary_handoff.py installs the filter only while the primary role is moving, so that other writes pay nothing
+        for it. If the callback returns False, it must call `resume` for the write or `release` for its key.
+        """
+        self._start_filter = may_start
+
+    def resume(self, write: PendingWrite) -> None:
+        """Propose a write that the start filter has held back."""
+        self._tick_batch.add(write)
 
     def _admit(self, write: PendingWrite) -> bool:
-        """Register the attempt of a retry-safe write, which always comes alone. Return False if it was refused."""
-        key, change = write[0].changes[write[1]]
-        request = retries.request_id_of(change)
-        if request is None or self.unprepared.admit(key, change, request, self._topology()):
+        """Register an attempt of a retry-safe write, which is never batched. Return False if it was rejected."""
+        request = retries.request_id_of(write.change)
+        if request is None or self._rules.unprepared.admit(write.key, write.change, request, self._topology()):
             return True
-        tell(write, ReplicasUnavailable(write[0].needed, 0, (), FROM_THE_FUTURE))
+        write.report(ReplicasUnavailable(write.batch.needed, 0, (), KEY_FROM_THE_FUTURE))
         return False
 
-    def _may_use(self, key: bytes, ballot: int, topology: Topology, change: object) -> bool:
-        """Return True if the change may be proposed under this ballot without a full Paxos run."""
-        if (request := retries.request_id_of(change)) is None:
-            return True
-        is_above_floor = request.created_ms > unix_ms_of(self._floor_of(key))
-        return is_above_floor and ballot > self.unprepared.lower_bound(key, change, topology)
-
-    def _may_skip_prepare(self, key: bytes, change: object, ballot: int, topology: Topology) -> bool:
-        if not (is_unconditional_put(change) and self._is_alone(key, topology)):
-            return False
-        if (request := retries.request_id_of(change)) is None:
-            return True
-        is_owner = self._may_use(key, NONE + 1, topology, change)
-        return is_owner and self.unprepared.may_skip_prepare(request, ballot, self.prepared.own_state(key))
-
-    def _wait(self, key: bytes, write: PendingWrite) -> None:
-        queue = self.queues[key]
+    def _enqueue(self, write: PendingWrite) -> None:
+        """Queue a write behind the running proposal of its key, or reject it if the wait would be too long."""
+        queue = self.queues[write.key]
         if queue is None:
-            queue = self.queues[key] = KeyQueue()
-        wait_s = queue.excessive_wait_s(self._now_s(), write[0].deadline_s)
-        if wait_s and not blocks_other_writes(write[0].changes[write[1]][1]):
+            queue = self.queues[write.key] = KeyQueue()
+        wait_s = queue.excessive_wait_s(self._now_s(), write.deadline_s)
+        if wait_s and not blocks_other_writes(write.change):
             self.rejected += 1
-            tell(write, NodeOverloaded(wait_s))
+            write.report(NodeOverloaded(wait_s))
         else:
             queue.join(write)
             if len(queue.waiting) == 1:
                 self.context.deadlines.add(queue)
 
-    def _put_first(self, key: bytes, writes: list[PendingWrite]) -> None:
-        """These have had their turn in vain."""
-        is_free = key not in self.queues
+    def _requeue(self, key: bytes, writes: list[PendingWrite]) -> None:
+        """Put writes that could not be applied yet back at the front of the key's queue."""
+        is_idle = key not in self.queues
         queue = self.queues[key] = self.queues.get(key) or KeyQueue()
         queue.put_first(writes)
         self.context.deadlines.add(queue)
-        if is_free:
+        if is_idle:
             self.release(key)
 
     def release(self, key: bytes) -> None:
-        """The change of this key is decided: the one that waits longest begins."""
+        """End the key's running proposal, and start the write that has waited longest for the key."""
         queue = self.queues[key]
         if queue is not None and queue.waiting:
             queue.begin_proposal(self._now_s())
@@ -190,64 +167,65 @@ class Primary:
         if queue is not None:
             self.context.deadlines.discard(queue)
 
-    # -- what goes together ------------------------------------------------------------------------------------------
+    # -- rounds that several keys share ------------------------------------------------------------------------------
 
     def _propose(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
-        """Begins these, which have the same replicas."""
+        """Start writes that have the same replicas, each on the cheapest path that the rules allow."""
         accepts: list[Accept] = []
-        accepted: list[PendingWrite] = []
-        first_accepts: list[Accept] = []
-        first_accepted: list[PendingWrite] = []
+        accept_writes: list[PendingWrite] = []
+        unprepared_accepts: list[Accept] = []
+        unprepared_writes: list[PendingWrite] = []
         prepares: list[Prepare] = []
-        prepared_for: list[PendingWrite] = []
-        comparing: list[Prepare] = []
-        compared_for: list[PendingWrite] = []
+        prepare_writes: list[PendingWrite] = []
+        comparing_prepares: list[Prepare] = []
+        comparing_writes: list[PendingWrite] = []
         next_ballots = iter(self.context.ballots.next_ballots(len(writes)))
         expired_up_to = self.prepared.expired_up_to()
-        there = votes_of(writes, topology)(alive)
-        if there < topology.n:
+        available = vote_counter(writes, topology)(alive)
+        if available < topology.n:
             self.contention.note_other_proposer()
-        for write in self._beginning(writes):
-            batch, place = write
-            key, change = batch.changes[place]
-            if there < batch.needed:
-                self.end(write, ReplicasUnavailable(batch.needed, there, topology.names(alive)))
+        for write in self._startable(writes):
+            key = write.key
+            if available < write.batch.needed:
+                self.finish(write, ReplicasUnavailable(write.batch.needed, available, topology.names(alive)))
                 continue
             prepared = self.prepared.take(key, expired_up_to)
             queue = self.queues[key]
-            going = write
+            proposed = write
             accept = None
             ballot = next(next_ballots)
-            if prepared is None or not self._may_use(key, prepared.ballot, topology, change):
+            if prepared is None or not self._rules.may_use_ballot(key, prepared.ballot, topology, write.change):
                 prepared = None
             elif queue is not None and queue.waiting:
-                going, accept = self._accept_with_others(write, prepared, queue, topology)
+                proposed, accept = self._coalesced_accept(write, prepared, queue, topology)
             else:
-                accept = self._accept(key, change, prepared, ballot)
+                accept = self._prepared_accept(key, write.change, prepared, ballot)
             if queue is not None:
-                queue.behind = len(queue.waiting)
+                queue.queued_before_proposal = len(queue.waiting)
             if accept is not None:
                 accepts.append(accept)
-                accepted.append(going)
-            elif self._may_skip_prepare(key, change, ballot, topology):
-                first_accepts.append(
-                    accept_after_promises(key, cast(PutChange, change), ballot, self.context.ballots.next_ballot())
+                accept_writes.append(proposed)
+            elif self._rules.may_skip_prepare(key, write.change, ballot, topology):
+                next_ballot = self.context.ballots.next_ballot()
+                unprepared_accepts.append(
+                    accept_after_promises(key, cast(PutChange, write.change), ballot, next_ballot)
                 )
-                first_accepted.append(write)
-            elif is_plain_put(change):
+                unprepared_writes.append(write)
+            elif is_plain_put(write.change):
                 prepares.append(Prepare(key, ballot))
-                prepared_for.append(write)
-            elif prepared is None and self._may_share_prepare(key, change):
-                comparing.append(Prepare(key, ballot))
-                compared_for.append(write)
+                prepare_writes.append(write)
+            elif prepared is None and self._rules.may_share_prepare(key, write.change):
+                comparing_prepares.append(Prepare(key, ballot))
+                comparing_writes.append(write)
             else:
                 call_safely(self.run_full_paxos, write, topology)
-        self.send(accepts, accepted, alive, topology)
-        self.send(first_accepts, first_accepted, alive, topology)  # apart: these may have to be read from disk first
-        self._prepare(prepares, prepared_for, alive, topology, compares=False)
-        self._prepare(comparing, compared_for, alive, topology, compares=True)
+        self.send_accepts(accepts, accept_writes, alive, topology)
+        # Unprepared accepts get their own message, because the replicas may have to load these keys from disk first.
+        self.send_accepts(unprepared_accepts, unprepared_writes, alive, topology)
+        self._send_prepares(prepares, prepare_writes, alive, topology, compares=False)
+        self._send_prepares(comparing_prepares, comparing_writes, alive, topology, compares=True)
 
-    def _prepare(
+    def _send_prepares(
         self,
         prepares: list[Prepare],
         writes: list[PendingWrite],
@@ -256,117 +234,125 @@ class Primary:
         *,
         compares: bool,
     ) -> None:
-        kind = ComparingPrepareRound if compares else PrepareRound
+        round_class = ComparingPrepareRound if compares else PrepareRound
         for first in range(0, len(prepares), PREPARES_MAX):
-            some = slice(first, first + PREPARES_MAX)
-            request = PrepareMany(prepares[some], wants_summaries=compares)
-            call_safely(kind(self, alive, topology, topology.majority, request, writes[some]).begin)
+            chunk = slice(first, first + PREPARES_MAX)
+            request = PrepareMany(prepares[chunk], wants_summaries=compares)
+            call_safely(round_class(self, alive, topology, topology.majority, request, writes[chunk]).begin)
 
-    def _may_share_prepare(self, key: bytes, change: Change | Compute) -> bool:
-        """Return True if a ComparingPrepareRound is likely to succeed, and its ballot is high enough for the change."""
-        if (state := self._known_state(key)) is None or type(change) is Merge or is_unconditional_put(change):
-            return False
-        if type(change) is ReadBack:  # Readers settle a key because its replicas differ.
-            return change == READ_BACK and state.record is None
-        return state.record is None or state.record.fences is None
+    def send_accepts(
+        self, accepts: list[Accept], writes: list[PendingWrite], targets: Sequence[int], topology: Topology
+    ) -> None:
+        """Start accept rounds that send the accepts of these writes to the target replicas."""
+        for request, chunk in split_accepts(accepts, writes):
+            call_safely(AcceptRound(self, targets, topology, topology.majority, request, chunk).begin)
 
-    def go_on_prepared(
+    def continue_prepared(
         self, write: PendingWrite, prepared: PreparedBallot, node_ids: tuple[int, ...], topology: Topology
     ) -> Accept | None:
-        """Continue a write whose ballot these replicas have just promised. Return its accept, if it has one yet."""
-        key, change = write[0].changes[write[1]]
+        """Continue a write whose ballot the given replicas have just promised.
+
+        Return the accept that the caller must send, or None if the write has finished or has started a full Paxos run.
+        """
+        key = write.key
+        change = write.change
         if change == READ_BACK and prepared.base is None:
             self.prepared.put(key, *prepared)
-            self.decided(write, topology, ChangeRejected(None, node_ids))
+            self.on_decided(write, topology, ChangeRejected(None, node_ids))
             return None
-        if not self._may_use(key, prepared.ballot, topology, change):
+        if not self._rules.may_use_ballot(key, prepared.ballot, topology, change):
             self.run_full_paxos(write, topology)
             return None
-        accept = self._accept(key, change, prepared, self.context.ballots.next_ballot())
+        accept = self._prepared_accept(key, change, prepared, self.context.ballots.next_ballot())
         if accept is None:
             self.run_full_paxos(write, topology, just_promised=node_ids)
         return accept
 
-    def _beginning(self, writes: list[PendingWrite]) -> list[PendingWrite]:
-        """Those that wait neither for another primary nor for a transaction."""
-        if self.may_begin is not None:
-            writes = list(filter(self.may_begin, writes))
-        return [write for write in writes if not self._stands_in_line(write)] if self.intent_waiters.by_key else writes
+    def _startable(self, writes: list[PendingWrite]) -> list[PendingWrite]:
+        """Return the writes that have to wait neither for a primary handoff nor for a transaction's intent."""
+        if self._start_filter is not None:
+            writes = list(filter(self._start_filter, writes))
+        if self.intent_waiters.by_key:
+            return [write for write in writes if not self._wait_for_intent(write)]
+        return writes
 
-    def _stands_in_line(self, write: PendingWrite) -> bool:
-        if is_taken := self.intent_waiters.take(write):
-            self.release(write[0].changes[write[1]][0])
-        return is_taken
+    def _wait_for_intent(self, write: PendingWrite) -> bool:
+        """Pass the write to its key's intent wait queue if an intent blocks it, and return True in that case."""
+        if is_blocked := self.intent_waiters.intercept(write):
+            self.release(write.key)
+        return is_blocked
 
-    def _is_alone(self, key: bytes, topology: Topology) -> bool:
-        return self.contention.is_uncontended(partition_of(key, topology.partitions), self.prepared.own_state(key))
-
-    def _accept(
+    def _prepared_accept(
         self, key: bytes, change: Change | Compute, prepared: PreparedBallot, next_ballot: int
     ) -> Accept | None:
-        """What is sent where nothing stands in the way of a prepared ballot; if something does, it stays prepared."""
+        """Return the accept for a change under a prepared ballot.
+
+        If the change cannot take the fast path, return None and keep the ballot prepared.
+        """
         accept = None
         try:
             accept = fast_path_accept(key, change, prepared, next_ballot)
-        except Exception:  # of somebody's function (Compute): its own conversation has a deadline
-            log.exception("a change failed")
+        except Exception:  # The function of a Compute change failed. The full Paxos run ends it by its deadline.
+            log.exception("Internal error while evaluating a change on the fast path; falling back to a full Paxos run")
         if accept is None:
             self.prepared.put(key, *prepared)
         return accept
 
-    def _accept_with_others(
+    def _coalesced_accept(
         self, write: PendingWrite, prepared: PreparedBallot, queue: KeyQueue, topology: Topology
     ) -> tuple[PendingWrite, Accept | None]:
-        """The same at a key where others wait: those that can go along do."""
+        """Combine a write with as many queued writes of its key as possible, under a prepared ballot.
+
+        Return the write that stands for the combined run and its accept, which is None if there is no fast path.
+        """
         next_ballot = self.context.ballots.next_ballot(reserved=RESERVED_BALLOTS)
-        key, change = write[0].changes[write[1]]
-        is_logged = retries.request_id_of(change) is not None
+        key = write.key
+        is_retry_safe = retries.request_id_of(write.change) is not None
         is_live = prepared.base is not None and not prepared.base.is_expired(self.context.ballots.now_ms())
-        if is_live and (is_logged or type(change) is AtomicOperation):
-            some = [write, *islice(queue.waiting, RESERVED_BALLOTS if prepared.ballot == queue.roomy else 0)]
+        if is_live and (is_retry_safe or type(write.change) is AtomicOperation):
+            followers_max = RESERVED_BALLOTS if prepared.ballot == queue.reserved_ballot else 0
+            candidates = [write, *islice(queue.waiting, followers_max)]
             now_s = self._now_s()
-            again = partial(self._put_first, key)
-            if is_logged:
-                may_use_ballot = partial(self._may_use, key, prepared.ballot, topology)
-                fold = logged_run(some, prepared, topology.majority, now_s, may_use_ballot, again)
+            requeue = partial(self._requeue, key)
+            if is_retry_safe:
+                may_use_ballot = partial(self._rules.may_use_ballot, key, prepared.ballot, topology)
+                run = coalesce_retry_safe(candidates, prepared, topology.majority, now_s, may_use_ballot, requeue)
             else:
-                fold = folded(some, prepared, topology.majority, now_s, again)
-            if fold:
-                write, record, count = fold
+                run = coalesce_operations(candidates, prepared, topology.majority, now_s, requeue)
+            if run:
+                write, record, count = run
                 for _ in range(count - 1):
                     queue.waiting.popleft()
                 queue.served = count
-                queue.roomy = next_ballot
+                queue.reserved_ballot = next_ballot
                 return write, Accept(key, record, next_ballot)
-        if prepared.ballot == queue.roomy:
+        if prepared.ballot == queue.reserved_ballot:
             count = len(queue.waiting)
             write = coalesce_puts(write, queue.waiting, topology.majority, self._now_s())
             queue.served += count - len(queue.waiting)
-        batch, place = write
-        accept = self._accept(*batch.changes[place], prepared, next_ballot)
+        accept = self._prepared_accept(key, write.change, prepared, next_ballot)
         if accept is not None:
-            queue.roomy = next_ballot
+            queue.reserved_ballot = next_ballot
         return write, accept
 
-    def send(self, accepts: list[Accept], writes: list[PendingWrite], asked: Sequence[int], topology: Topology) -> None:
-        """Asks these replicas to take the accepts of these writes."""
-        for request, some in messages_of(accepts, writes):
-            call_safely(AcceptRound(self, asked, topology, topology.majority, request, some).begin)
-
-    # -- one by one --------------------------------------------------------------------------------------------------
+    # -- single writes -----------------------------------------------------------------------------------------------
 
     def run_full_paxos(
-        self, write: PendingWrite, topology: Topology, begun: Accept | None = None, just_promised: tuple[int, ...] = ()
+        self, write: PendingWrite, topology: Topology, sent: Accept | None = None, just_promised: tuple[int, ...] = ()
     ) -> None:
         """Run the full protocol for one write.
 
-        begun: the accept that was sent already. just_promised: see Proposer.run.
+        Args:
+            write: The write to propose.
+            topology: The topology under which the write started.
+            sent: The accept that a shared round has already sent for the write, if any.
+            just_promised: The replicas that have just promised the key's prepared ballot, if any.
         """
-        batch, place = write
-        key, change = batch.changes[place]
+        key = write.key
+        change = write.change
         queue = self.queues[key]
-        if begun is None and not just_promised and queue is not None:
-            queue.behind = len(queue.waiting)
+        if sent is None and not just_promised and queue is not None:
+            queue.queued_before_proposal = len(queue.waiting)
         votes = topology.votes_of(key)
         if retries.request_id_of(change) is not None:
             votes = retries.count_only_with_request_logs(votes, self.context.peer_health.keeps_request_logs)
@@ -379,102 +365,68 @@ class Primary:
             now_ms=self.context.ballots.now_ms,
             clock_offset_max_ms=self._clock_offset_max_ms,
             votes=votes,
-            above=self.unprepared.lower_bound(key, change, topology),
-            watermark=partial(self._floor_of, key),
+            above=self._rules.unprepared.lower_bound(key, change, topology),
+            watermark=partial(self._rules.watermark_of, key),
         )
-        steps = proposer.run(just_promised) if begun is None else proposer.resume(begun)
-        decided = partial(self.decided, write, topology)
-        undecided = partial(self._undecided, write, proposer)
+        steps = proposer.run(just_promised) if sent is None else proposer.resume(sent)
+        on_decided = partial(self.on_decided, write, topology)
+        on_timeout = partial(self._on_timeout, write, proposer)
         node_ids = topology.replicas_of(key)
         ProtocolDriver(
-            self.context, key, steps, node_ids, batch.deadline_s, decided, undecided, topology, votes
+            self.context, key, steps, node_ids, write.deadline_s, on_decided, on_timeout, topology, votes
         ).start()
 
-    def decided(self, write: PendingWrite, topology: Topology, end: Chosen | ChangeRejected | Uncertain) -> None:
-        """What became of it."""
-        batch, place = write
-        key, change = batch.changes[place]
-        names = topology.names(end.node_ids)
-        if isinstance(end, Uncertain):
-            self.end(write, Unknown(batch.needed, len(names), names, end.version or None, end.is_id_reused))
+    def on_decided(self, write: PendingWrite, topology: Topology, result: Chosen | ChangeRejected | Uncertain) -> None:
+        """Handle the result of a write's proposal: report it, wait for an intent, or wait for more replicas."""
+        batch = write.batch
+        key = write.key
+        change = write.change
+        names = topology.names(result.node_ids)
+        if isinstance(result, Uncertain):
+            self.finish(write, Unknown(batch.needed, len(names), names, result.version or None, result.is_id_reused))
             return
-        self._refuse_behind(key, end.record, names)
-        self.intent_waiters.settled(key, change, end.record, is_new=isinstance(end, Chosen))
+        self._reject_conflicting(key, result.record, names)
+        self.intent_waiters.on_committed(key, change, result.record, is_new=isinstance(result, Chosen))
         request = retries.request_id_of(change)
-        logged = request and retries.logged_outcome(end.record, request, names)
-        if isinstance(end, ChangeRejected) and not logged and not batch.is_folded and self._stands_in_line(write):
+        logged = request and retries.logged_outcome(result.record, request, names)
+        if (
+            isinstance(result, ChangeRejected)
+            and not logged
+            and not batch.is_coalesced
+            and self._wait_for_intent(write)
+        ):
             return
-        # A refusal waits for no more replicas than it takes; what a reader's fence marked is no refusal.
-        is_done = isinstance(end, Chosen) or (isinstance(change, ReadBack) and change.has_reader_fence(end.record))
-        is_done = is_done or isinstance(logged, WriteOk | OperationResult)
-        is_short = topology.votes_of(key)(end.node_ids) < batch.needed
-        if is_short and end.record is not None and (is_done or isinstance(change, ResolveIntent)):
-            self.release(key)
-            self._spread(write, topology, end.record, end)
-        else:
-            self.end(write, logged or _outcome_of(change, end, names))
-
-    def _undecided(self, write: PendingWrite, proposer: Proposer) -> None:
-        """The deadline came first."""
-        needed = write[0].needed
-        if proposer.sent is None and not proposer.may_be_applied:
-            self.end(write, ReplicasUnavailable(needed, proposer.promised, ()))
-        else:
-            self.end(write, Unknown(needed, proposer.accepted, (), proposer.sent))
-
-    def end(self, write: PendingWrite, outcome: ChangeOutcome | ComputeResult) -> None:
-        """It is decided, or surely not applied, or its time is up."""
-        batch, place = write
-        self.release(batch.changes[place][0])
-        tell(write, outcome)
-
-    def _refuse_behind(self, key: bytes, settled: Record | None, names: tuple[str, ...]) -> None:
-        """This is on these replicas, a majority: whoever waited for it, and does not apply to it, is told."""
-        queue = self.queues[key]
-        if queue is None or not queue.behind:
-            return
-        refused = take_refused(queue.waiting, queue.behind, settled)
-        queue.served += len(refused)
-        for write in refused:
-            batch, place = write
-            tell(write, cast(PutChange, batch.changes[place][1]).conflict(settled, names))
-
-    def _spread(self, write: PendingWrite, topology: Topology, record: Record, end: Chosen | ChangeRejected) -> None:
-        """The change is applied; more replicas than a majority are to have it before the answer."""
-        batch, place = write
-        key, change = batch.changes[place]
-        spread = ExtraReplication(
-            key, record, needed=batch.needed, majority=topology.majority, votes=topology.votes_of(key)
+        # A failed condition needs only a majority. A read whose fencing token is stored on the key counts as applied.
+        is_applied = isinstance(result, Chosen) or (
+            isinstance(change, ReadBack) and change.has_reader_fence(result.record)
         )
+        is_applied = is_applied or isinstance(logged, WriteOk | OperationResult)
+        needs_more_replicas = topology.votes_of(key)(result.node_ids) < batch.needed
+        if needs_more_replicas and result.record is not None and (is_applied or isinstance(change, ResolveIntent)):
+            self.release(key)
+            replicate_and_report(self.context, write, topology, result.record, result)
+        else:
+            self.finish(write, logged or outcome_of(change, result, names))
 
-        def reached(node_ids: tuple[int, ...]) -> None:
-            request = retries.request_id_of(change)
-            names = topology.names(node_ids)
-            tell(write, (request and retries.logged_outcome(record, request, names)) or _outcome_of(change, end, names))
+    def _on_timeout(self, write: PendingWrite, proposer: Proposer) -> None:
+        """Report a Paxos run that missed its deadline: unknown if it may be applied, and unavailable otherwise."""
+        needed = write.batch.needed
+        if proposer.sent is None and not proposer.may_be_applied:
+            self.finish(write, ReplicasUnavailable(needed, proposer.promised, ()))
+        else:
+            self.finish(write, Unknown(needed, proposer.accepted, (), proposer.sent))
 
-        def fell_short() -> None:
-            names = topology.names(spread.node_ids)
-            tell(write, Unknown(batch.needed, max(len(names), topology.majority), names, record.version))
+    def finish(self, write: PendingWrite, outcome: ChangeOutcome | ComputeResult) -> None:
+        """Start the next write that waits for the same key, and report this write's outcome."""
+        self.release(write.key)
+        write.report(outcome)
 
-        asked = topology.replicas_of(key)
-        ProtocolDriver(self.context, key, spread.run(), asked, batch.deadline_s, reached, fell_short, topology).start()
-
-
-def _outcome_of(
-    change: Change | Compute, end: Chosen | ChangeRejected, names: tuple[str, ...]
-) -> ChangeOutcome | ComputeResult:
-    match change, end:
-        case Compute(), _:
-            return ComputeResult(end.record, isinstance(end, Chosen))
-        case PutChange() | Merge(), Chosen(record):
-            return WriteOk(record.version, len(names), names)
-        case PutChange() as put, _:
-            return put.conflict(end.record, names)
-        case AtomicOperation() as edit, Chosen(record, _, over):
-            return edit.outcome(over, record.version, names)
-        case AtomicOperation() as edit, _:
-            return edit.outcome(end.record, NONE, names)
-        case WriteIntent(operations=[edit]), _ if not is_intent(end.record):
-            if isinstance(refusal := edit.outcome(end.record, NONE, names), Conflict):
-                return refusal  # which is given its turn: see contests.py
-    return ReadBackResult(end.record, names)
+    def _reject_conflicting(self, key: bytes, committed: Record | None, names: tuple[str, ...]) -> None:
+        """Report a conflict to the puts that waited during the whole proposal and fail on the committed record."""
+        queue = self.queues[key]
+        if queue is None or not queue.queued_before_proposal:
+            return
+        conflicting = pop_conflicting(queue.waiting, queue.queued_before_proposal, committed)
+        queue.served += len(conflicting)
+        for write in conflicting:
+            write.report(cast(PutChange, write.change).conflict(committed, names))

@@ -1,9 +1,11 @@
-"""Succession: a primary begins where another one has ended, and not beside it.
+"""Moves the primary role from one node to another so that the two do not propose at the same time.
 
-Two proposers at one key lose nothing, but the one that is overtaken can't tell what became of its write. Where one
-dies, that has to be borne. Where both live (a node stops, a node returns, partitions have moved), the new one holds its
-writes back for the moment in which the old one ends what it has begun; and that one passes on what still comes to it.
-Nothing but the absence of *unknown* rests on any of this, so nobody waits for long.
+Two proposers on one key never lose a write, but the proposer that is overtaken cannot tell whether its write was
+applied. That cannot be avoided when a node crashes. It can be avoided when both nodes are running: during a shutdown,
+when a node returns, or after partitions have moved. The new primary then holds back its writes briefly while the old
+primary finishes its proposals, and the old primary redirects any writes that still reach it.
+
+The handoff only prevents unknown outcomes and is not needed for safety, so every wait in it is short.
 """
 
 from __future__ import annotations
@@ -13,8 +15,8 @@ from collections.abc import Callable, Collection, Container
 from functools import partial
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.coordination.writing.batch import PendingWrite, by_itself, tell
-from kvstore.cluster.coordination.writing.forwarding import OfferToOthers
+from kvstore.cluster.coordination.writing.batch import PendingWrite
+from kvstore.cluster.coordination.writing.forwarding import Resubmit
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.membership.topology import Topology
@@ -25,140 +27,153 @@ from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.storage.keyspace import partition_of
 
 HOLD_S = 0.4
-"""The longest that a write is held back: many rounds, and well within the second that a request may take."""
-MEET_S = 0.2
-"""Of that, for a predecessor that can't be asked."""
+"""The longest time that a write is held back during a primary handoff. It allows for many quorum rounds, and is well
+within the one second that a request may take."""
+OLD_PEER_WAIT_S = 0.2
+"""How long a new primary waits for a previous primary whose protocol version has no handoff request."""
 REDIRECT_S = 1.0
-"""For how long writes are passed on: until all nodes know who the primary is."""
+"""How long a previous primary redirects writes. By then all nodes know the new primary."""
 REDIRECTS_MAX = 3
-"""Then a write stays where it is: until the next heartbeat, two nodes may each take the other for the primary."""
-LOOK_S = 0.002
+"""How often one write may be redirected. Until the next heartbeat, two nodes may each regard the other as primary."""
+POLL_S = 0.002
+"""How often a primary handoff checks the condition that it is waiting for."""
 
 
 class PrimaryHandoff:
-    """One node's."""
+    """Holds back or redirects this node's strong writes while the node gains or loses the primary role."""
 
     def __init__(
         self,
         context: ProtocolContext,
         primary: Primary,
-        offer: OfferToOthers,
+        resubmit: Resubmit,
         topology: Callable[[], Topology],
         own_id: int,
         tasks: Tasks,
     ) -> None:
         self._context = context
         self._primary = primary
-        self._offer = offer
+        self._resubmit = resubmit
         self._tasks = tasks
         self._topology = topology
         self._own_id = own_id
         self._now_s = context.clock.monotonic_s
         self._holds: list[Container[int]] = []
-        """The partitions of each reason to hold writes back."""
+        """For each handoff in progress, the partitions whose writes it holds back."""
         self._held: dict[bytes, PendingWrite] = {}
-        self._pass_on_until_s = float("-inf")
-        self._is_retiring = self._has_retired = False
+        self._redirect_until_s = float("-inf")
+        self._is_stepping_down = False
+        self._has_stepped_down = False
 
-    def succeed(self, partitions: Container[int], predecessors: Collection[int]) -> None:
-        """This node may be the primary of these from now on, where those nodes were."""
-        asked = [node_id for node_id in predecessors if node_id != self._own_id]
+    def take_over(self, partitions: Container[int], previous_primaries: Collection[int]) -> None:
+        """Hold back writes to the partitions until their previous primaries have finished their proposals."""
+        peers = [node_id for node_id in previous_primaries if node_id != self._own_id]
 
-        async def take_over() -> None:
-            await asyncio.gather(*map(self._relieve, asked))
-            self._let_go(partitions)
+        async def wait_for_peers() -> None:
+            await asyncio.gather(*map(self._request_handoff, peers))
+            self._release_hold(partitions)
 
-        if asked:
+        if peers:
             self._hold(partitions)
-            self._tasks.spawn(take_over(), "take over as primary")
+            self._tasks.spawn(wait_for_peers(), "take over as primary")
 
-    async def _relieve(self, node_id: int) -> None:
-        """A node that returns is fit by the word of some, and may not have met the one that stood in for it yet. One
-        of the older protocol can't be asked, and has a moment to end what it has begun."""
-        roster = self._context.peer_health
-        end_s = self._now_s() + HOLD_S
-        await poll_until(lambda: node_id in roster.protocols, HOLD_S, LOOK_S)
-        await poll_until(partial(roster.supports_rebalancing, node_id), min(MEET_S, end_s - self._now_s()), LOOK_S)
-        if roster.supports_rebalancing(node_id):
+    async def _request_handoff(self, node_id: int) -> None:
+        """Ask a previous primary to finish its proposals, and wait for the reply for at most HOLD_S.
+
+        A returning node can become healthy before it has heard from the node that replaced it, so this method first
+        waits to learn that node's protocol version. A node that is too old for the request just gets a short delay.
+        """
+        peer_health = self._context.peer_health
+        deadline_s = self._now_s() + HOLD_S
+        await poll_until(lambda: node_id in peer_health.protocols, HOLD_S, POLL_S)
+        await poll_until(
+            partial(peer_health.supports_rebalancing, node_id), min(OLD_PEER_WAIT_S, deadline_s - self._now_s()), POLL_S
+        )
+        if peer_health.supports_rebalancing(node_id):
             await send_request(
-                self._context.transport, node_id, PrimaryHandoffRequest(self._own_id), end_s - self._now_s()
+                self._context.transport, node_id, PrimaryHandoffRequest(self._own_id), deadline_s - self._now_s()
             )
 
-    def entered(self, before: Topology) -> None:
-        """Partitions have other replicas than under that topology."""
+    def on_replicas_changed(self, before: Topology) -> None:
+        """Start the handoffs that are needed because partitions have other replicas than in the topology `before`."""
         primary_of = self._context.peer_health.primary_of
-        own = self._own_id
+        own_id = self._own_id
         pairs = enumerate(zip(before.replica_ids, self._topology().replica_ids, strict=True))
-        gained = {one: was for one, (old, new) in pairs if primary_of(new) == own != (was := primary_of(old))}
-        self._pass_on()
-        self.succeed(gained, sorted({node_id for node_id in gained.values() if node_id is not None}))
+        gained = {
+            partition: previous
+            for partition, (old, new) in pairs
+            if primary_of(new) == own_id != (previous := primary_of(old))
+        }
+        self._start_redirecting()
+        self.take_over(gained, sorted({node_id for node_id in gained.values() if node_id is not None}))
 
-    async def hand_over(self, request: PrimaryHandoffRequest, respond: Respond, token: int) -> None:
-        """Answers when nothing is under way here of which that node is the primary."""
+    async def handle(self, request: PrimaryHandoffRequest, respond: Respond, token: int) -> None:
+        """Reply to a new primary once this node has no running proposal for that node's keys, or after HOLD_S."""
 
-        def is_through() -> bool:
+        def is_drained() -> bool:
             is_known = self._context.peer_health.is_writable(request.node_id, needs_space=False)
-            return is_known and all(self._primary_of(key) != request.node_id for key in self._under_way())
+            return is_known and all(self._primary_of(key) != request.node_id for key in self._active_keys())
 
-        self._pass_on()
-        await poll_until(is_through, HOLD_S, LOOK_S)
+        self._start_redirecting()
+        await poll_until(is_drained, HOLD_S, POLL_S)
         respond(token, RebalancingAck())
 
-    async def retire(self, announce: Callable[[], None]) -> None:
-        """This node stops: it ends what it has begun, has the others told, and passes on all else."""
-        everything = range(self._topology().partitions)
-        self._is_retiring = True
-        self._hold(everything)
-        await poll_until(lambda: not self._under_way(), HOLD_S, LOOK_S)
-        self._has_retired = True
+    async def step_down(self, announce: Callable[[], None]) -> None:
+        """Give up the primary role at shutdown: finish running proposals, call `announce`, and redirect the rest."""
+        all_partitions = range(self._topology().partitions)
+        self._is_stepping_down = True
+        self._hold(all_partitions)
+        await poll_until(lambda: not self._active_keys(), HOLD_S, POLL_S)
+        self._has_stepped_down = True
         announce()
-        self._let_go(everything)
+        self._release_hold(all_partitions)
 
-    def _under_way(self) -> list[bytes]:
+    def _active_keys(self) -> list[bytes]:
         return [key for key in self._primary.queues if key not in self._held]
 
     def _primary_of(self, key: bytes) -> int | None:
         node_ids = self._topology().replicas_of(key)
-        return self._context.peer_health.primary_of([node_id for node_id in node_ids if node_id not in self._retired])
+        return self._context.peer_health.primary_of([node_id for node_id in node_ids if node_id not in self._excluded])
 
     @property
-    def _retired(self) -> tuple[int, ...]:
-        return (self._own_id,) if self._has_retired else ()
+    def _excluded(self) -> tuple[int, ...]:
+        """The node ids that must not be chosen as primary: this node's own id, once it has stepped down."""
+        return (self._own_id,) if self._has_stepped_down else ()
 
-    def _pass_on(self) -> None:
-        self._pass_on_until_s = self._now_s() + REDIRECT_S
-        self._primary.may_begin = self._may_begin
+    def _start_redirecting(self) -> None:
+        self._redirect_until_s = self._now_s() + REDIRECT_S
+        self._primary.set_start_filter(self._may_start)
 
     def _hold(self, partitions: Container[int]) -> None:
         self._holds.append(partitions)
-        self._primary.may_begin = self._may_begin
+        self._primary.set_start_filter(self._may_start)
 
-    def _let_go(self, partitions: Container[int]) -> None:
+    def _release_hold(self, partitions: Container[int]) -> None:
         self._holds.remove(partitions)
         held = self._held
         self._held = {}
         for write in held.values():
             self._primary.resume(write)
 
-    def _may_begin(self, write: PendingWrite) -> bool:
-        """Whether the write, whose turn it is, begins here and now; else it is held back, or passed on."""
-        (batch, place) = write
+    def _may_start(self, write: PendingWrite) -> bool:
+        """Return True if this node may propose the write now. Otherwise hold the write back or redirect it."""
         now_s = self._now_s()
-        key, change = batch.changes[place]
-        passes_on = self._has_retired or now_s < self._pass_on_until_s
-        may_travel = passes_on and batch.passes < REDIRECTS_MAX and not isinstance(change, Compute)
-        if may_travel and self._primary_of(key) not in (None, self._own_id):
-            onward = by_itself(write, partial(tell, write))
-            onward.passes += 1
+        key = write.key
+        is_redirecting = self._has_stepped_down or now_s < self._redirect_until_s
+        is_local_only = isinstance(write.change, Compute)  # A Compute holds a function, which cannot be sent.
+        may_redirect = is_redirecting and write.batch.redirects < REDIRECTS_MAX and not is_local_only
+        if may_redirect and self._primary_of(key) not in (None, self._own_id):
+            redirected = write.detach(write.report)
+            redirected.redirects += 1
             self._primary.release(key)
-            self._offer(onward, (0,), self._retired)
+            self._resubmit(redirected, (0,), self._excluded)
             return False
-        if self._is_retiring and isinstance(change, Compute):  # it can't travel, and later it would meet the successor
+        if self._is_stepping_down and is_local_only:  # If it were held back, it would compete with the next primary.
             return True
         partition = partition_of(key, self._topology().partitions)
-        if batch.deadline_s > now_s + 2 * HOLD_S and any(partition in hold for hold in self._holds):
+        if write.deadline_s > now_s + 2 * HOLD_S and any(partition in hold for hold in self._holds):
             self._held[key] = write
             return False
-        if not passes_on and not self._holds:
-            self._primary.may_begin = None
+        if not is_redirecting and not self._holds:
+            self._primary.set_start_filter(None)
         return True

@@ -1,13 +1,13 @@
-"""Rounds: one message to each replica about many keys, one reply, one count of votes, one timer.
+"""Quorum rounds that carry many keys in one message per replica.
 
-Under load most writes find replicas that are there and nobody else at their key. Then a message, a reply, a count and a
-timer for each of them is work without news. So the writes that a node begins in one turn of its loop, and that ask the
-same replicas, share them.
+Under load, most writes find all replicas up and no competing writer. A separate message, reply, vote count and timer
+for each such write would be wasted work. So the writes that start in the same event loop iteration and have the same
+replicas share all four.
 
-The rules are those of any other write: each key has a ballot of its own, and each replica decides each for itself
-(protocol/acceptor.py). What a replica leaves out of its reply is not granted by it. Where a quorum can't be had without
-those that left it out, the key has a conversation of its own (protocol/proposer.py and weak_write.py): nothing here has
-to understand what went wrong.
+The protocol rules are the same as for a single write. Each key has its own ballot, and each replica decides each key
+separately (protocol/acceptor.py). A replica's reply lists the keys that it did not grant. If a key cannot reach a
+quorum, it falls back to its own protocol run (protocol/proposer.py or protocol/weak_write.py), so a round never has to
+work out what went wrong.
 """
 
 from __future__ import annotations
@@ -32,74 +32,82 @@ from kvstore.cluster.protocol.messages import (
 from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.cluster.runtime.tasks import call_safely
 
-PATIENCE_S = 0.05
-"""How long what one replica did not grant waits for the others: they answer in a fraction of that, or not soon."""
+FALLBACK_DELAY_S = 0.05
+"""How long a write that one replica did not grant waits for the other replicas before it leaves the shared round.
+Healthy replicas reply in a fraction of this time."""
 ROUND_BYTES_MAX = 1024 * 1024
-"""In one message before its last accept: what waits for all of them must not wait for long, and a frame must hold it.
-"""
+"""The size limit of an accept message, not counting its last accept. Every write in the message waits for the whole
+message, and the message must fit in a frame."""
 ACCEPT_OVERHEAD_BYTES = 100
+"""The estimated encoded size of an accept without its key, value and content type."""
 FENCE_OVERHEAD_BYTES = 12
+"""The estimated encoded size of a fencing token without its lock name."""
 REQUEST_BYTES = 64
+"""The estimated encoded size of one entry in a record's request log."""
 
 
-class Turn:
-    """The writes that come in one turn of the loop. At its end they begin, together those that ask the same replicas,
-    in the order in which they came."""
+class TickBatch:
+    """Collects the writes of one event loop iteration, and then starts them in arrival order, grouped by replicas."""
 
     def __init__(
         self,
         context: ProtocolContext,
         topology: Callable[[], Topology],
-        begin: Callable[[list[PendingWrite], list[int], Topology], None],
+        start: Callable[[list[PendingWrite], list[int], Topology], None],
         *,
         in_any_order: bool = False,
     ) -> None:
-        """begin(writes, alive, topology): those of their replicas that seem able to take them.
+        """Create an empty batch.
 
-        in_any_order: also group writes whose replicas are the same but are preferred in another order.
+        Args:
+            context: The node's protocol context.
+            topology: Returns the current topology.
+            start: Called for each group with its writes, the replicas that seem able to take them, and the topology.
+            in_any_order: Also group writes whose preference lists have the same nodes in a different order.
         """
         self._in_any_order = in_any_order
         self._context = context
         self._topology = topology
-        self._begin = begin
+        self._start = start
         self._writes: list[PendingWrite] = []
 
     def add(self, write: PendingWrite) -> None:
-        """One more of this turn."""
+        """Add a write that will start at the end of the current event loop iteration."""
         if not self._writes:
-            asyncio.get_running_loop().call_soon(self._end)
+            asyncio.get_running_loop().call_soon(self._flush)
         self._writes.append(write)
 
-    def _end(self) -> None:
+    def _flush(self) -> None:
         writes = self._writes
         self._writes = []
         topology = self._topology()
         writable = self._context.peer_health.writable
-        alike: dict[ReplicaQuorum, list[PendingWrite]] = {}
-        if topology.is_changed:  # N may have fallen since they were asked for
-            for batch, _ in writes:
-                batch.needed = min(batch.needed, topology.n)
-        keys = [batch.changes[place][0] for batch, place in writes]
+        groups: dict[ReplicaQuorum, list[PendingWrite]] = {}
+        if topology.is_changed:  # The replication factor may have been lowered since the writes were submitted.
+            for write in writes:
+                write.batch.needed = min(write.batch.needed, topology.n)
+        keys = [write.key for write in writes]
         for voters, write in zip(topology.quorum_of_each(keys), writes, strict=True):
-            alike.setdefault(voters, []).append(write)
-        if self._in_any_order and len(alike) > 1:
-            alike = _merged(alike)
-        for (node_ids, _), together in alike.items():
+            groups.setdefault(voters, []).append(write)
+        if self._in_any_order and len(groups) > 1:
+            groups = _merge_groups(groups)
+        for (node_ids, _), group in groups.items():
             alive = writable(node_ids)
-            with_full = alive if len(alive) == len(node_ids) else writable(node_ids, needs_space=False)
-            if len(with_full) == len(alive):
-                call_safely(self._begin, together, alive, topology)
+            including_full = alive if len(alive) == len(node_ids) else writable(node_ids, needs_space=False)
+            if len(including_full) == len(alive):
+                call_safely(self._start, group, alive, topology)
                 continue
-            for needs_room, asked in ((False, with_full), (True, alive)):  # a full disk still takes deletions
-                some = [
-                    write for write in together if change_needs_disk_space(*write[0].changes[write[1]]) is needs_room
+            # A replica whose disk is full still accepts deletions.
+            for needs_disk_space, targets in ((False, including_full), (True, alive)):
+                matching = [
+                    write for write in group if change_needs_disk_space(write.key, write.change) is needs_disk_space
                 ]
-                if some:
-                    call_safely(self._begin, some, asked, topology)
+                if matching:
+                    call_safely(self._start, matching, targets, topology)
 
 
-def _merged(groups: dict[ReplicaQuorum, list[PendingWrite]]) -> dict[ReplicaQuorum, list[PendingWrite]]:
-    """Merge the groups that have the same set of replicas. Each keeps the order of the first."""
+def _merge_groups(groups: dict[ReplicaQuorum, list[PendingWrite]]) -> dict[ReplicaQuorum, list[PendingWrite]]:
+    """Merge the groups that have the same set of replicas. A merged group keeps the replica order of its first part."""
     first_of: dict[object, ReplicaQuorum] = {}
     merged: dict[ReplicaQuorum, list[PendingWrite]] = {}
     for voters, writes in groups.items():
@@ -108,171 +116,185 @@ def _merged(groups: dict[ReplicaQuorum, list[PendingWrite]]) -> dict[ReplicaQuor
     return merged
 
 
-class Owner(Protocol):
-    """Whoever began a round, and goes on with what comes of it."""
+class RoundOwner(Protocol):
+    """The component that starts a round and continues its writes afterwards: the primary or the weak writer."""
 
     context: ProtocolContext
 
 
-OwnerType = TypeVar("OwnerType", bound=Owner)
+OwnerType = TypeVar("OwnerType", bound=RoundOwner)
 
 
 class Round(HasDeadline, Generic[OwnerType]):
-    """One of them, until each of its writes is granted or left. Subclasses say what comes of it."""
+    """Sends one request for many keys to their replicas, and counts the votes for each key.
+
+    Subclasses define what happens to a write that reaches a quorum, needs its own protocol run, or times out. A
+    position is the index of a write in the round's request.
+    """
 
     hedges = False
-    """Whether its writes have conversations that do without slow replicas: then they don't wait here for these either,
-    once somebody has not granted what was asked."""
+    """True if the writes' own protocol runs can finish without slow replicas. Once any replica has failed the request,
+    the writes of such a round do not wait for slow replicas either."""
 
     def __init__(
         self,
         owner: OwnerType,
-        asked: Sequence[int],
+        targets: Sequence[int],
         topology: Topology,
         quorum: int,
         request: AcceptMany | PrepareMany,
         writes: list[PendingWrite],
     ) -> None:
-        """writes: whose they are, in the order of the request."""
+        """`targets` are the node ids to send to. `writes` must be in the same order as the entries of `request`."""
         self.owner = owner
         self.context = owner.context
-        self.asked = asked
+        self.targets = targets
         self.topology = topology
         self._quorum = quorum
         self.request = request
         self.writes = writes
-        self.lost: list[int] = []
-        """From whom no answer will come."""
+        self.unreachable: list[int] = []
+        """The replicas from which no reply will come."""
         self.unpromised: set[int] = set()
-        """Places of the accepts that a replica took without the promise of the next ballot."""
-        self._open = dict.fromkeys(range(len(writes)))
-        """The places of those that are neither granted nor left."""
+        """The positions of the accepts that some replica took without also promising the next ballot."""
+        self._undecided = dict.fromkeys(range(len(writes)))
+        """The positions of the writes that are still in this round."""
         self._granted_by: list[int] = []
-        """Who has answered and granted all but what it left out."""
-        self._left_by: dict[int, list[int]] = {}
-        """Of the places that somebody left out: who."""
-        self._outstanding = set(asked)
+        """The replicas that have replied and granted every write except those that they listed as skipped."""
+        self._skipped_by: dict[int, list[int]] = {}
+        """For each position that some replica did not grant, the replicas that did not grant it."""
+        self._outstanding = set(targets)
         self.epoch = topology.epoch
-        self.count = votes_of(writes, topology)
-        self.deadline_s = min([batch.asked_until_s for batch, _ in writes])
+        self.count_votes = vote_counter(writes, topology)
+        self.deadline_s = min([write.batch.replica_deadline_s for write in writes])
 
-    # -- what a subclass brings --------------------------------------------------------------------------------------
+    # -- implemented by subclasses -----------------------------------------------------------------------------------
 
-    def granted(self, places: list[int], node_ids: tuple[int, ...]) -> None:
-        """A quorum, these replicas, has granted what stands at these places."""
+    def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
+        """Continue the writes at `positions`, which the quorum `node_ids` has granted."""
         raise NotImplementedError
 
-    def left(self, place: int) -> None:
-        """This one goes its own way."""
+    def fall_back(self, position: int) -> None:
+        """Start a separate protocol run for a write that did not reach a quorum in this round."""
         raise NotImplementedError
 
-    def overdue(self, place: int) -> None:
-        """The time of this one has run out."""
+    def on_timeout(self, position: int) -> None:
+        """Finish a write whose deadline passed during this round."""
         raise NotImplementedError
 
-    # -- the round ---------------------------------------------------------------------------------------------------
+    # -- sending and counting ----------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Asks, as soon as the ballots may leave this node."""
+        """Send the request as soon as the ballot clock's ceiling on disk covers the request's ballots."""
         self.context.deadlines.add(self)
-        self.context.ballots.when_durable(self._ask)
+        self.context.ballots.when_durable(self._send)
 
-    def _ask(self) -> None:
-        if self._open:
+    def _send(self) -> None:
+        if self._undecided:
             request = self.context.for_epoch(self.epoch, self.request)
-            for node_id in reversed(self.asked):  # A primary comes last, so its commit does not delay the messages.
-                self.context.transport.send(node_id, request, self._answered)
+            for node_id in reversed(self.targets):  # The primary is last, so its commit does not delay the messages.
+                self.context.transport.send(node_id, request, self._on_reply)
 
-    def _answered(self, node_id: int, answer: PeerResult) -> None:
-        if not self._open:
+    def _on_reply(self, node_id: int, reply: PeerResult) -> None:
+        if not self._undecided:
             return
         self._outstanding.discard(node_id)
-        if type(answer) is AcceptedMany or type(answer) is PromisedMany:
+        if type(reply) is AcceptedMany or type(reply) is PromisedMany:
             self._granted_by.append(node_id)
-            for place in answer.skipped:
-                self._left_by.setdefault(place, []).append(node_id)
-            if type(answer) is AcceptedMany:
-                self.unpromised.update(answer.unpromised)
-        elif type(answer) is NoReply:
-            self.lost.append(node_id)
-        self._count()
-        if not self._open:
-            self._end()
-        elif self.slow_after_s == float("inf") and (self._left_by or self._is_hedging):
-            self.slow_after_s = self.context.clock.monotonic_s() + PATIENCE_S
+            for position in reply.skipped:
+                self._skipped_by.setdefault(position, []).append(node_id)
+            if type(reply) is AcceptedMany:
+                self.unpromised.update(reply.unpromised)
+        elif type(reply) is NoReply:
+            self.unreachable.append(node_id)
+        self._tally()
+        if not self._undecided:
+            self._finish()
+        elif self.slow_after_s == float("inf") and (self._skipped_by or self._is_hedging):
+            self.slow_after_s = self.context.clock.monotonic_s() + FALLBACK_DELAY_S
 
     @property
     def _is_hedging(self) -> bool:
-        return self.hedges and len(self._granted_by) + len(self._outstanding) < len(self.asked)
+        return self.hedges and len(self._granted_by) + len(self._outstanding) < len(self.targets)
 
-    def _count(self) -> None:
-        left_by = self._left_by
-        count = self.count
-        if count(self._granted_by) >= self._quorum:
-            by_all = [place for place in self._open if place not in left_by]
-            self._open = {place: None for place in self._open if place in left_by}
-            if by_all:
-                call_safely(self.granted, by_all, tuple(self._granted_by))
-            for place in list(self._open):
-                if count(node_ids := self.votes(place)) >= self._quorum:
-                    del self._open[place]
-                    call_safely(self.granted, [place], node_ids)
+    def _tally(self) -> None:
+        """Continue the writes that have reached a quorum, and fall back for the writes that no longer can."""
+        skipped_by = self._skipped_by
+        count = self.count_votes
+        quorum = self._quorum
+        if count(self._granted_by) >= quorum:
+            unanimous = [position for position in self._undecided if position not in skipped_by]
+            self._undecided = {position: None for position in self._undecided if position in skipped_by}
+            if unanimous:
+                call_safely(self.on_granted, unanimous, tuple(self._granted_by))
+            for position in list(self._undecided):
+                if count(node_ids := self.granted_by(position)) >= quorum:
+                    del self._undecided[position]
+                    call_safely(self.on_granted, [position], node_ids)
         possible = self._outstanding.union(self._granted_by)
-        if left_by or count(possible) < self._quorum:
-            self._leave([at for at in self._open if count(possible.difference(left_by.get(at, ()))) < self._quorum])
+        if skipped_by or count(possible) < quorum:
+            failed = [
+                position
+                for position in self._undecided
+                if count(possible.difference(skipped_by.get(position, ()))) < quorum
+            ]
+            self._fall_back_all(failed)
 
-    def _leave(self, places: list[int]) -> None:
-        for place in places:
-            del self._open[place]
-            call_safely(self.left, place)
+    def _fall_back_all(self, positions: list[int]) -> None:
+        for position in positions:
+            del self._undecided[position]
+            call_safely(self.fall_back, position)
 
-    def votes(self, place: int) -> tuple[int, ...]:
-        """Who has granted this one so far."""
-        left_by = self._left_by.get(place, ())
-        return tuple([node_id for node_id in self._granted_by if node_id not in left_by])
+    def granted_by(self, position: int) -> tuple[int, ...]:
+        """Return the replicas that have granted the write at `position` so far."""
+        skipped_by = self._skipped_by.get(position, ())
+        return tuple([node_id for node_id in self._granted_by if node_id not in skipped_by])
 
-    def _end(self) -> None:
-        """All are granted or left. A slow replica's answer is still waited for, and must hold on to nothing."""
+    def _finish(self) -> None:
+        """Free the request and its writes, because the transport keeps this round alive until slow replicas reply."""
         self.context.deadlines.discard(self)
         del self.request, self.writes
 
     def expire(self, now_s: float) -> None:
-        """The time of one of them, at least, has run out."""
-        for place in [place for place in self._open if self.writes[place][0].asked_until_s <= now_s]:
-            del self._open[place]
-            call_safely(self.overdue, place)
-        if self._open:
-            self.deadline_s = min([self.writes[place][0].asked_until_s for place in self._open])
+        """Time out the writes whose deadline has passed, and keep the round open for the others."""
+        for position in list(self._undecided):
+            if self.writes[position].batch.replica_deadline_s <= now_s:
+                del self._undecided[position]
+                call_safely(self.on_timeout, position)
+        if self._undecided:
+            self.deadline_s = min([self.writes[position].batch.replica_deadline_s for position in self._undecided])
         else:
-            self._end()
+            self._finish()
 
     def on_slow_replicas(self) -> None:
-        """What somebody did not grant, and others are slow to, does not wait for them: they may be paused."""
+        """Fall back for the writes that one replica did not grant, instead of waiting for possibly paused replicas."""
         self.slow_after_s = float("inf")
-        self._leave([place for place in self._open if self._is_hedging or place in self._left_by])
-        if not self._open:
-            self._end()
+        self._fall_back_all(
+            [position for position in self._undecided if self._is_hedging or position in self._skipped_by]
+        )
+        if not self._undecided:
+            self._finish()
 
 
-def votes_of(writes: Sequence[PendingWrite], topology: Topology) -> VoteCounter:
-    """What the replicas are counted with of writes that begin together."""
-    batch, place = writes[0]
-    return topology.votes_of(batch.changes[place][0])
+def vote_counter(writes: Sequence[PendingWrite], topology: Topology) -> VoteCounter:
+    """Return the function that counts replica votes for a group of writes that have the same replicas."""
+    return topology.votes_of(writes[0].key)
 
 
-def messages_of(accepts: list[Accept], writes: list[PendingWrite]) -> Iterator[tuple[AcceptMany, list[PendingWrite]]]:
-    """The accepts of these writes: one message, or more where values are large."""
-    first = size = 0
+def split_accepts(accepts: list[Accept], writes: list[PendingWrite]) -> Iterator[tuple[AcceptMany, list[PendingWrite]]]:
+    """Split accepts into messages of about ROUND_BYTES_MAX at most, and yield each message with its writes."""
+    first = 0
+    size = 0
     for last, accept in enumerate(accepts, 1):
-        size += size_of(accept)
+        size += encoded_size(accept)
         if size >= ROUND_BYTES_MAX or last == len(accepts):
             yield AcceptMany(accepts[first:last]), writes[first:last]
             first = last
             size = 0
 
 
-def size_of(accept: Accept) -> int:
-    """About as many bytes as it takes on the wire."""
+def encoded_size(accept: Accept) -> int:
+    """Estimate the size of an accept on the wire, in bytes."""
     record = accept.record
     size = ACCEPT_OVERHEAD_BYTES + len(accept.key) + len(record.value or b"") + len(record.content_type)
     if record.fences is not None:

@@ -24,7 +24,7 @@ from kvstore.cluster.protocol.proposer import Chosen
 from kvstore.cluster.runtime.tasks import call_safely
 
 
-class Proposing(Protocol):
+class StrongRoundOwner(Protocol):
     """The part of a Primary that its rounds use. primary.py documents these members."""
 
     context: ProtocolContext
@@ -35,96 +35,96 @@ class Proposing(Protocol):
     def release(self, key: bytes) -> None:
         """Start the next write that waits for this key."""
 
-    def send(self, accepts: list[Accept], writes: list[PendingWrite], asked: Sequence[int], topology: Topology) -> None:
+    def send_accepts(
+        self, accepts: list[Accept], writes: list[PendingWrite], targets: Sequence[int], topology: Topology
+    ) -> None:
         """Start accept rounds for these writes."""
 
-    def go_on_prepared(
+    def continue_prepared(
         self, write: PendingWrite, prepared: PreparedBallot, node_ids: tuple[int, ...], topology: Topology
     ) -> Accept | None:
         """Continue a write whose ballot has just been promised."""
 
-    def run_full_paxos(self, write: PendingWrite, topology: Topology, begun: Accept | None = None) -> None:
+    def run_full_paxos(self, write: PendingWrite, topology: Topology, sent: Accept | None = None) -> None:
         """Run the full protocol for one write."""
 
-    def decided(self, write: PendingWrite, topology: Topology, end: Chosen) -> None:
+    def on_decided(self, write: PendingWrite, topology: Topology, result: Chosen) -> None:
         """Finish a write that a majority has accepted."""
 
-    def end(self, write: PendingWrite, outcome: ChangeOutcome) -> None:
+    def finish(self, write: PendingWrite, outcome: ChangeOutcome) -> None:
         """Finish a write with this outcome."""
 
 
-class AcceptRound(Round[Proposing]):
-    """Sends the accepts of several writes in one message."""
+class AcceptRound(Round[StrongRoundOwner]):
+    """Sends the accepts of several strong writes in one message."""
 
     request: AcceptMany
 
-    def granted(self, places: list[int], node_ids: tuple[int, ...]) -> None:
+    def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
         """Finish the writes that a majority has accepted."""
         primary = self.owner
         accepts = self.request.accepts
         names = self.topology.names(node_ids)
         written: dict[ChangeBatch, list[tuple[int, WriteOk]]] = {}
-        copies = self.count(node_ids)
-        for at in places:
-            accept = accepts[at]
-            (batch, place) = self.writes[at]
+        copies = self.count_votes(node_ids)
+        for position in positions:
+            accept = accepts[position]
+            write = self.writes[position]
             key = accept.key
             record = accept.record
-            if at not in self.unpromised:
+            if position not in self.unpromised:
                 primary.prepared.put(key, accept.next_ballot, record)
-            if primary.queues[key] is None and copies >= batch.needed and type(batch.changes[place][1]) is PutChange:
+            if primary.queues[key] is None and copies >= write.batch.needed and type(write.change) is PutChange:
                 primary.release(key)
-                written.setdefault(batch, []).append((place, WriteOk(record.version, len(node_ids), names)))
+                written.setdefault(write.batch, []).append((write.index, WriteOk(record.version, len(node_ids), names)))
             else:
-                primary.decided(self.writes[at], self.topology, Chosen(record, node_ids))
+                primary.on_decided(write, self.topology, Chosen(record, node_ids))
         for batch, outcomes in written.items():
             call_safely(batch.on_outcomes, outcomes)
 
-    def left(self, place: int) -> None:
+    def fall_back(self, position: int) -> None:
         """Run the full protocol for an accept that did not reach a majority."""
         self.owner.contention.note_other_proposer()
-        self.owner.run_full_paxos(self.writes[place], self.topology, self.request.accepts[place])
+        self.owner.run_full_paxos(self.writes[position], self.topology, self.request.accepts[position])
 
-    def overdue(self, place: int) -> None:
-        """Report an unknown outcome, because the accept was sent and its time has run out."""
-        write = self.writes[place]
-        votes = self.votes(place)
-        version = self.request.accepts[place].record.version
-        self.owner.end(write, Unknown(write[0].needed, len(votes), (), version))
+    def on_timeout(self, position: int) -> None:
+        """Report an unknown outcome, because the accept was sent and the write's deadline has passed."""
+        write = self.writes[position]
+        acks = len(self.granted_by(position))
+        version = self.request.accepts[position].record.version
+        self.owner.finish(write, Unknown(write.batch.needed, acks, (), version))
 
 
-class PrepareRound(Round[Proposing]):
-    """The prepares of plain puts for which no ballot is prepared, as none is for a new key."""
+class PrepareRound(Round[StrongRoundOwner]):
+    """Sends the prepares of plain puts that have no prepared ballot, such as the first put of a key."""
 
     request: PrepareMany
 
-    def granted(self, places: list[int], node_ids: tuple[int, ...]) -> None:
+    def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
         """Send the accepts of the puts whose ballots a majority has promised."""
-        next_ballots = self.context.ballots.next_ballots(len(places))
-        writes = [self.writes[at] for at in places]
+        next_ballots = self.context.ballots.next_ballots(len(positions))
+        writes = [self.writes[position] for position in positions]
         accepts = []
-        for at, (batch, place), next_ballot in zip(places, writes, next_ballots, strict=True):
-            key, put = batch.changes[place]
-            accepts.append(
-                accept_after_promises(key, cast(PutChange, put), self.request.prepares[at].ballot, next_ballot)
-            )
-        self.owner.send(accepts, writes, self.asked, self.topology)
+        for position, write, next_ballot in zip(positions, writes, next_ballots, strict=True):
+            ballot = self.request.prepares[position].ballot
+            accepts.append(accept_after_promises(write.key, cast(PutChange, write.change), ballot, next_ballot))
+        self.owner.send_accepts(accepts, writes, self.targets, self.topology)
 
-    def left(self, place: int) -> None:
+    def fall_back(self, position: int) -> None:
         """Run the full protocol for a key that a majority did not promise."""
-        self.owner.run_full_paxos(self.writes[place], self.topology)
+        self.owner.run_full_paxos(self.writes[position], self.topology)
 
-    def overdue(self, place: int) -> None:
+    def on_timeout(self, position: int) -> None:
         """Report that the write was not applied, because no accept was sent."""
-        write = self.writes[place]
-        self.owner.end(write, ReplicasUnavailable(write[0].needed, len(self.votes(place)), ()))
+        write = self.writes[position]
+        self.owner.finish(write, ReplicasUnavailable(write.batch.needed, len(self.granted_by(position)), ()))
 
 
 class ComparingPrepareRound(PrepareRound):
-    """The prepares of changes that depend on the stored value.
+    """Sends the prepares of changes that depend on the stored value.
 
     Each replica replies with a summary of its record. If a majority holds the record that this node has in memory, the
-    change is applied to that. Any other key falls back to a prepare of its own, which fetches the values.
+    change is applied to that record. Any other key falls back to a prepare of its own, which fetches the values.
     """
 
     _summaries: dict[int, list[RecordSummary]]
@@ -134,28 +134,28 @@ class ComparingPrepareRound(PrepareRound):
         self._summaries = {}
         super().begin()
 
-    def _answered(self, node_id: int, answer: PeerResult) -> None:
-        if self._open and type(answer) is PromisedMany:
-            if answer.summaries is None or len(answer.summaries) != len(self.writes):  # an older node
-                answer = PromisedMany(list(range(len(self.writes))))
+    def _on_reply(self, node_id: int, reply: PeerResult) -> None:
+        if self._undecided and type(reply) is PromisedMany:
+            if reply.summaries is None or len(reply.summaries) != len(self.writes):  # The peer runs an older release.
+                reply = PromisedMany(list(range(len(self.writes))))
             else:
-                self._summaries[node_id] = answer.summaries
-        super()._answered(node_id, answer)
+                self._summaries[node_id] = reply.summaries
+        super()._on_reply(node_id, reply)
 
-    def granted(self, places: list[int], node_ids: tuple[int, ...]) -> None:
-        """Send the accepts of the keys on which these replicas agree."""
+    def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
+        """Send the accepts of the keys on which the replicas in `node_ids` agree."""
         primary = self.owner
         replies = [self._summaries[node_id] for node_id in node_ids]
         accepts: list[Accept] = []
         writes: list[PendingWrite] = []
-        for at in places:
-            prepare = self.request.prepares[at]
-            write = self.writes[at]
+        for position in positions:
+            prepare = self.request.prepares[position]
+            write = self.writes[position]
             own = primary.prepared.own_state(prepare.key)
-            prepared = prepared_from(prepare.ballot, own, [summaries[at] for summaries in replies])
+            prepared = prepared_from(prepare.ballot, own, [summaries[position] for summaries in replies])
             if prepared is None:
-                call_safely(self.left, at)
-            elif (accept := primary.go_on_prepared(write, prepared, node_ids, self.topology)) is not None:
+                call_safely(self.fall_back, position)
+            elif (accept := primary.continue_prepared(write, prepared, node_ids, self.topology)) is not None:
                 accepts.append(accept)
                 writes.append(write)
-        primary.send(accepts, writes, self.asked, self.topology)
+        primary.send_accepts(accepts, writes, self.targets, self.topology)

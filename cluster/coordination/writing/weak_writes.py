@@ -1,17 +1,20 @@
-"""Weak and eventual writes on their way, and the hints that they leave behind.
+"""Coordinates weak and eventual writes, and stores hints for the replicas that miss them.
 
-    enough replicas have it ............... written; home replicas that seem dead are left a hint, on disk before the
-                                            answer
-    an eventual write for one copy that
-      no home replica can be asked ........ kept as a sole hint: written
-      none has acknowledged for a while ... the same; what was sent may still arrive, under the same ballot
-      all refused, and can't merge now .... kept aside, and merged back: written
-    any other that falls short ............ unknown, and kept aside where it was refused; or not applied
+A write ends in one of these ways:
 
-A hint never counts as one of several copies that were asked for.
+* Enough replicas accept it. The write succeeds. Hints for replicas that seem to be down are on disk before the
+  response is sent.
+* It is an eventual write that needs one acknowledgement, and no replica accepts it. The write still succeeds:
+    - If no replica is reachable, or none replies in time, it is stored as an only-copy hint. Messages that were
+      already sent may still arrive, under the same ballot.
+    - If all replicas reject it and it cannot be merged now, it is stored as a displaced write and re-proposed later.
+* Any other write that reaches too few replicas is reported as not applied or as having an unknown outcome. If a replica
+  rejected it, it is also stored as a displaced write.
 
-Where all home replicas seem alive and nothing is seen to stand in its way, it goes in an accept round (rounds.py) with
-the others of its turn; what is not taken at once begins its conversation with that very accept.
+A hint never counts as one of several requested copies.
+
+If all replicas seem to be up and no competing proposal is visible, the write shares an accept round (rounds.py) with
+the other writes of its event loop iteration. If that round fails, the write's own protocol run resends the same accept.
 """
 
 from __future__ import annotations
@@ -20,9 +23,9 @@ from collections.abc import Callable, Iterable
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext, ProtocolDriver
 from kvstore.cluster.coordination.hints import HintedHandoff, StoreDisplaced
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite, tell
-from kvstore.cluster.coordination.writing.contention import Announcements
-from kvstore.cluster.coordination.writing.rounds import Round, Turn, messages_of, votes_of
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
+from kvstore.cluster.coordination.writing.contention import WeakWriteAnnouncer
+from kvstore.cluster.coordination.writing.rounds import Round, TickBatch, split_accepts, vote_counter
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
@@ -42,16 +45,16 @@ from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 
 HINT_AFTER_S = 1.0
-"""How long an eventual write waits for a home replica before it is kept as a hint; half its timeout if that is
-shorter. Far above a healthy answer."""
-FULL = (
-    "no home replica of the key answers, and what this node keeps for absent replicas already fills hints_bytes_max. "
-    "Wait until nodes return, or give it more room"
+"""How long an eventual write waits for a replica before it is stored as a hint, unless half of its timeout is shorter.
+A healthy replica replies much sooner."""
+HINT_STORAGE_FULL = (
+    "no replica of the key is available, and this node's hint storage is full (hints_bytes_max). "
+    "Bring the missing nodes back, or raise --hints-bytes-max"
 )
 
 
 class WeakWriter:
-    """The weak and eventual writes of one node."""
+    """Starts and tracks the weak and eventual writes that this node coordinates."""
 
     def __init__(
         self,
@@ -61,7 +64,7 @@ class WeakWriter:
         own_id: int,
         *,
         hints: HintedHandoff,
-        keep_aside: StoreDisplaced,
+        store_displaced: StoreDisplaced,
         clock_offset_max_s: float,
     ) -> None:
         self.context = context
@@ -69,141 +72,153 @@ class WeakWriter:
         self._topology = topology
         self.own_id = own_id
         self.hints = hints
-        self.keep_aside = keep_aside
+        self.store_displaced = store_displaced
         self._clock_offset_max_s = clock_offset_max_s
         self.in_flight: dict[int, bytes] = {}
-        """Of the writes that nobody but this node may know of: the key, by origin."""
-        self._announcements = Announcements(context, topology().partitions)
-        self._turn = Turn(context, topology, self._begin)
+        """A map from version to key of the running writes, which may exist nowhere but in this node's memory."""
+        self._announcer = WeakWriteAnnouncer(context, topology().partitions)
+        self._tick_batch = TickBatch(context, topology, self._start)
 
     @property
-    def may_keep_alone(self) -> bool:
-        """Whether a write that is on no disk but this node's may be called written."""
+    def may_hold_only_copy(self) -> bool:
+        """True if a write may be acknowledged while it is only on this node's disk. A membership change that may remove
+        this node forbids that."""
         topology = self._topology()
         return not (topology.is_changed and topology.is_transient(self.own_id))
 
-    def submit(self, batch: ChangeBatch, places: Iterable[int], level: Level) -> None:
-        """Writes what stands at these places; each has its outcome exactly once, by the deadline."""
-        if level is Level.EVENTUAL and batch.needed == 1 and self.may_keep_alone:
+    def submit(self, batch: ChangeBatch, indexes: Iterable[int], level: Level) -> None:
+        """Write the batch's puts at `indexes`. Each put gets exactly one outcome, by its deadline."""
+        if level is Level.EVENTUAL and batch.needed == 1 and self.may_hold_only_copy:
             now_s = self.context.clock.monotonic_s()
-            batch.hint_s = min(now_s + HINT_AFTER_S, (now_s + batch.deadline_s) / 2)
-        for place in places:
-            self._turn.add((batch, place))
+            batch.hint_at_s = min(now_s + HINT_AFTER_S, (now_s + batch.deadline_s) / 2)
+        for index in indexes:
+            key, change = batch.changes[index]
+            self._tick_batch.add(PendingWrite(batch, index, key, change, batch.deadline_s))
 
-    def _begin(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
-        together: dict[int, tuple[list[Accept], list[PendingWrite]]] = {}
-        """By how many replicas they need."""
-        there = votes_of(writes, topology)(alive)
+    def _start(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
+        """Start writes that have the same replicas, in shared rounds where possible."""
+        by_quorum: dict[int, tuple[list[Accept], list[PendingWrite]]] = {}
+        available = vote_counter(writes, topology)(alive)
         for write in writes:
-            batch, place = write
-            key = batch.changes[place][0]
-            if there < batch.needed and not batch.is_hintable:
-                tell(write, ReplicasUnavailable(batch.needed, there, topology.names(alive)))
+            batch = write.batch
+            key = write.key
+            if available < batch.needed and not batch.is_hintable:
+                write.report(ReplicasUnavailable(batch.needed, available, topology.names(alive)))
                 continue
-            # A record that lies here may be stamped far ahead, by a clock that was wrong before this node last started.
+            # The local record may have a ballot far in the future, from a clock that was wrong before the last restart.
             state = self._replica.peek(key)
-            record = self.record_of(write, above=NONE if state is None else state.ballot)
-            if there == topology.n and not self._is_announced(write, record, topology):
+            record = self.new_record(write, above=NONE if state is None else state.ballot)
+            if available == topology.n and not self._ensure_announced(write, record, topology):
                 continue
-            # Not where the key is on disk only, nor where something is seen that a weak write steps back for.
-            if there == topology.n and state is not None and state.promised <= state.ballot:
-                accepts, accepted = together.setdefault(batch.needed, ([], []))
+            # A shared round needs the key in memory, and no open promise to which a weak write would have to yield.
+            if available == topology.n and state is not None and state.promised <= state.ballot:
+                accepts, accept_writes = by_quorum.setdefault(batch.needed, ([], []))
                 accepts.append(Accept(key, record, NONE, yielding=True))
-                accepted.append(write)
+                accept_writes.append(write)
             else:
-                call_safely(_WeakWriting(self, write, record, topology).start, bool(there))
-        for needed, (accepts, accepted) in together.items():
-            for request, some in messages_of(accepts, accepted):
-                call_safely(_WeakRound(self, alive, topology, needed, request, some).begin)
+                call_safely(_WeakWriteRun(self, write, record, topology).start, bool(available))
+        for needed, (accepts, accept_writes) in by_quorum.items():
+            for request, chunk in split_accepts(accepts, accept_writes):
+                call_safely(_WeakRound(self, alive, topology, needed, request, chunk).begin)
 
-    def _is_announced(self, write: PendingWrite, record: Record, topology: Topology) -> bool:
-        """Whether the key's primary knows that there are weak writes; else it is told by this one, which then goes on
-        by itself."""
-        key = write[0].changes[write[1]][0]
+    def _ensure_announced(self, write: PendingWrite, record: Record, topology: Topology) -> bool:
+        """Return True if the key's primary already knows about weak writes in the key's partition.
+
+        Otherwise send this write to the primary first, let it continue in its own protocol run, and return False.
+        """
+        key = write.key
         primary = topology.replicas_of(key)[0]
         partition = partition_of(key, topology.partitions)
-        if primary == self.own_id or self._announcements.is_known(partition):
+        if primary == self.own_id or self._announcer.renew(partition):
             return True
-        go_on = _WeakWriting(self, write, record, topology).announced
-        self._announcements.make(partition, primary, Accept(key, record, NONE, yielding=True), go_on)
+        proceed = _WeakWriteRun(self, write, record, topology).on_announced
+        self._announcer.announce(partition, primary, Accept(key, record, NONE, yielding=True), proceed)
         return False
 
-    def record_of(self, write: PendingWrite, above: int) -> Record:
-        """What is written, under a new ballot above that one."""
-        key, put = write[0].changes[write[1]]
-        assert type(put) is PutChange, "nothing else is written weakly"
+    def new_record(self, write: PendingWrite, above: int) -> Record:
+        """Return the record for a write under a new ballot higher than `above`, and register the write as in flight."""
+        put = write.change
+        assert type(put) is PutChange, "only puts can be written at the weak and eventual levels"
         ballot = self.context.ballots.next_ballot(above)
-        self.in_flight[ballot] = key
+        self.in_flight[ballot] = write.key
         return Record(ballot, ballot, True, put.value, put.content_type, put.expires_at_ms)
 
     def horizon(self, ballot: int) -> int:
-        """Above it lies no origin that a clock which is right gave out by now."""
+        """Return an upper bound on the versions that any node with a correct clock can have issued so far."""
         return self.context.ballots.horizon(ballot, self._clock_offset_max_s)
 
     def oldest_version(self, partition: int) -> int | None:
-        """The lowest origin of the writes of this partition that are under way; None when there is none."""
+        """Return the lowest version among the partition's running weak writes, or None if there are none."""
         partitions = self._topology().partitions
         versions = (version for version, key in self.in_flight.items() if partition_of(key, partitions) == partition)
         return min(versions, default=None)
 
 
 class _WeakRound(Round[WeakWriter]):
-    """Those that go together. Once it is sent, nobody can say that one is not applied."""
+    """Sends several weak writes in one message. After that, none of the writes can be reported as not applied."""
 
     request: AcceptMany
     hedges = True
 
-    def granted(self, places: list[int], node_ids: tuple[int, ...]) -> None:
-        """As many as were asked for have them on disk. Who is merely slow was sent them; who is gone needs a hint."""
-        is_anybody_gone = self.lost or not all(map(self.context.peer_health.is_writable, self.asked))
+    def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
+        """Acknowledge the writes that enough replicas have on disk, after storing hints for unreachable replicas.
+
+        A replica that is only slow needs no hint, because the writes were sent to it.
+        """
+        needs_hints = self.unreachable or not all(map(self.context.peer_health.is_writable, self.targets))
         names = self.topology.names(node_ids)
-        told: dict[ChangeBatch, list[tuple[int, WriteOk]]] = {}
-        for at in places:
-            if is_anybody_gone:
-                self._conversation(at, node_ids).taken()
+        written: dict[ChangeBatch, list[tuple[int, WriteOk]]] = {}
+        for position in positions:
+            if needs_hints:
+                self._separate_run(position, node_ids).on_accepted()
                 continue
-            version = self.request.accepts[at].record.version
-            (batch, place) = self.writes[at]
+            version = self.request.accepts[position].record.version
+            write = self.writes[position]
             del self.owner.in_flight[version]
-            told.setdefault(batch, []).append((place, WriteOk(version, len(node_ids), names)))
-        for batch, outcomes in told.items():
+            written.setdefault(write.batch, []).append((write.index, WriteOk(version, len(node_ids), names)))
+        for batch, outcomes in written.items():
             call_safely(batch.on_outcomes, outcomes)
 
-    def left(self, place: int) -> None:
-        """See Round."""
-        self._conversation(place, ()).start(is_anybody_there=True)
+    def fall_back(self, position: int) -> None:
+        """Retry a weak write that did not reach its quorum in a protocol run of its own."""
+        self._separate_run(position, ()).start(is_any_replica_up=True)
 
-    def overdue(self, place: int) -> None:
-        """See Round. There is no time to ask again."""
-        self._conversation(place, self.votes(place)).fell_short()
+    def on_timeout(self, position: int) -> None:
+        """Finish a weak write that has too few acknowledgements and no time left for a retry."""
+        self._separate_run(position, self.granted_by(position)).on_too_few_acks()
 
-    def _conversation(self, place: int, node_ids: tuple[int, ...]) -> _WeakWriting:
-        """Its own, from here on; these replicas have it."""
-        record = self.request.accepts[place].record
-        writing = _WeakWriting(self.owner, self.writes[place], record, self.topology)
-        writing.heard(self.topology.names(node_ids), self.lost)
-        return writing
+    def _separate_run(self, position: int, node_ids: tuple[int, ...]) -> _WeakWriteRun:
+        """Return a protocol run that takes over the write at `position`, which the replicas `node_ids` already have."""
+        record = self.request.accepts[position].record
+        run = _WeakWriteRun(self.owner, self.writes[position], record, self.topology)
+        run.note_sent(self.topology.names(node_ids), self.unreachable)
+        return run
 
 
-class _WeakWriting(HasDeadline):
-    """One of them. In the sweeper only while it waits for this node's own disk."""
+class _WeakWriteRun(HasDeadline):
+    """Completes one weak write outside a shared round, and stores it as a hint or a displaced write if necessary.
+
+    The run is registered with the deadline timer only while it waits for this node's own disk.
+    """
 
     def __init__(self, writer: WeakWriter, write: PendingWrite, record: Record, topology: Topology) -> None:
         self._writer = writer
-        self._of = write
+        self._write = write
         self._topology = topology
-        self._batch = write[0]
-        self._key = write[0].changes[write[1]][0]
-        self._is_hintable = self._batch.is_hintable
-        self.deadline_s = self._batch.deadline_s
-        self._is_told = self._is_over = self._is_kept = False
+        self._batch = write.batch
+        self._key = write.key
+        self._is_hintable = write.batch.is_hintable
+        self.deadline_s = write.deadline_s
+        self._is_reported = False
+        self._is_timed_out = False
+        self._is_stored_locally = False
         self._set_record(record)
 
     def _set_record(self, record: Record) -> None:
         topology = self._topology
         node_ids = self._topology.replicas_of(self._key)
         self._record = record
-        self._write = WeakWrite(
+        self._protocol = WeakWrite(
             self._key,
             record,
             needed=self._batch.needed,
@@ -215,161 +230,166 @@ class _WeakWriting(HasDeadline):
             node_ids=node_ids,
         )
 
-    def heard(self, names: tuple[str, ...], lost: list[int]) -> None:
-        """What the round knows that it was in: replicas have it, and from others no answer will come."""
-        self._write.may_be_applied = True
-        self._write.acknowledged_by.update(names)
-        self._write.unreachable = list(lost)
+    def note_sent(self, accepted_by: tuple[str, ...], unreachable: list[int]) -> None:
+        """Record that the write was already sent, which replicas accepted it, and which will never reply."""
+        self._protocol.may_be_applied = True
+        self._protocol.acknowledged_by.update(accepted_by)
+        self._protocol.unreachable = list(unreachable)
 
-    def announced(self, answer: PeerResult) -> None:
-        """Begins, now that the key's primary has been asked for itself, and has answered this."""
-        if not is_certainly_not_accepted(answer, self._record):
-            self.heard((), [])
-        self.start(is_anybody_there=True)
+    def on_announced(self, reply: PeerResult) -> None:
+        """Start the protocol run after the key's primary has replied to the write, or has failed to reply in time."""
+        if not is_certainly_not_accepted(reply, self._record):
+            self.note_sent((), [])
+        self.start(is_any_replica_up=True)
 
-    def start(self, is_anybody_there: bool) -> None:
-        """Begins."""
-        if not is_anybody_there:
-            self._keep_sole()
+    def start(self, is_any_replica_up: bool) -> None:
+        """Send the write to its replicas, or store it as an only-copy hint if none of them is up."""
+        if not is_any_replica_up:
+            self._store_only_copy()
             return
         context = self._writer.context
         node_ids = self._topology.replicas_of(self._key)
-        until_s = self._batch.asked_until_s
+        deadline_s = self._batch.replica_deadline_s
+        steps = self._protocol.run()
         ProtocolDriver(
-            context, self._key, self._write.run(), node_ids, until_s, self._ended, self.fell_short, self._topology
+            context, self._key, steps, node_ids, deadline_s, self._on_result, self.on_too_few_acks, self._topology
         ).start()
 
-    def _ended(self, end: WriteAcknowledged | WriteBlocked | RestartAbove) -> None:
-        if isinstance(end, WriteAcknowledged):
-            self.taken()
-        elif isinstance(end, RestartAbove):
-            self._release()
-            self._set_record(self._writer.record_of(self._of, above=end.highest))
-            self.start(is_anybody_there=True)
+    def _on_result(self, result: WriteAcknowledged | WriteBlocked | RestartAbove) -> None:
+        if isinstance(result, WriteAcknowledged):
+            self.on_accepted()
+        elif isinstance(result, RestartAbove):
+            self._untrack()
+            self._set_record(self._writer.new_record(self._write, above=result.highest))
+            self.start(is_any_replica_up=True)
         else:
-            self.fell_short()
+            self.on_too_few_acks()
 
-    # -- enough have it ----------------------------------------------------------------------------------------------
+    # -- enough replicas have accepted the write ---------------------------------------------------------------------
 
-    def taken(self) -> None:
-        """Each home replica that will not have it by itself is left a hint."""
-        targets = self._missed()
-        if targets and self._writer.hints.add(self._key, self._record, targets, False, self._hinted):
-            self._wait(then=self._acknowledge)
+    def on_accepted(self) -> None:
+        """Store a hint for the replicas that will miss the write, and then acknowledge the write."""
+        targets = self._missed_replicas()
+        if targets and self._writer.hints.add(self._key, self._record, targets, False, self._on_hint_stored):
+            self._wait_for_disk(on_timeout=self._acknowledge)
         else:
             self._acknowledge()
-        self._release()
+        self._untrack()
 
-    def _missed(self) -> tuple[int, ...]:
-        """The home replicas that will not have it by themselves. One that is merely slow will, for it was sent it."""
-        write = self._write
+    def _missed_replicas(self) -> tuple[int, ...]:
+        """Return the replicas that need a hint. A replica that is only slow needs none, as the write was sent to it."""
+        protocol = self._protocol
         by_node_id = self._topology.by_node_id
         is_writable = self._writer.context.peer_health.is_writable
-        needs_room = self._record.value is not None
+        needs_disk_space = self._record.value is not None
         return tuple(
             node_id
             for node_id in self._topology.replicas_of(self._key)
-            if (not is_writable(node_id, needs_room) or node_id in write.unreachable)
-            and by_node_id[node_id].name not in write.acknowledged_by
+            if (not is_writable(node_id, needs_disk_space) or node_id in protocol.unreachable)
+            and by_node_id[node_id].name not in protocol.acknowledged_by
         )
 
-    def _hinted(self) -> None:
-        if not self._is_over:
+    def _on_hint_stored(self) -> None:
+        if not self._is_timed_out:
             self._writer.context.deadlines.discard(self)
             self._acknowledge(hinted=True)
 
     def _acknowledge(self, hinted: bool = False) -> None:
-        names = tuple(sorted(self._write.acknowledged_by))
-        self._tell(WriteOk(self._write.version, len(names), names, hinted))
+        names = tuple(sorted(self._protocol.acknowledged_by))
+        self._report(WriteOk(self._protocol.version, len(names), names, hinted))
 
-    # -- too few have it, and there is no time or no way to go on ----------------------------------------------------
+    # -- too few replicas have accepted the write, and it cannot be retried now --------------------------------------
 
-    def fell_short(self) -> None:
-        """What comes of it depends on what was asked for, and on what stood in its way."""
+    def on_too_few_acks(self) -> None:
+        """Store the write as a displaced write or an only-copy hint if that is allowed, and otherwise let it fail."""
         writer = self._writer
-        write = self._write
-        if write.saw_future_version:
-            self._is_hintable = False  # what stands in its way may win over it in the end, and it was never read
-        if write.is_displaced and writer.hints.has_capacity(self._key, self._record):
-            self._is_kept = True
-            self._wait(then=self._admit)
-            writer.keep_aside(self._key, self._record, self._kept_aside)
-        elif self._is_hintable and not write.is_displaced:
-            self._keep_sole()
+        protocol = self._protocol
+        if protocol.saw_future_version:
+            # A record from a wrong clock may win over this write in the end, although the client never read it.
+            self._is_hintable = False
+        if protocol.is_displaced and writer.hints.has_capacity(self._key, self._record):
+            self._is_stored_locally = True
+            self._wait_for_disk(on_timeout=self._report_failure)
+            writer.store_displaced(self._key, self._record, self._on_displaced_stored)
+        elif self._is_hintable and not protocol.is_displaced:
+            self._store_only_copy()
         else:
-            self._release()
-            self._admit(FULL if write.is_displaced else "")
+            self._untrack()
+            self._report_failure(HINT_STORAGE_FULL if protocol.is_displaced else "")
 
-    def _kept_aside(self) -> None:
-        self._release()
+    def _on_displaced_stored(self) -> None:
+        self._untrack()
         if self._is_hintable:
-            self._kept()
-        elif not self._is_over:
+            self._on_only_copy_stored()
+        elif not self._is_timed_out:
             self._writer.context.deadlines.discard(self)
-            self._admit()
+            self._report_failure()
 
-    def _keep_sole(self) -> None:
-        """Its ballot must not be given out again after a crash: first the clock's ceiling, then the hint."""
-        self._wait(then=self._give_up)
-        self._writer.context.ballots.when_durable(self._put_sole)
+    def _store_only_copy(self) -> None:
+        """Store the write as an only-copy hint.
 
-    def _give_up(self) -> None:
-        """The clock's ceiling did not get to the disk in time, and so neither did the hint."""
-        self._release()
-        self._admit()
+        The ballot clock's ceiling goes to disk first, so that the write's ballot is not issued again after a crash.
+        """
+        self._wait_for_disk(on_timeout=self._on_ceiling_timeout)
+        self._writer.context.ballots.when_durable(self._add_only_copy_hint)
 
-    def _put_sole(self) -> None:
-        if self._is_over:
+    def _on_ceiling_timeout(self) -> None:
+        """Fail the write, because the ballot clock's ceiling did not reach the disk in time and no hint was stored."""
+        self._untrack()
+        self._report_failure()
+
+    def _add_only_copy_hint(self) -> None:
+        if self._is_timed_out:
             return
-        self._then = self._admit_hint
+        self._on_disk_timeout = self._report_unknown
         node_ids = self._topology.replicas_of(self._key)
-        is_there_room = self._writer.hints.add(self._key, self._record, node_ids, True, self._kept)
-        self._release()
-        if not is_there_room:
+        is_added = self._writer.hints.add(self._key, self._record, node_ids, True, self._on_only_copy_stored)
+        self._untrack()
+        if not is_added:
             self._writer.context.deadlines.discard(self)
-            self._admit(FULL)
+            self._report_failure(HINT_STORAGE_FULL)
 
-    def _kept(self) -> None:
-        """It is on this node's disk, and will be brought to the others from there."""
-        if not self._is_over:
+    def _on_only_copy_stored(self) -> None:
+        """Acknowledge a write that is on this node's disk only, from where it will be delivered to the replicas."""
+        if not self._is_timed_out:
             self._writer.context.deadlines.discard(self)
-            if self._writer.may_keep_alone:
-                self._tell(WriteOk(self._record.version, 1, self._topology.names([self._writer.own_id]), hinted=True))
+            if self._writer.may_hold_only_copy:
+                self._report(WriteOk(self._record.version, 1, self._topology.names([self._writer.own_id]), hinted=True))
             else:
-                self._admit_hint()
+                self._report_unknown()
 
-    def _admit_hint(self) -> None:
-        """The hint is on its way to the disk, and the time is up."""
-        self._is_kept = True
-        self._admit()
+    def _report_unknown(self) -> None:
+        """Report an unknown outcome for a write that this node may still deliver but cannot acknowledge."""
+        self._is_stored_locally = True
+        self._report_failure()
 
-    def _admit(self, reason: str = "") -> None:
-        """Tells what is known of a write that fell short."""
-        names = tuple(sorted(self._write.acknowledged_by))
+    def _report_failure(self, reason: str = "") -> None:
+        """Report an unknown outcome if the write may still be applied, and otherwise report it as not applied."""
+        names = tuple(sorted(self._protocol.acknowledged_by))
         needed = self._batch.needed
-        if self._write.may_be_applied or self._is_kept:
-            self._tell(Unknown(needed, len(names), names, self._record.version))
+        if self._protocol.may_be_applied or self._is_stored_locally:
+            self._report(Unknown(needed, len(names), names, self._record.version))
         else:
-            self._tell(ReplicasUnavailable(needed, len(names), names, reason))
+            self._report(ReplicasUnavailable(needed, len(names), names, reason))
 
-    def _tell(self, outcome: WriteOutcome) -> None:
-        """The first word counts: what comes of it later is nobody's news."""
-        if not self._is_told:
-            self._is_told = True
-            tell(self._of, outcome)
+    def _report(self, outcome: WriteOutcome) -> None:
+        """Report the write's outcome, unless an outcome has been reported already."""
+        if not self._is_reported:
+            self._is_reported = True
+            self._write.report(outcome)
 
     # -- waiting for this node's disk --------------------------------------------------------------------------------
 
-    def _wait(self, then: Callable[[], None]) -> None:
-        """A stalled disk must not hold up the answer beyond the deadline: `then` gives it."""
-        self._then = then
+    def _wait_for_disk(self, on_timeout: Callable[[], None]) -> None:
+        """Call `on_timeout` at the write's deadline, so that a stalled disk cannot delay the response beyond it."""
+        self._on_disk_timeout = on_timeout
         self._writer.context.deadlines.add(self)
 
     def expire(self, now_s: float) -> None:
-        """The disk did not get done in time."""
-        self._is_over = True
-        self._then()
+        """Report an outcome without the disk write, which did not finish before the deadline."""
+        self._is_timed_out = True
+        self._on_disk_timeout()
 
-    def _release(self) -> None:
-        """From here on somebody else knows of it: a replica, the hints, what is kept aside, or nobody."""
+    def _untrack(self) -> None:
+        """Remove the write from the in-flight map, because it is now stored elsewhere or has failed for good."""
         self._writer.in_flight.pop(self._record.version, None)

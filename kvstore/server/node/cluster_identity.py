@@ -8,6 +8,7 @@ import structlog
 from msgspec import structs
 
 from kvstore.api.addresses import HostPort
+from kvstore.cluster.assembly import CLOCK_CEILING
 from kvstore.cluster.link.discovery import DiscoveryFailure
 from kvstore.cluster.membership.membership import (
     PeerAddresses,
@@ -18,7 +19,6 @@ from kvstore.cluster.membership.membership import (
 )
 from kvstore.cluster.membership.peer_history import PEERS, keep_only_incarnations
 from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology
-from kvstore.cluster.node import CLOCK_CEILING
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, TOPOLOGY
 from kvstore.cluster.recovery.startup_check import PLACE, RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import HashTrees

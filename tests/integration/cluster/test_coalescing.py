@@ -268,7 +268,7 @@ async def test_a_weak_write_beside_them_is_ordered_by_its_version() -> None:
 
 def write(change: Change | Compute, needed: int = 2, deadline_s: float = 5.0) -> PendingWrite:
     """One in a queue."""
-    return batch_of_one(b"key", change, needed, deadline_s, lambda outcome: None), 0
+    return batch_of_one(b"key", change, needed, deadline_s, lambda outcome: None).pending()
 
 
 PLAIN = PutChange(b"value", "")

@@ -328,7 +328,7 @@ async def test_a_weak_write_that_lies_aside_holds_it_back_until_it_is_merged() -
     cluster.nodes[1].replica.states.store_displaced(b"key", Record(ballot, ballot, True, b"acknowledged"), lambda: None)
     await asyncio.sleep(LONG_AFTER_S)
     assert held(cluster, b"key") == [True] * 3
-    assert "merged back" in why(cluster, b"key")
+    assert "displaced write" in why(cluster, b"key")
     cluster.network.heal()
     await asyncio.sleep(3 * PASS_S)
     assert cluster.values_on_disk(b"key") == [b"acknowledged"] * 3

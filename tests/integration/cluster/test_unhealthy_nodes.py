@@ -404,7 +404,7 @@ async def test_a_write_is_done_while_two_nodes_take_each_other_for_its_primary(k
     written = await cluster.put(0, key, b"before", needed=3)
     assert isinstance(written, WriteOk)
     third = cluster.topology.replicas_of(key)[2]
-    cluster.nodes[third].health.on_fit()
+    cluster.nodes[third].health.on_healthy()
     await asyncio.sleep(HEARTBEAT_INTERVAL_S)
     cluster.network.treat(Fate.LOST, Heartbeat)
     first.engine.folder.bytes_free = RESERVE_BYTES - 1

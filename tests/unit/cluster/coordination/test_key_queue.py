@@ -7,11 +7,12 @@ from itertools import repeat
 import pytest
 
 from kvstore.cluster.coordination.writing import key_queue
-from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
+from kvstore.cluster.coordination.writing.batch import PendingWrite, batch_of_one
 from kvstore.cluster.coordination.writing.key_queue import BURST_S, QUEUE_MAX, QUEUE_MIN, SHORT_WAIT_S, KeyQueue
+from kvstore.cluster.model.changes import PutChange
 
 FAR_S = 1_000.0
-WRITE: PendingWrite = ChangeBatch((), 2, FAR_S, lambda outcomes: None), 0
+WRITE: PendingWrite = batch_of_one(b"key", PutChange(b"", ""), 2, FAR_S, lambda outcome: None).pending()
 
 
 def queue_of_turns(turn_s: float, waiting: int, now_s: float = 10.0) -> KeyQueue:

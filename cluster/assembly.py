@@ -1,0 +1,360 @@
+"""Builds the components of one node and connects them to each other.
+
+The storage engine, the transport, the clock and the source of randomness are passed in, so that the simulator can
+replace them. The components are built from the bottom layer up. Some constructors read the clock or draw random
+numbers, so changing their order changes what a simulator seed does.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from random import Random
+
+from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.driver import ProtocolContext
+from kvstore.cluster.coordination.hints import BYTES_MAX, HintedHandoff
+from kvstore.cluster.coordination.reading.listing import KeyLister
+from kvstore.cluster.coordination.reading.sizes import ValueSizes
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.writing.contention import ContentionTracker
+from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
+from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
+from kvstore.cluster.coordination.writing.forwarding import ForwardHandler
+from kvstore.cluster.coordination.writing.primary import Primary
+from kvstore.cluster.coordination.writing.primary_handoff import PrimaryHandoff
+from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
+from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
+from kvstore.cluster.heartbeats import Heartbeats
+from kvstore.cluster.link.span_recorder import WaitRecorder
+from kvstore.cluster.link.transport import Transport
+from kvstore.cluster.locks.service import ClusterLocks
+from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
+from kvstore.cluster.membership.health import NodeHealth, PeerHealth
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
+from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
+from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, PreparedBallots
+from kvstore.cluster.rebalancing.admin import Admin
+from kvstore.cluster.rebalancing.rebalancer import Mover
+from kvstore.cluster.rebalancing.throttle import BYTES_PER_S, Pace
+from kvstore.cluster.rebalancing.topology_register import TopologyRegister
+from kvstore.cluster.recovery.state_loss import Recollection
+from kvstore.cluster.repair.anti_entropy.loop import INTERVAL_S, AntiEntropy
+from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S, FloorMember, Floors
+from kvstore.cluster.replica.hash_trees import HashTrees
+from kvstore.cluster.replica.replica import Replica
+from kvstore.cluster.replica.watermarks import PartitionWatermarks
+from kvstore.cluster.runtime.ballot_clock import BallotClock
+from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.runtime.tasks import Tasks
+from kvstore.cluster.snapshots.preimages import Cuts
+from kvstore.cluster.snapshots.restore import Restoring
+from kvstore.cluster.snapshots.restore_status import RestoreStatus
+from kvstore.cluster.snapshots.service import Snapshots
+from kvstore.cluster.tracing.tracer import Tracer
+from kvstore.cluster.transactions.service import Transactions
+from kvstore.cluster.watching.peer_requests import Asking
+from kvstore.cluster.watching.service import Watches
+from kvstore.storage.engine import StorageEngine
+from kvstore.storage.group_commit import GroupCommit
+from kvstore.storage.record import Record
+
+CLOCK_CEILING = "clock_ceiling_ms"
+"""The node metadata key under which the ballot clock's ceiling is stored."""
+ISOLATED_S = 2.5 * HEARTBEAT_INTERVAL_S
+"""A node that was paused or cut off for this long assumes that another node has taken over as primary. Peers suspect a
+node after three heartbeat intervals."""
+
+
+class NodeComponents(ABC):
+    """Creates and holds all components of a node. The subclass ClusterNode starts, stops and uses them."""
+
+    def __init__(
+        self,
+        *,
+        node_id: int,
+        topology: Callable[[], Topology],
+        engine: StorageEngine,
+        commits: GroupCommit,
+        transport: Transport,
+        clock: Clock,
+        random: Random,
+        tasks: Tasks,
+        directory_identity: str = "",
+        data_directory: str | None = None,
+        cache_bytes_max: int,
+        clock_offset_max_s: float,
+        disk_reserve_bytes: int = RESERVE_BYTES,
+        hints_bytes_max: int = BYTES_MAX,
+        scrub_period_s: float = 60.0,
+        anti_entropy_interval_s: float = INTERVAL_S,
+        purge_after_s: float = PURGE_AFTER_S,
+        move_bytes_per_s: int = BYTES_PER_S,
+        switch_topology: Callable[[Topology], None] = lambda topology: None,
+        recorder: WaitRecorder | None = None,
+    ) -> None:
+        """Build the components without starting any background task.
+
+        Args:
+            node_id: The id of this node.
+            topology: Returns the current topology.
+            engine: The node's storage engine, which must be open.
+            commits: The group commit that writes to `engine`.
+            transport: Sends requests to other nodes and to this node itself.
+            clock: The source of wall-clock and monotonic time.
+            random: The source of randomness.
+            tasks: Runs the node's background tasks.
+            directory_identity: A string that differs between a data directory and any copy of that directory.
+            data_directory: The path under which snapshots keep their temporary files.
+            cache_bytes_max: The size limit of the replica's record cache.
+            clock_offset_max_s: The largest tolerated difference between the wall clocks of two nodes.
+            disk_reserve_bytes: The free disk space below which the node becomes read-only.
+            hints_bytes_max: The size limit of hints and displaced writes together.
+            scrub_period_s: The period of the background check of stored checksums.
+            anti_entropy_interval_s: The time between two anti-entropy rounds.
+            purge_after_s: The minimum age at which a tombstone is purged.
+            move_bytes_per_s: The bandwidth limit of rebalancing.
+            switch_topology: Called with each new topology. It must first flush the transport's queued messages, and
+                then make `topology()` return the new topology.
+            recorder: Collects the trace spans of the transport and the storage engine, if they record any.
+        """
+        self.node_id = node_id
+        self._topology = topology
+        self._engine = engine
+        self._commits = commits
+        self._transport = transport
+        self._clock = clock
+        self._tasks = tasks
+        self._switch_topology = switch_topology
+        self._clock_offset_max_s = clock_offset_max_s
+        self._majority_seen_s = inf
+        """When this node last ran and saw a majority. It is infinite until the first time, so nothing is overdue."""
+        self._build_replica(cache_bytes_max)
+        self._build_context(random, recorder or WaitRecorder())
+        self._build_primary()
+        self._build_weak_writes(hints_bytes_max)
+        self._build_coordinator()
+        self._build_monitors(disk_reserve_bytes)
+        self.transactions = Transactions(self.services, self.coordinator, self.primary.intent_waiters)
+        self.sizes = ValueSizes(self.services)
+        self._build_recovery(directory_identity, scrub_period_s)
+        self._build_snapshots_and_heartbeats(data_directory)
+        self._build_repair(anti_entropy_interval_s, purge_after_s)
+        self._build_watches(purge_after_s)
+        self._build_rebalancing(move_bytes_per_s)
+
+    @abstractmethod
+    def adopt_topology(self, topology: Topology) -> None:
+        """Switch to `topology` if it has a later epoch than the current topology."""
+
+    def _build_replica(self, cache_bytes_max: int) -> None:
+        ceiling_ms = int(self._engine.metadata.get(CLOCK_CEILING, b"0"))
+        self.ballots = BallotClock(self._clock, self.node_id, ceiling_ms, self._store_clock_ceiling)
+        self.health = NodeHealth(self._on_healthy)
+        self.peer_health = PeerHealth(self._transport.is_alive, self.node_id, self.health)
+        self.trees = HashTrees(self._topology().partitions, self._engine.leaves)
+        self.watermarks = PartitionWatermarks(self.trees.partition_of, self._engine.metadata)
+        self.replica = Replica(
+            self._engine,
+            self._commits,
+            self.ballots,
+            self._tasks,
+            cache_bytes_max=cache_bytes_max,
+            trees=self.trees,
+            watermarks=self.watermarks,
+            health=self.health,
+            on_displaced=self._on_displaced,
+        )
+
+    def _build_context(self, random: Random, recorder: WaitRecorder) -> None:
+        epoch = self._topology().epoch
+        self.context = ProtocolContext(self._transport, self.ballots, self._clock, random, self.peer_health, epoch)
+        self.tracer = Tracer(self.context, recorder, self._topology, self.node_id)
+        self.services = NodeServices(
+            self.context,
+            self.replica,
+            self._engine,
+            self._commits,
+            self.watermarks,
+            self.trees,
+            self.health,
+            self._tasks,
+            self._topology,
+            self.node_id,
+        )
+
+    def _build_primary(self) -> None:
+        self.prepared = PreparedBallots(self.replica.peek, self._prepared_expired_up_to)
+        self._contention = ContentionTracker(self.node_id, self._clock.monotonic_s, self.replica.weak_accepts)
+        self._unprepared_puts = UnpreparedPuts(self.ballots, self.node_id, self._clock_offset_max_s)
+        rules = FastPathRules(
+            self.prepared,
+            self._contention,
+            self._unprepared_puts,
+            watermark_of=self._watermark_of,
+            known_state=self.replica.peek_or_new,
+        )
+        self.primary = Primary(
+            self.context,
+            self.prepared,
+            self._topology,
+            self._contention,
+            rules,
+            clock_offset_max_s=self._clock_offset_max_s,
+        )
+        self.forward_handler = ForwardHandler(self.primary, self.health, self._topology, self.node_id, self._clock)
+
+    def _build_weak_writes(self, hints_bytes_max: int) -> None:
+        store_displaced = self.replica.states.store_displaced
+        self.displaced_writes = DisplacedWrites(
+            self.context, self._topology, self._commits.drop_displaced, self._on_undelivered_write
+        )
+        self.hints = HintedHandoff(
+            self.context,
+            self._engine,
+            self._commits,
+            self._tasks,
+            topology=self._topology,
+            own_id=self.node_id,
+            partition_of=self.trees.partition_of,
+            store_displaced=store_displaced,
+            displaced_usage=lambda: (len(self.displaced_writes), self.displaced_writes.size_bytes),
+            on_added=self._on_undelivered_write,
+            bytes_max=hints_bytes_max,
+        )
+        self.weak_writer = WeakWriter(
+            self.context,
+            self.replica,
+            self._topology,
+            self.node_id,
+            hints=self.hints,
+            store_displaced=store_displaced,
+            clock_offset_max_s=self._clock_offset_max_s,
+        )
+
+    def _build_coordinator(self) -> None:
+        context = self.context
+        topology = self._topology
+        coordinator = Coordinator(
+            context, self.replica, self.health, topology, self.node_id, self.weak_writer, self.primary
+        )
+        self.coordinator = coordinator
+        context.route_changes_through(coordinator.submit_one)
+        self.primary_handoff = PrimaryHandoff(
+            context, self.primary, coordinator.submit, topology, self.node_id, self._tasks
+        )
+        # These entry points are bound methods instead of wrappers, which saves one call per request.
+        self.page = KeyLister(context, coordinator.read, topology, self.node_id).page
+        self.write = coordinator.write
+        self.begin_write = coordinator.begin_write
+        self.begin_writes = coordinator.begin_writes
+        self.begin_read = coordinator.reader.begin_read
+        self.locks = ClusterLocks(
+            context, self.primary, topology, self.node_id, self._tasks, read=coordinator.read, page=self.page
+        )
+
+    def _build_monitors(self, disk_reserve_bytes: int) -> None:
+        self.disk_monitor = DiskMonitor(self._engine, self._commits, self.health, self._tasks, disk_reserve_bytes)
+        self.clock_monitor = ClockSkewMonitor(
+            self._clock, self.ballots, self.health, self._topology, self.node_id, self._clock_offset_max_s
+        )
+
+    def _build_recovery(self, directory_identity: str, scrub_period_s: float) -> None:
+        self.topology_register = TopologyRegister(self.services, self.adopt_topology)
+        self.state_loss = Recollection(
+            self.services,
+            place=directory_identity,
+            clock_offset_max_s=self._clock_offset_max_s,
+            scrub_period_s=scrub_period_s,
+            on_changed=self._send_heartbeats,
+            on_lost=self.topology_register.forget,
+        )
+
+    def _build_snapshots_and_heartbeats(self, data_directory: str | None) -> None:
+        """Build snapshots and heartbeats together, because heartbeats carry the status of a restore."""
+        services = self.services
+        self.preimages = Cuts(services, data_directory)
+        self.snapshots = Snapshots(services)
+        self.restore_status = RestoreStatus(services)
+        self.heartbeats = Heartbeats(services, self.state_loss, self.clock_monitor, self.restore_status)
+        self.restorer = Restoring(services, self.locks.registers, self.page, self.restore_status, self.heartbeats.flush)
+
+    def _build_repair(self, anti_entropy_interval_s: float, purge_after_s: float) -> None:
+        # Each name is the subject of the message that says what is holding back tombstone collection.
+        oldest_versions = {
+            "a hint": self.hints.oldest_version,
+            "a displaced write": self.displaced_writes.oldest_version,
+            "a running weak write": self.weak_writer.oldest_version,
+            "a running backup": self.preimages.oldest,
+        }
+        self.gc_participant = FloorMember(self.services, oldest_versions)
+        self.anti_entropy = AntiEntropy(self.services, anti_entropy_interval_s, self.gc_participant.adopt)
+        self.tombstone_gc = Floors(self.services, self.anti_entropy.comparing, purge_after_s, self._clock_offset_max_s)
+
+    def _build_watches(self, purge_after_s: float) -> None:
+        peer_requests = Asking(self.services, self.coordinator.read, self.sizes)
+        self.watches = Watches(peer_requests, self.state_loss.boot, purge_after_s)
+        self.replica.states.subscribe_accepted(self.watches.log.add)
+
+    def _build_rebalancing(self, move_bytes_per_s: int) -> None:
+        self.throttle = Pace(self._clock, move_bytes_per_s)
+        self.rebalancer = Mover(
+            self.services,
+            self.topology_register,
+            self.throttle,
+            self.hints,
+            self.displaced_writes,
+            partial(self.state_loss.rounds.above_all, margin=False),
+            self.watches.are_behind,
+        )
+        self.admin = Admin(self.services, self.topology_register, self.rebalancer, self.adopt_topology)
+
+    # -- callbacks through which a component reaches components that are built after it ------------------------------
+
+    def _store_clock_ceiling(self, ceiling_ms: int, on_durable: Callable[[], None]) -> None:
+        ticket = self._commits.set_metadata(CLOCK_CEILING, str(ceiling_ms).encode())
+        self._commits.on_durable(ticket, on_durable)
+
+    def _on_displaced(self, key: bytes, record: Record) -> None:
+        self.displaced_writes.add(key, record)
+
+    def _on_undelivered_write(self, partition: int, version: int) -> None:
+        """Tell tombstone collection about a new hint or displaced write, which the GC watermark must not pass."""
+        self.gc_participant.note(partition, version)
+
+    def _send_heartbeats(self) -> None:
+        self.heartbeats.send_to_all()
+
+    def _watermark_of(self, key: bytes) -> int:
+        """Return the ballot up to which some replica may have purged the tombstones of the key's partition."""
+        partition = self.trees.partition_of(key)
+        watermark = self.watermarks.gc_watermarks.get(partition, 0)
+        committed_barrier = self.replica.barriers.committed_ballot(partition)
+        return max(watermark, committed_barrier, self.tombstone_gc.highest_before_start())
+
+    def _on_healthy(self) -> None:
+        """Take the primary role back from the nodes that replaced this node while it was unhealthy."""
+        self._discard_prepared_ballots()
+        self.primary_handoff.take_over(range(self.trees.partitions), self._topology().by_node_id)
+        self.rebalancer.tidy_up()  # A recovery may have fetched rows of partitions that have since moved away.
+
+    def _prepared_expired_up_to(self) -> int:
+        """Return the ballot up to which prepared ballots are too old to use."""
+        self._check_isolation()
+        return self.ballots.ballot_at_age(PREPARED_MS_MAX)
+
+    def _check_isolation(self) -> None:
+        """Discard the prepared ballots if this node was out of contact long enough to be replaced as primary."""
+        if self._clock.monotonic_s() - self._majority_seen_s > ISOLATED_S:
+            self._discard_prepared_ballots()
+
+    def _discard_prepared_ballots(self) -> None:
+        """Forget all prepared ballots, because another node may have proposed under higher ballots.
+
+        Replicas would reject accepts under the old ballots, and those writes would end with an unknown outcome.
+        """
+        self.prepared.clear()
+        self._contention.note_other_proposer()

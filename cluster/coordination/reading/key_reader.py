@@ -1,0 +1,249 @@
+"""Reads a single key at the strong, weak or eventual consistency level.
+
+A strong read asks a majority of the key's replicas. If they disagree, the key's primary runs a read-back proposal,
+which commits the current value. A weak or eventual read returns the newest record among the replicas that it asks.
+protocol/reader.py has the algorithms, and digest_reads.py has the fast path of strong reads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+
+from msgspec.structs import replace
+
+from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver, Submit
+from kvstore.cluster.coordination.expiry import is_expired, needs_read_back, new_read_back
+from kvstore.cluster.coordination.reading.digest_reads import DigestReads
+from kvstore.cluster.coordination.reading.read_repair import ReadRepair
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
+from kvstore.cluster.model.intents import intent_of, txn_record_of
+from kvstore.cluster.model.requests import (
+    NodeOverloaded,
+    ReadOk,
+    ReadOutcome,
+    ReadRequest,
+    ReplicasUnavailable,
+    TimedOut,
+)
+from kvstore.cluster.protocol.messages import ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.reader import Agreed, NeedsReadBack, NewestRecord, StrongRead, WeakRead
+from kvstore.cluster.replica.replica import Replica
+from kvstore.cluster.runtime import tasks
+from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.storage.ballot import NONE
+from kvstore.storage.keyspace import partition_of
+from kvstore.storage.record import INTENT_TYPE, Record, is_intent
+
+READ_BACK_TIMEOUT_S = 5.0
+"""The timeout of the background read-back that a weak read starts when it finds a transaction's intent."""
+OUTCOME_LOOKUP_S = 0.25
+"""How long a weak read waits to learn the outcome of a transaction whose intent it has found."""
+
+
+class KeyReader:
+    """Chooses the replicas for each read of a single key, and turns their replies into the read's outcome."""
+
+    def __init__(
+        self, context: ProtocolContext, replica: Replica, topology: Callable[[], Topology], own_id: int, submit: Submit
+    ) -> None:
+        """`submit` must send a change to the primary of its key."""
+        self.context = context
+        self.own_id = own_id
+        self._replica = replica
+        self._topology = topology
+        self._submit = submit
+        self._is_readable = context.peer_health.is_readable
+        self._rotation = 0
+        self._digest_reads = DigestReads(context)
+        self._reading_back: set[bytes] = set()
+
+    async def read(self, request: ReadRequest) -> ReadOutcome:
+        """Read a key at the request's consistency level, ignoring the request's fencing token and minimum version."""
+        outcome: asyncio.Future[ReadOutcome] = asyncio.get_running_loop().create_future()
+        self.begin_read(request, partial(tasks.set_result_once, outcome))
+        return await outcome
+
+    def begin_read(self, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]) -> None:
+        """Start reading a key. `on_outcome` is called exactly once, possibly before this method returns."""
+        topology = self._topology()
+        partition = partition_of(request.key, topology.partitions)
+        node_ids = topology.replica_ids[partition]
+        own_id = self.own_id
+        votes = len if topology.change is None else topology.votes[partition]
+        if request.needed > topology.n or (request.level is Level.STRONG and request.needed < topology.majority):
+            request = replace(request, needed=adjusted_quorum_size(request.level, topology.n, request.needed))
+        one_is_enough = request.level is not Level.STRONG and request.needed == 1
+        if one_is_enough and own_id in node_ids and votes((own_id,)) and self._is_readable(own_id):
+            state = self._replica.peek_committed(request.key)
+            if state is not None:
+                names = (topology.by_node_id[own_id].name,)
+                self.finish_weak_read(request, state.record, names, request.timeout_s, on_outcome)
+                return
+        alive = self._preferred_replicas(node_ids)
+        if votes(alive) < request.needed:
+            on_outcome(ReplicasUnavailable(request.needed, votes(alive), topology.names(alive)))
+            return
+        if votes is not len:
+            # During rebalancing, prefer nodes in both replica sets. Nodes that may not have the key yet come last.
+            sets = topology.replica_sets[partition]
+            alive = tuple(sorted(alive, key=lambda node_id: [node_id not in replica_set for replica_set in sets]))
+        read = _ReadRun(self, topology, request, node_ids, alive, on_outcome)
+        two_are_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
+        if request.level is Level.STRONG and two_are_enough and alive[0] == own_id:
+            state = self._replica.peek_readable(request.key)
+            if state is not None and not needs_read_back(self.context, state.record):
+                self._digest_reads.add(alive[1], request.key, state.record, read, topology.epoch)
+                return
+        read.start()
+
+    def finish_weak_read(
+        self,
+        request: ReadRequest,
+        record: Record | None,
+        replicas: tuple[str, ...],
+        remaining_s: float,
+        on_outcome: Callable[[ReadOutcome], None],
+    ) -> None:
+        """Complete a weak or eventual read, within `remaining_s` seconds, given the newest record of the replicas.
+
+        A transaction responds before it resolves its intents. So a read that finds an intent looks up the transaction's
+        outcome, and returns the new value if the transaction has committed. Otherwise it returns the old value.
+        """
+        if record is None or not (record.expires_at_ms or record.content_type == INTENT_TYPE):
+            on_outcome(ReadOk(record, len(replicas), replicas))
+            return
+        if (intent := intent_of(record)) is None or intent.after is None:
+            on_outcome(ReadOk(self.visible_record(request.key, record), len(replicas), replicas))
+            return
+
+        def on_transaction_record(found: ReadOutcome) -> None:
+            outcome = txn_record_of(found.record).outcome if isinstance(found, ReadOk) else None
+            committed = NONE if outcome is None else outcome.version_of(intent.attempt, request.key)
+            visible_record = self.visible_record(request.key, record, is_committed=committed == intent.version)
+            on_outcome(ReadOk(visible_record, len(replicas), replicas))
+
+        timeout_s = min(OUTCOME_LOOKUP_S, remaining_s / 2)
+        lookup = ReadRequest(intent.attempt.record_key, Level.STRONG, self._topology().majority, timeout_s)
+        self.begin_read(lookup, on_transaction_record)
+
+    def visible_record(self, key: bytes, record: Record | None, *, is_committed: bool = False) -> Record | None:
+        """Return what a weak read shows of a record: no expired value, and an intent's new value only if committed."""
+        if (intent := intent_of(record)) is not None:
+            record = intent.after if is_committed else intent.before
+            self._start_read_back(key)
+        return record.as_tombstone() if record and is_expired(self.context, record) else record
+
+    def _start_read_back(self, key: bytes) -> None:
+        """Make the key's primary look at the key in the background, so that an abandoned intent gets resolved.
+
+        Otherwise such an intent would hide its value from weak reads until the next strong read of the key.
+        """
+        if key not in self._reading_back:
+            self._reading_back.add(key)
+            majority = self._topology().majority
+            deadline_s = self.context.clock.monotonic_s() + READ_BACK_TIMEOUT_S
+            change = new_read_back(self.context)
+            self._submit(key, change, majority, deadline_s, lambda _: self._reading_back.discard(key))
+
+    def _preferred_replicas(self, node_ids: tuple[int, ...]) -> tuple[int, ...]:
+        """Return the readable replicas, with this node first and the others in round-robin order to share the load."""
+        own_id = self.own_id
+        is_readable = self._is_readable
+        others = [node_id for node_id in node_ids if node_id != own_id and is_readable(node_id)]
+        if len(others) > 1:
+            self._rotation += 1
+            offset = self._rotation % len(others)
+            others = others[offset:] + others[:offset]
+        return (own_id, *others) if own_id in node_ids and is_readable(own_id) else tuple(others)
+
+
+class _ReadRun:
+    """One read of a key that has to wait for replies from replicas."""
+
+    __slots__ = ("_alive", "_node_ids", "_on_outcome", "_read", "_reader", "_request", "_topology", "deadline_s")
+
+    def __init__(
+        self,
+        reader: KeyReader,
+        topology: Topology,
+        request: ReadRequest,
+        node_ids: tuple[int, ...],
+        alive: tuple[int, ...],
+        on_outcome: Callable[[ReadOutcome], None],
+    ) -> None:
+        self._reader = reader
+        self._topology = topology
+        self._request = request
+        self._node_ids = node_ids
+        self._on_outcome = on_outcome
+        self.deadline_s = reader.context.clock.monotonic_s() + request.timeout_s
+        self._alive = alive
+
+    def agreed(self, record: Record | None, other: int) -> None:
+        """Complete the read with a record that this node and the node `other`, together a majority, both hold."""
+        reader = self._reader
+        if record is not None:
+            reader.context.ballots.absorb(record.ballot)
+        call_safely(self._on_outcome, ReadOk(record, 2, self._topology.names((reader.own_id, other))))
+
+    def start(self) -> None:
+        """Start a separate protocol run for this read."""
+        reader = self._reader
+        topology = self._topology
+        request = self._request
+        alive = self._alive
+        key = request.key
+        needed = request.needed
+        votes = topology.votes_of(request.key)
+        first = alive[:needed]
+        while votes(first) < needed:
+            first = alive[: len(first) + 1]
+        self._read: StrongRead | WeakRead
+        if request.level is Level.STRONG:
+            self._read = StrongRead(key, majority=topology.majority, needed=needed, first=first, votes=votes)
+        else:
+            targets = alive if request.level is Level.EVENTUAL and reader.own_id not in alive else first
+            self._read = WeakRead(key, needed=needed, first=targets, votes=votes)
+        steps = self._read.run()
+        ProtocolDriver(
+            reader.context, key, steps, self._node_ids, self.deadline_s, self._on_result, self._on_timeout, topology
+        ).start()
+
+    def _on_result(self, result: Agreed | NewestRecord | NeedsReadBack) -> None:
+        context = self._reader.context
+        if isinstance(result, NeedsReadBack) or (
+            isinstance(result, Agreed) and needs_read_back(context, result.record)
+        ):
+            change = new_read_back(context)
+            majority = self._topology.majority
+            context.submit(self._request.key, change, majority, self.deadline_s, self._on_read_back)
+            return
+        names = self._topology.names(result.node_ids)
+        if result.record is not None:  # A client's next write through this node must be ordered after what it read.
+            context.ballots.absorb(result.record.ballot)
+        if isinstance(result, NewestRecord):
+            remaining_s = self.deadline_s - context.clock.monotonic_s()
+            call_safely(
+                self._reader.finish_weak_read, self._request, result.record, names, remaining_s, self._on_outcome
+            )
+        else:
+            call_safely(self._on_outcome, ReadOk(result.record, len(names), names))
+        ReadRepair(context, self._topology, self._request.key).begin(result.record, self._read.held)
+
+    def _on_read_back(self, outcome: ChangeOutcome) -> None:
+        """Complete the read with the result of the primary's read-back. An unknown outcome becomes a timeout."""
+        # A primary of an older release returns an intent instead of waiting until the intent is resolved.
+        if isinstance(outcome, ReadBackResult) and not is_intent(outcome.record):
+            names = tuple(sorted({*outcome.replicas, *self._topology.names(self._read.held)}))
+            call_safely(self._on_outcome, ReadOk(outcome.record, len(names), names))
+        elif isinstance(outcome, ReplicasUnavailable | NodeOverloaded):
+            call_safely(self._on_outcome, outcome)
+        else:
+            self._on_timeout()
+
+    def _on_timeout(self) -> None:
+        replied = self._topology.names(self._read.held)
+        call_safely(self._on_outcome, TimedOut(self._request.needed, len(replied), replied))

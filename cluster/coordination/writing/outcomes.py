@@ -1,0 +1,67 @@
+"""Turns the result of a Paxos run into the outcome of a write, after waiting for extra replicas if required."""
+
+from __future__ import annotations
+
+from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver
+from kvstore.cluster.coordination.writing.batch import PendingWrite
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.changes import Compute, ComputeResult, Merge, PutChange
+from kvstore.cluster.model.intents import WriteIntent
+from kvstore.cluster.model.operations import AtomicOperation
+from kvstore.cluster.model.requests import Conflict, Unknown, WriteOk
+from kvstore.cluster.protocol import retries
+from kvstore.cluster.protocol.extra_replication import ExtraReplication
+from kvstore.cluster.protocol.messages import Change, ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.proposer import ChangeRejected, Chosen
+from kvstore.storage.ballot import NONE
+from kvstore.storage.record import Record, is_intent
+
+
+def outcome_of(
+    change: Change | Compute, result: Chosen | ChangeRejected, names: tuple[str, ...]
+) -> ChangeOutcome | ComputeResult:
+    """Return the outcome to report for a change whose Paxos run ended with `result` on the named replicas."""
+    match change, result:
+        case Compute(), _:
+            return ComputeResult(result.record, isinstance(result, Chosen))
+        case PutChange() | Merge(), Chosen(record):
+            return WriteOk(record.version, len(names), names)
+        case PutChange() as put, _:
+            return put.conflict(result.record, names)
+        case AtomicOperation() as operation, Chosen(record, _, previous):
+            return operation.outcome(previous, record.version, names)
+        case AtomicOperation() as operation, _:
+            return operation.outcome(result.record, NONE, names)
+        case WriteIntent(operations=[operation]), _ if not is_intent(result.record):
+            if isinstance(conflict := operation.outcome(result.record, NONE, names), Conflict):
+                return conflict  # cas_queue.py adds a queue ticket to this conflict.
+    return ReadBackResult(result.record, names)
+
+
+def replicate_and_report(
+    context: ProtocolContext, write: PendingWrite, topology: Topology, record: Record, result: Chosen | ChangeRejected
+) -> None:
+    """Copy a committed record to more replicas than a majority, as the write requires, and then report the outcome.
+
+    The outcome is unknown if too few replicas have the record by the write's deadline.
+    """
+    key = write.key
+    batch = write.batch
+    replication = ExtraReplication(
+        key, record, needed=batch.needed, majority=topology.majority, votes=topology.votes_of(key)
+    )
+
+    def on_replicated(node_ids: tuple[int, ...]) -> None:
+        request = retries.request_id_of(write.change)
+        names = topology.names(node_ids)
+        logged = request and retries.logged_outcome(record, request, names)
+        write.report(logged or outcome_of(write.change, result, names))
+
+    def on_timeout() -> None:
+        names = topology.names(replication.node_ids)
+        write.report(Unknown(batch.needed, max(len(names), topology.majority), names, record.version))
+
+    replicas = topology.replicas_of(key)
+    ProtocolDriver(
+        context, key, replication.run(), replicas, write.deadline_s, on_replicated, on_timeout, topology
+    ).start()

@@ -1,0 +1,176 @@
+"""Routes each request from another node, or from this node to itself, to the component that handles it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, get_args
+
+from kvstore.cluster.assembly import NodeComponents
+from kvstore.cluster.model.keys import TOKENS_KEY
+from kvstore.cluster.model.stats import StatsSample
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
+from kvstore.cluster.protocol.lock_messages import LockPeerRequest
+from kvstore.cluster.protocol.messages import (
+    AcceptMany,
+    DigestRead,
+    Forward,
+    ForwardMany,
+    IsTxnRunning,
+    PeerRequest,
+    PrepareMany,
+    ReadRecord,
+    ReplicaRequest,
+    Respond,
+    Scan,
+    TopologyRequest,
+    UnderEpoch,
+    Unhealthy,
+    WrongEpoch,
+)
+from kvstore.cluster.protocol.rebalancing_messages import PrimaryHandoffRequest, ProgressRequest, StreamRequest
+from kvstore.cluster.protocol.repair_messages import (
+    CompareEntries,
+    CompareLeaves,
+    CompareRoots,
+    ConfirmBarrier,
+    Inventory,
+    Purge,
+    RaiseBarrier,
+    RaisePromise,
+    RepairPartition,
+)
+from kvstore.cluster.protocol.snapshot_messages import SnapshotRequest
+from kvstore.cluster.protocol.stats_messages import StatsReply, StatsRequest
+from kvstore.cluster.protocol.trace_messages import FetchSpans
+from kvstore.cluster.protocol.watch_messages import ListExpiringKeys, ReadChangeLog
+
+Handler = Callable[[Any, int, Respond, int], None]
+"""Handles one type of request. The arguments are those of RequestDispatcher.dispatch."""
+
+_CLIENT_TRAFFIC = frozenset({DigestRead, AcceptMany, Forward, *get_args(ReplicaRequest)})
+"""The request types that show that clients are active. Rebalancing slows down while such requests arrive."""
+_TOKEN_READS = DigestRead([TOKENS_KEY]), ReadRecord(TOKENS_KEY, value=True), ReadRecord(TOKENS_KEY, value=False)
+"""The reads with which nodes refresh the access tokens. They occur without clients, so they are not client traffic."""
+
+
+class RequestDispatcher:
+    """Looks up the handler for a peer's request by the request's type."""
+
+    def __init__(self, node: NodeComponents) -> None:
+        self._services = node.services
+        self._health = node.health
+        self._replica = node.replica
+        self._topology = node.services.topology
+        self._tasks = node.services.tasks
+        self._throttle = node.throttle
+        self._locks = node.locks
+        self._sizes = node.sizes
+        self._collect_stats: Callable[[], Awaitable[StatsSample]] | None = None
+        routes: list[tuple[Any, Handler]] = [
+            (DigestRead, self._handle_digest_read),
+            (AcceptMany, _inline(node.replica.handle_accepts)),
+            (PrepareMany, _inline(node.replica.handle_prepares)),
+            (ReplicaRequest, self._handle_single_key),
+            (Forward | ForwardMany, node.forward_handler.handle),
+            (Scan, self._in_task(self._scan, "scan")),
+            (UnderEpoch, self._handle_earlier_epoch),
+            (Heartbeat, _inline(node.heartbeats.handle)),
+            (LockPeerRequest, self._handle_lock_request),
+            (IsTxnRunning, _inline(node.transactions.handle)),
+            (ReadChangeLog | ListExpiringKeys, self._in_task(node.watches.answer, "serve a peer's watch request")),
+            (RaisePromise | Inventory, _inline(node.state_loss.witness.handle)),
+            (RaiseBarrier | ConfirmBarrier | Purge, _inline(node.gc_participant.handle)),
+            (CompareRoots | CompareLeaves | CompareEntries | RepairPartition, _inline(node.anti_entropy.handle)),
+            (SnapshotRequest, _inline(node.preimages.handle)),
+            (TopologyRequest, _inline(node.topology_register.handle)),
+            (ProgressRequest, _inline(node.rebalancer.report)),
+            (PrimaryHandoffRequest, self._in_task(node.primary_handoff.handle, "hand off the primary role")),
+            (StreamRequest, self._in_task(node.rebalancer.holdings.answer, "serve a partition transfer")),
+            (StatsRequest, self._in_task(self._send_stats, "send statistics")),
+            (FetchSpans, self._in_task(node.tracer.handle, "send trace spans")),
+        ]
+        self.handlers: dict[type, Handler] = {
+            request_type: handler for types, handler in routes for request_type in get_args(types) or (types,)
+        }
+
+    def subscribe_stats_requests(self, collect_stats: Callable[[], Awaitable[StatsSample]]) -> None:
+        """Register the callback that collects this node's statistics when a peer asks for them."""
+        self._collect_stats = collect_stats
+
+    def dispatch(self, request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:
+        """Handle one request from a peer or from this node itself.
+
+        Args:
+            request: The decoded request.
+            age_ms: How long ago the sender sent the request.
+            respond: Called as `respond(token, reply)`, either at once or later.
+            token: Identifies the request to `respond`.
+        """
+        request_type = type(request)
+        self._throttle.requests += request_type in _CLIENT_TRAFFIC and request not in _TOKEN_READS
+        self.handlers[request_type](request, age_ms, respond, token)
+
+    def _in_task(self, serve: Callable[[Any, Respond, int], Coroutine[Any, Any, None]], task_name: str) -> Handler:
+        """Return a handler that runs the coroutine function `serve` in a new task."""
+
+        def handle(request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:
+            self._tasks.spawn(serve(request, respond, token), task_name)
+
+        return handle
+
+    def _handle_digest_read(self, request: DigestRead, age_ms: int, respond: Respond, token: int) -> None:
+        if request.wants_sizes:
+            self._tasks.spawn(self._sizes.handle(request, respond, token), "send value sizes")
+        else:
+            self._replica.handle_digest_read(request, respond, token)
+
+    def _handle_single_key(self, request: ReplicaRequest, age_ms: int, respond: Respond, token: int) -> None:
+        """Pass a read, prepare or accept to the local replica, unless this node does not hold the key's partition.
+
+        A repair that started before a membership change can reach a node that has since dropped the partition.
+        """
+        services = self._services
+        topology = self._topology()
+        if topology.is_changed and not topology.holds_partition(
+            services.node_id, services.trees.partition_of(request.key)
+        ):
+            respond(token, Unhealthy("this node holds no replica of the key"))
+        else:
+            self._replica.handle(request, respond, token)
+
+    def _handle_lock_request(self, request: LockPeerRequest, age_ms: int, respond: Respond, token: int) -> None:
+        unhealthy_reason = self._health.write_rejection(needs_space=False) if self._health.flags else None
+        self._locks.handle(request, age_ms, unhealthy_reason, respond, token)
+
+    def _handle_earlier_epoch(self, wrapper: UnderEpoch, age_ms: int, respond: Respond, token: int) -> None:
+        """Handle a request from a protocol run that started in an earlier epoch, if that epoch is still served."""
+        if self._topology().serves(wrapper.epoch):
+            self.handlers[type(wrapper.request)](wrapper.request, age_ms, respond, token)
+        else:
+            respond(token, WrongEpoch(self._topology().epoch, b""))
+
+    async def _send_stats(self, request: StatsRequest, respond: Respond, token: int) -> None:
+        if self._collect_stats is None:
+            respond(token, Unhealthy("this node does not collect statistics"))
+        else:
+            respond(token, StatsReply(await self._collect_stats()))
+
+    async def _scan(self, scan: Scan, respond: Respond, token: int) -> None:
+        reason = self._health.read_rejection() if self._health.flags else None
+        if reason is None:
+            epoch = self._topology().epoch
+            reply = await self._replica.scan(scan)
+            if not self._topology().serves(epoch):
+                reply = Unhealthy("partitions were moved during the scan")
+            # Check the health again, because rows may have been lost during the scan.
+            reason = self._health.read_rejection() if self._health.flags else None
+        respond(token, Unhealthy(reason) if reason is not None else reply)
+
+
+def _inline(serve: Callable[[Any, Respond, int], None]) -> Handler:
+    """Return a handler that directly calls `serve`, a function that does not need the request's age."""
+
+    def handle(request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:
+        serve(request, respond, token)
+
+    return handle
