@@ -17,7 +17,7 @@ MISTAKES = {
     "nothing old is kept": (Cut, "keep", lambda *_: None),
     "verdicts are ignored": (
         SnapshotIntentResolver,
-        "_ended",
+        "_resolve_intent",
         lambda _, one: SnapshotEntry.from_record(one.key, intent_of(one.to_record(1)).before),
     ),
 }

@@ -97,7 +97,7 @@ class Options:
 class Listing:
     """Asks a replica for its record and its promise."""
 
-    grant = ReplicaState
+    reply_type = ReplicaState
 
 
 class AskOneSet(SendRequest, frozen=True):

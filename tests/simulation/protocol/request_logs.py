@@ -37,7 +37,7 @@ from kvstore.storage.request_log import RequestId
 KEY = b"k"
 SLOTS = (0, 1, 2)
 QUORUM = 2
-TOPOLOGY = SimpleNamespace(move=None, replicas_of=lambda key: SLOTS)
+TOPOLOGY = SimpleNamespace(change=None, replicas_of=lambda key: SLOTS)
 CLOCK_OFFSET_MS_MAX = 200
 PURGE_AFTER_MS = 1_000
 

@@ -122,7 +122,7 @@ MUTANTS = {
         PUTS,
         [(Proposer, "with_all_fences_and_requests", lambda self, base, promises: base)],
     ),
-    "inherited ids keep their results": (PUTS, [(record, "with_requests_of", inherit_results)]),
+    "inherited ids keep their results": (PUTS, [(record, "inherit_requests", inherit_results)]),
     "a put without a prepare claims a complete log": (
         PUTS,
         [(retries, "RequestLog", complete_log)],
