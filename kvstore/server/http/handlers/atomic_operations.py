@@ -142,15 +142,19 @@ async def write(context: RequestContext, action: SetAction | AddAction | AppendA
         edit, condition=condition, queue_ticket=queue_ticket_from_headers(headers) or 0, request_id=request_id
     )
     try:
-        (result,), ended = await transact(context, [(key, edit)], fingerprints)
+        (result,), completed = await transact(context, [(key, edit)], fingerprints)
     except Problem as error:
         if not (request_id and _is_getset(action) and context.has_idempotency_record and error.code == "too-large"):
             raise
-        (result,), ended = await _getset_as_transaction(context, edit, request_id)
+        (result,), completed = await _getset_as_transaction(context, edit, request_id)
     fields = result_fields(key, edit, result)
-    fields |= {"consistency": Level.STRONG, "acks": len(ended.replicas), "replicas": context.service.view.topology.n}
+    fields |= {
+        "consistency": Level.STRONG,
+        "acks": len(completed.replicas),
+        "replicas": context.service.view.topology.n,
+    }
     etag = "" if action == SetAction(None) else f'ETag: "{fields["version"]}"\r\n'
-    return json_response(fields, headers=etag + success_headers(context, ended))
+    return json_response(fields, headers=etag + success_headers(context, completed))
 
 
 def _is_getset(action: object) -> bool:
@@ -231,8 +235,9 @@ async def transact(
         assert fingerprints is not None
         outcome = atomic_writes.replay(context, outcome, fingerprints, len(edits))
     match outcome:
-        case Ended(answer, replicas, is_replay):
-            ended = Ended(answer, replicas[: params.writes_needed], is_replay)  # every replay gets the same receipt
+        case Ended(txn_result, replicas, is_replay):
+            # List no more replicas than were required, so that every replay gets the same receipt.
+            completed = Ended(txn_result, replicas[: params.writes_needed], is_replay)
             context.has_idempotency_record = True
         case NotYetSupported(members):
             reason = f"an older release is running on {', '.join(members)}"
@@ -256,24 +261,24 @@ async def transact(
             )
             problem.receipt = _receipt(context, getattr(failure, "replicas", ()))
             raise problem
-    if isinstance(answer, OperationFailed):
-        raise _failure_of_operation(context, edits, answer, ended, locations[answer.index])
+    if isinstance(txn_result, OperationFailed):
+        raise _failure_of_operation(context, edits, txn_result, completed, locations[txn_result.index])
     if context.session is not None:
-        for (key, _), result in zip(edits, answer.results, strict=True):
+        for (key, _), result in zip(edits, txn_result.results, strict=True):
             context.session.record(key, result.version)
-    return answer.results, ended
+    return txn_result.results, completed
 
 
 def _failure_of_operation(
-    context: RequestContext, edits: atomic_writes.Edits, failed: OperationFailed, ended: Ended, location: JsonObject
+    context: RequestContext, edits: atomic_writes.Edits, failed: OperationFailed, completed: Ended, location: JsonObject
 ) -> Problem:
     """Build the error response for a transaction in which one comparison or operation failed."""
     reason = failed.reason
     problem = Problem.from_error(
         operation_error(edits[failed.index][1], reason, outcome_verb(edit for _, edit in edits))
     )
-    problem.receipt = _receipt(context, ended.replicas)
-    problem.headers = REPLAYED * ended.is_replay
+    problem.receipt = _receipt(context, completed.replicas)
+    problem.headers = REPLAYED * completed.is_replay
     if isinstance(reason, Conflict) and reason.queue_ticket:
         location = location | {"turn": reason.queue_ticket}
         context.has_waited = True
@@ -281,9 +286,9 @@ def _failure_of_operation(
     return problem
 
 
-def success_headers(context: RequestContext, ended: Ended) -> str:
+def success_headers(context: RequestContext, completed: Ended) -> str:
     """Return the header lines of the response to a transaction that was applied."""
-    return f"KV-Receipt: {_receipt(context, ended.replicas)}\r\n{REPLAYED * ended.is_replay}"
+    return f"KV-Receipt: {_receipt(context, completed.replicas)}\r\n{REPLAYED * completed.is_replay}"
 
 
 def _receipt(context: RequestContext, replicas: Sequence[str]) -> str:

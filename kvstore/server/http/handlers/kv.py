@@ -245,7 +245,7 @@ class KeyHandlers:
             self._backend.begin_write(write, partial(context.build_and_send, self._write_response, context, write))
             return
 
-        def ended(outcome: WriteOutcome) -> None:  # not recursive, because that would be a reference cycle
+        def on_first_outcome(outcome: WriteOutcome) -> None:  # not recursive, which would be a reference cycle
             if (found := retry_condition(preconditions, outcome)) is None:
                 context.build_and_send(self._write_response, context, write, outcome)
             else:
@@ -254,7 +254,7 @@ class KeyHandlers:
                     again, lambda outcome: context.build_and_send(self._write_response, context, write, outcome)
                 )
 
-        self._backend.begin_write(write, ended)
+        self._backend.begin_write(write, on_first_outcome)
 
     def _write_response(self, context: RequestContext, write: WriteRequest, outcome: WriteOutcome) -> Response:
         """Build the response to a write from its outcome. Raises Problem if the write failed."""

@@ -8,7 +8,7 @@ from kvstore.cluster.model.requests import (
     ListOk,
     ListRequest,
 )
-from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
+from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.access.authorization import Page, fetch_permitted_page
 from kvstore.server.http.access.guard import cors_headers
@@ -56,10 +56,10 @@ async def readable_page(context: RequestContext, after: bytes, limit: int) -> tu
 
     async def fetch(prefix: bytes, limit: int) -> Page[ScanEntry]:
         nonlocal receipt
-        wanted = ListRequest(prefix, after or None, limit, params.values, level, needed, timeout_s)
-        outcome = await service.backend.list(wanted)
+        list_request = ListRequest(prefix, after or None, limit, params.values, level, needed, timeout_s)
+        outcome = await service.backend.list(list_request)
         if not isinstance(outcome, ListOk):
-            raise key_problem(service.view, wanted, outcome)
+            raise key_problem(service.view, list_request, outcome)
         receipt = format_receipt(service.view, level, needed, outcome.acks, outcome.replicas)
         return [(entry.key, entry) for entry in outcome.entries], outcome.next_after
 

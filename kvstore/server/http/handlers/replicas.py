@@ -22,13 +22,13 @@ SHOWN_BYTES_MAX = 64 * 1024
 
 async def list_compared(context: RequestContext) -> Response:
     """Handle GET /v1/replicas: compare the replicas of one page of keys."""
-    copies = _inspector(context)
+    inspector = _inspector(context)
     params = context.params
     after = context.params.after.encode()
     unresponsive: set[str] = set()
 
     async def fetch(prefix: bytes, limit: int) -> Page[KeyComparison]:
-        page = await copies.page(prefix, after, limit, params.timeout_s)
+        page = await inspector.page(prefix, after, limit, params.timeout_s)
         unresponsive.update(page.unresponsive)
         return [(compared.key, compared) for compared in page.keys], page.next_after
 
@@ -45,9 +45,9 @@ async def show_values(context: RequestContext) -> Response:
 
     The key is a query parameter, because browsers cannot send `..` in a path.
     """
-    copies = _inspector(context)
+    inspector = _inspector(context)
     left_s = await context.service.budget.reserve_key(context, context.params.key)
-    return json_response(_describe_key(await copies.inspect_key(context.params.key, left_s)))
+    return json_response(_describe_key(await inspector.inspect_key(context.params.key, left_s)))
 
 
 def _inspector(context: RequestContext) -> ReplicaInspector:

@@ -59,7 +59,7 @@ async def read(context: RequestContext) -> Response:
     with _snapshot_errors():
         page, absent = await context.service.backend.snapshots.page(context.name, cursor.after)
     omitted = [f"weak writes stored only on {name}, which did not take part in the snapshot" for name in absent]
-    if (mark := page.records.get(RESTORE_KEY)) and not RestoreMarker.decode(mark.value).is_done:
+    if (marker := page.records.get(RESTORE_KEY)) and not RestoreMarker.decode(marker.value).is_done:
         omitted.append("the keys that an unfinished restore had not written yet")
     permitted: tuple[bytes, ...] = ()
     for right, description, prefixes in BACKED_UP_REGISTERS:

@@ -73,8 +73,8 @@ async def preference_lists(context: RequestContext) -> Response:
     """Handle GET /v1/cluster/homes: list the replicas of each partition, and the nodes that it is moving to."""
     topology = context.service.view.topology
     partitions = [
-        {"replicas": [*map(topology.name_of, holding)], "arriving": topology.names(set(all_replicas) - set(holding))}
-        for holding, all_replicas in zip(topology.owners, topology.replica_ids, strict=True)
+        {"replicas": [*map(topology.name_of, owners)], "arriving": topology.names(set(all_replicas) - set(owners))}
+        for owners, all_replicas in zip(topology.owners, topology.replica_ids, strict=True)
     ]
     return json_response({"epoch": topology.epoch, "partitions": partitions if topology.epoch else []})
 

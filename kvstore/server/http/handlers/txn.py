@@ -93,7 +93,7 @@ async def post_txn(context: RequestContext) -> Response:
     validation.require_strong("transaction", context.params.level, "written")
     reject_conditions(context.request.headers)
     edits, locations = _parse_body(context, await context.read_body(BATCH_BODY_BYTES_MAX))
-    results, ended = await transact(
+    results, completed = await transact(
         context, edits, atomic_writes.fingerprints_of_transaction(context, edits), locations
     )
     reported = [
@@ -101,7 +101,7 @@ async def post_txn(context: RequestContext) -> Response:
         for element, result in zip(edits, results, strict=True)
         if element[1].action is not None
     ]
-    return json_response({"results": reported}, headers=success_headers(context, ended))
+    return json_response({"results": reported}, headers=success_headers(context, completed))
 
 
 def _parse_body(context: RequestContext, body: bytes) -> tuple[list[tuple[bytes, AtomicOperation]], list[JsonObject]]:

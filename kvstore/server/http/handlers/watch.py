@@ -156,7 +156,7 @@ class WatchStream(Response):
         self._ended = asyncio.Event()
 
     async def begin(self) -> None:
-        """Subscribe to the requested prefix and start to queue events. Raises Blind if this node cannot watch."""
+        """Subscribe to the requested prefix and start to queue events. Raises if this node cannot serve a watch."""
         context = self._context
         params = self._context.params
         self._connection.start_stream(lambda: self._streams.flush_soon(self))

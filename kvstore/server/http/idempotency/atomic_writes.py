@@ -65,22 +65,26 @@ async def read(context: RequestContext, first_key: bytes) -> NameReused:
         context,
         keys.idempotency_key_of(context).register(first_key, context.service.view.topology.partitions),
     )
-    if (verdict := txn_record_of(found.record).outcome) is None:  # the register lists only aborted attempts
+    if (stored := txn_record_of(found.record).outcome) is None:  # the record lists only aborted attempts
         raise NoRecord
     context.has_idempotency_record = True
-    return NameReused(verdict, found.replicas)
+    return NameReused(stored, found.replicas)
 
 
 def replay(context: RequestContext, found: NameReused, fingerprints: Fingerprints, edit_count: int) -> Ended:
     """Return the stored outcome if it belongs to this request. Raises Problem if the idempotency key was reused."""
-    verdict = found.verdict
-    answer = found.verdict.result
+    stored = found.verdict
+    txn_result = found.verdict.result
     context.has_idempotency_record = True
     context.is_fingerprint_compared = True
-    match = fingerprints.match(verdict.versioned_fingerprint, verdict.fingerprint)
+    match = fingerprints.match(stored.versioned_fingerprint, stored.fingerprint)
     if match is FingerprintMatch.SAME:
-        return Ended(answer, found.replicas, is_replay=True)
-    if match is FingerprintMatch.UNSURE and isinstance(answer, TxnApplied) and len(answer.results) == edit_count:
+        return Ended(txn_result, found.replicas, is_replay=True)
+    if (
+        match is FingerprintMatch.UNSURE
+        and isinstance(txn_result, TxnApplied)
+        and len(txn_result.results) == edit_count
+    ):
         error = incomparable_record_error()
         raise Problem(error.code, error.detail, outcome="unknown")
     raise idempotency_key_reused()
