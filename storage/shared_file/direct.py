@@ -35,8 +35,8 @@ from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
 from kvstore.storage.shared_file.filesystem_check import has_reliable_ctime
 from kvstore.storage.shared_file.rows import decode_entry_row
+from kvstore.storage.sqlite.pragmas import apply_settings
 from kvstore.storage.sqlite.rows import SqlRow, decode_text
-from kvstore.storage.sqlite.writer import apply_settings
 
 READS_BEFORE_SNAPSHOT = 16
 """A snapshot needs a new connection, so it is taken only after this many reads have found the file unchanged."""

@@ -28,8 +28,9 @@ from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFaile
 from kvstore.storage.shared_file.filesystem_check import network_file_system_of
 from kvstore.storage.shared_file.rows import file_checksum
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
+from kvstore.storage.sqlite.errors import MALFORMED_CODES
+from kvstore.storage.sqlite.pragmas import apply_settings, read_pragma
 from kvstore.storage.sqlite.rows import decode_text
-from kvstore.storage.sqlite.writer import MALFORMED_CODES, apply_settings, read_pragma
 
 T = TypeVar("T")
 

@@ -30,13 +30,15 @@ from kvstore.storage.engine import (
 )
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.data_directory import DataDirectory
+from kvstore.storage.sqlite.errors import is_malformed
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
 from kvstore.storage.sqlite.journals.state_journal import FLUSH_AFTER_S, CommitPlan, StateJournal
 from kvstore.storage.sqlite.log_inspection import log_bytes
 from kvstore.storage.sqlite.reader import SqliteReader
 from kvstore.storage.sqlite.scrub import scrub_step
+from kvstore.storage.sqlite.statements import batch_statements
 from kvstore.storage.sqlite.thread import OnDone, WorkerThread
-from kvstore.storage.sqlite.writer import SqliteWriter, batch_statements, is_malformed
+from kvstore.storage.sqlite.writer import SqliteWriter
 
 T = TypeVar("T")
 
@@ -107,14 +109,15 @@ class SqliteEngine:
             await self._in_thread(self._writer.open)
             self.incarnation = self._writer.incarnation
             self.commit_sequence = self._writer.commit_sequence
-            self.metadata, self.leaves = dict(self._writer.metadata), self._writer.leaf_sums.current()
+            self.metadata = dict(self._writer.metadata)
+            self.leaves = self._writer.leaf_sums.current()
             self._jitter = _jitter_of(self.incarnation)
             self._journal = StateJournal(
                 self._writer.journalled, self._writer.last_entry, self._writer.journal_slots, self._jitter
             )
             self._writer.journalled = {}
             self._schedule_idle_flush()
-            self._reader = await SqliteReader.open(self._directory.database, self._reader_cache_bytes)
+            self._reader = await SqliteReader.open(self._directory.database, self._reader_cache_bytes, self._thread)
         except sqlite3.Error as error:
             await self.close()
             error_type = DataDirectoryCorrupt if is_malformed(error) else DataDirectoryUnusable

@@ -8,20 +8,26 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Sequence
-from contextlib import closing
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from kvstore.storage import engine
-from kvstore.storage.engine import CorruptPages, CorruptState, HintPage, RowPage, ScanEntry, ScanPage, StorageError
+from kvstore.storage.engine import (
+    CorruptPages,
+    CorruptState,
+    HintPage,
+    RowPage,
+    RowSummary,
+    ScanEntry,
+    ScanPage,
+    StorageError,
+)
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.rows import SIZE, SqlRow, decode_text, format_key, hint_of, state_of, summarize_row
-from kvstore.storage.sqlite.scrub import is_corruption
+from kvstore.storage.sqlite.errors import is_corruption, is_malformed
+from kvstore.storage.sqlite.read_connection import ReadConnection
+from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, hint_of, state_of, summarize_row
 from kvstore.storage.sqlite.thread import WorkerThread
-from kvstore.storage.sqlite.writer import apply_settings, is_malformed
 
 KEYS_PER_LOAD = (1, 8, 64)
 """Sizes of a query's list of keys: a few, so that each stays prepared; a shorter list repeats its last key."""
@@ -45,16 +51,16 @@ class SqliteReader:
     """Reads what is committed. Made by Reader.open, ended by close."""
 
     def __init__(self, database: Path, cache_bytes: int) -> None:
-        self._connections = [_Connection(database, int(cache_bytes * share)) for share in CACHE_SHARES]
+        self._connections = [ReadConnection(database, int(cache_bytes * share)) for share in CACHE_SHARES]
         self._loads, self._scans, self._scrubs = self._connections
 
     @classmethod
-    async def open(cls, database: Path, cache_bytes: int) -> SqliteReader:
+    async def open(cls, database: Path, cache_bytes: int, daemon_thread: WorkerThread) -> SqliteReader:
         """Opens the connections, with so many bytes of cache in all. Raises DataDirectoryUnusable or sqlite3.Error."""
         reader = cls(database, cache_bytes)
         try:
             for connection in reader._connections:
-                await connection.open()
+                await connection.open(daemon_thread)
         except BaseException:
             await reader.close()
             raise
@@ -126,12 +132,13 @@ class SqliteReader:
         start = prefix if after is None else max(prefix, successor(after))
         end = end_of_prefix(prefix)
         sql = schema.scan_records(values, bounded=end is not None)
-        bounds = () if end is None else (end,)
-        step, room = (min(ROWS_PER_STEP, limit + 1), value_bytes_max) if values else (ROWS_PER_STEP, None)
+        end_bound = b"" if end is None else end
+        step = min(ROWS_PER_STEP, limit + 1) if values else ROWS_PER_STEP
+        limits = (step, value_bytes_max) if values else (step,)
         entries: list[ScanEntry] = []
         value_bytes = 0
         while True:
-            rows = await self._fetch_step(sql, (start, *bounds, step), room)
+            rows = await self._fetch_step(sql, (start, end_bound, *limits))
             for row in rows:
                 state = state_of(row)
                 size = row[SIZE]
@@ -149,9 +156,9 @@ class SqliteReader:
                 return ScanPage(entries, complete=True)
             start = successor(rows[-1][0])
 
-    async def _fetch_step(self, sql: str, parameters: tuple[bytes | int, ...], room: int | None = None) -> list[SqlRow]:
+    async def _fetch_step(self, sql: str, parameters: tuple[bytes | int, ...]) -> list[SqlRow]:
         try:
-            return await self._scans.fetch(sql, parameters, room)
+            return await self._scans.fetch(sql, parameters)
         except sqlite3.Error as error:
             start = format_key(parameters[0]) if parameters else "the first"
             kind = CorruptPages if is_malformed(error) else StorageError
@@ -174,7 +181,7 @@ class SqliteReader:
 
     async def rows(self, first: int, behind: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
         """See Engine.rows."""
-        rows: list[engine.RowSummary] = []
+        rows: list[RowSummary] = []
         after = after or (first - 1, b"")
         while True:
             step = min(limit - len(rows), KEYS_PER_STEP)
@@ -242,62 +249,6 @@ class SqliteReader:
 
 
 _NEVER_HEARD_OF = ReplicaState()
-
-
-class _Connection:
-    """To the committed rows, in a thread of its own."""
-
-    def __init__(self, database: Path, cache_bytes: int) -> None:
-        self._database = database
-        self._cache_bytes = cache_bytes
-        self._connection: sqlite3.Connection | None = None
-        self._thread = WorkerThread("kvstore-reader")
-        self._is_closed = False
-
-    async def open(self) -> None:
-        """Raises DataDirectoryUnusable or sqlite3.Error."""
-        await self._thread.submit(self._open)
-
-    async def fetch(self, sql: str, parameters: Sequence[Any] = (), room: int | None = None) -> list[SqlRow]:
-        """All rows of a query, which is finished even if the caller is cancelled. Raises sqlite3.Error.
-
-        room: of a scan, the bytes of values beyond which no further row is fetched.
-        """
-        if self._is_closed:
-            raise sqlite3.ProgrammingError("the connection is closed")
-        return await self._thread.submit(partial(self._fetch, sql, parameters, room))
-
-    async def close(self) -> None:
-        """Behind all queries that were asked for. Idempotent."""
-        if not self._is_closed:
-            self._is_closed = True
-            closed = self._thread.submit(self._close)
-            self._thread.stop()
-            await closed
-
-    def _open(self) -> None:
-        self._connection = sqlite3.connect(_read_only(self._database), uri=True, isolation_level=None)
-        self._connection.text_factory = decode_text
-        apply_settings(self._connection, (*schema.READER_SETTINGS, schema.cache_setting(self._cache_bytes)))
-
-    def _fetch(self, sql: str, parameters: Sequence[Any] = (), room: int | None = None) -> list[SqlRow]:
-        assert self._connection is not None, "opened first, closed last"
-        if room is None:
-            return self._connection.execute(sql, parameters).fetchall()
-        rows = []
-        with closing(self._connection.execute(sql, parameters)) as cursor:
-            while room >= 0 and (row := cursor.fetchone()) is not None:
-                rows.append(row)
-                room -= row[SIZE] or 0
-        return rows
-
-    def _close(self) -> None:
-        if self._connection is not None:
-            self._connection.close()
-
-
-def _read_only(database: Path) -> str:
-    return f"{database.absolute().as_uri()}?mode=ro&cache=private"
 
 
 def _is_at_its_place(row: SqlRow) -> bool:

@@ -10,9 +10,8 @@ from typing import Any
 
 import msgspec
 
-from kvstore.storage import engine
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import CorruptState
+from kvstore.storage.engine import CorruptState, RowSummary
 from kvstore.storage.fences import pack as pack_fences
 from kvstore.storage.fences import packed_fences_digest
 from kvstore.storage.fences import unpack as unpack_fences
@@ -150,7 +149,7 @@ def state_of(row: SqlRow) -> ReplicaState | CorruptState:
     return ReplicaState(promised, record)
 
 
-def summarize_row(row: SqlRow) -> engine.RowSummary:
+def summarize_row(row: SqlRow) -> RowSummary:
     """A row of a listing by place. No checksum is verified: a number that is none any more stands as 0."""
     key, promised, ballot, version, is_null, expires_at_ms, fences, history = row
     numbers = [number if isinstance(number, int) else 0 for number in (promised, ballot, version, expires_at_ms)]
@@ -160,7 +159,7 @@ def summarize_row(row: SqlRow) -> engine.RowSummary:
     if isinstance(history, bytes) and isinstance(key, bytes) and (content := strip_checksum(key, history)) is not None:
         decoded = _unpack_history(content)
         digest_of_requests = request_log_digest(decoded.requests) if decoded.ballot == ballot else 0
-    return engine.RowSummary(
+    return RowSummary(
         key, numbers[0], numbers[1], numbers[2], is_tombstone, numbers[3], digest_of_fences, digest_of_requests
     )
 

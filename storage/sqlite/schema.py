@@ -245,10 +245,23 @@ def select_headers(keys: int) -> str:
 
 
 def scan_records(values: bool, bounded: bool) -> str:
-    """The rows from a key on, in byte order, up to a bound or to the end; parameters: from, (bound,) limit."""
-    columns = f"{_HEADER}, {VALUE_AND_HISTORY}" if values else _HEADER
-    bound = " AND key < ?" if bounded else ""
-    return f"SELECT {columns} FROM records WHERE key >= ?{bound} ORDER BY key LIMIT ?"
+    """Return the query that lists records in key order.
+
+    Its parameters are the first key, the exclusive end key (ignored unless `bounded`) and the row limit. With `values`,
+    a fourth parameter limits the bytes of values: the result ends with the row that exceeds it. The query derives its
+    row count from the values' lengths, so it never reads a value that it does not return.
+    """
+    in_range = f"FROM records WHERE key >= ?1{' AND key < ?2' if bounded else ''} ORDER BY key"
+    if not values:
+        return f"SELECT {_HEADER} {in_range} LIMIT ?3"
+    sizes = f"(SELECT key, length(value) AS size {in_range} LIMIT ?3)"
+    running_total = "total(size) OVER (ORDER BY key ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)"
+    rows_that_fit = (
+        f"SELECT count(*) FROM (SELECT {running_total} AS bytes_before FROM {sizes}) WHERE bytes_before <= ?4"
+    )
+    # Usually all rows fit, and the plain sum shows that much faster than the window function.
+    row_limit = f"CASE WHEN (SELECT total(size) FROM {sizes}) <= ?4 THEN ?3 ELSE ({rows_that_fit}) END"
+    return f"SELECT {_HEADER}, {VALUE_AND_HISTORY} {in_range} LIMIT {row_limit}"
 
 
 KEYS = "SELECT key FROM records WHERE key > ? ORDER BY key LIMIT ?"

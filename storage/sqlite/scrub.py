@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from kvstore.storage.engine import CorruptRow, CorruptState, RepairFailed, ScrubPage, StorageError
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.errors import is_corruption
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, format_key, hint_of, state_of
 
 ROWS_PER_STEP = 16
@@ -33,15 +34,7 @@ OVERFLOW_BYTES_MIN = 400
 Fetch = Callable[[str, Sequence[Any]], Awaitable[list[SqlRow]]]
 """Runs a query by itself, outside the event loop, and gives all its rows. Raises sqlite3.Error."""
 
-_CORRUPTION_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_IOERR)
-"""What SQLite says of a page that it can't read or make sense of: primary result codes."""
-
 NEEDS_NEW_DATABASE = "nothing mends that but a new database"
-
-
-def is_corruption(error: sqlite3.DatabaseError) -> bool:
-    """Whether SQLite says that a page is damaged, as against that it is busy, or has no room."""
-    return (getattr(error, "sqlite_errorcode", 0) & 0xFF) in _CORRUPTION_CODES
 
 
 class _CheckedRow(NamedTuple):

@@ -26,8 +26,8 @@ from kvstore.storage.sqlite.log_inspection import (
     find_log_corruption,
     may_hold_commits,
 )
+from kvstore.storage.sqlite.pragmas import apply_settings, read_pragma
 from kvstore.storage.sqlite.rows import decode_text
-from kvstore.storage.sqlite.writer import apply_settings, read_pragma
 
 LOG_NAME = f"{DATABASE_NAME}-wal"
 LOG_INDEX_NAME = f"{DATABASE_NAME}-shm"

@@ -30,9 +30,10 @@ from kvstore.storage.sqlite.integrity import blob_checksum, directory_checksum, 
 from kvstore.storage.sqlite.journals.journal_slots import CorruptJournalEntry
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.reading import read_slots, replay
+from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.rows import SqlRow, format_key
 from kvstore.storage.sqlite.scrub import scrub_step
-from kvstore.storage.sqlite.writer import has_history_column, read_pragma
+from kvstore.storage.sqlite.startup import has_history_column
 
 FINDINGS_MAX = 1_000
 """The sweep ends there: more would change no advice, and each may cost a way through a whole index."""

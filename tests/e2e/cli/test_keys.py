@@ -36,6 +36,7 @@ import sys
 from kvstore.cli.main import main
 code = main()
 heavy = {
+    "aiosqlite",
     "aiohttp", "yarl", "rich", "structlog", "cryptography", "opentelemetry", "prometheus_client", "sqlite3", "uvloop",
     "kvstore.server", "kvstore.cluster.protocol", "kvstore.backends.cluster.routing", "kvstore.client.sync_client",
 }.intersection(sys.modules)

@@ -15,7 +15,7 @@ from kvstore.storage.engine import CorruptState, DataDirectoryUnusable, StorageB
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import SqliteEngine
-from kvstore.storage.sqlite.writer import apply_settings
+from kvstore.storage.sqlite.pragmas import apply_settings
 
 
 def value(ballot: int, content: bytes, content_type: str = "text/plain") -> ReplicaState:

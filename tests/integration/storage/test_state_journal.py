@@ -42,7 +42,7 @@ from kvstore.storage.sqlite.journals.state_journal import (
     StateJournal,
     decode_entry,
 )
-from kvstore.storage.sqlite.writer import apply_settings
+from kvstore.storage.sqlite.pragmas import apply_settings
 from tests.integration.storage.test_places_and_leaves import opened
 from tests.support.engine_directories import value
 

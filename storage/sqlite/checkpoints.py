@@ -1,0 +1,105 @@
+"""Checkpoints that bound the size of the write-ahead log and free disk space when the disk is full."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import suppress
+
+from kvstore.storage.engine import RetryableWriteError
+from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.data_directory import DataDirectory
+from kvstore.storage.sqlite.errors import rollback_on_error
+from kvstore.storage.sqlite.reserve import BYTES_MIN, DiskReserve
+
+
+class Checkpointer:
+    """Decides when to copy the write-ahead log into the database, and when to use the disk reserve.
+
+    All methods run in the writer thread and use the writer's connection, the only connection that may checkpoint.
+    """
+
+    def __init__(self, directory: DataDirectory, reserve: DiskReserve) -> None:
+        self._directory = directory
+        self._reserve = reserve
+        self._freed_at_sequence = -1
+        """The commit sequence at which a full disk last caused a checkpoint. Repeating it there would free nothing."""
+        self._pages_at_last_check = 0
+        self._pages_when_blocked = 0
+        """The log's size in pages when readers last blocked a checkpoint, or 0 if no checkpoint is blocked."""
+
+    def refill_reserve(self) -> bool:
+        """Resize the disk reserve to cover the next checkpoint. Return False if the disk has too little space."""
+        return self._reserve.refill(self._directory.bytes_to_grow(schema.PAGE_BYTES))
+
+    def free_space(self, connection: sqlite3.Connection, commit_sequence: int) -> bool:
+        """Free disk space for a transaction that failed on a full disk. Return False if nothing is left to free.
+
+        A checkpoint comes first, because SQLite can then overwrite the log. After that, the reserve is released piece
+        by piece.
+        """
+        if self._freed_at_sequence != commit_sequence:
+            self._freed_at_sequence = commit_sequence
+            if self._directory.pages_in_log() and self.checkpoint(connection):
+                return True
+        return self._reserve.release()
+
+    def checkpoint_if_due(self, connection: sqlite3.Connection) -> None:
+        """Run a checkpoint if the log exceeds its size limit, or if the disk may soon be too full for a checkpoint.
+
+        If a long read blocks the checkpoint, the log keeps growing. The next attempt comes when the log has grown by
+        another WAL_CHECKPOINT_PAGES.
+        """
+        os.stat(self._directory.log)  # This raises if the log was deleted, in which case commits are not durable.
+        pages = self._directory.pages_in_log()
+        if abs(pages - self._pages_at_last_check) < schema.WAL_CHECK_INTERVAL_PAGES:
+            return
+        self._pages_at_last_check = pages
+        if pages < self._pages_when_blocked:
+            self._pages_when_blocked = 0
+        size = pages * schema.PAGE_BYTES
+        free, _ = self._directory.free_bytes()
+        is_reserve_full = self.refill_reserve()
+        is_due = size > schema.WAL_BYTES_MAX or size > free // 2 or not is_reserve_full
+        may_retry = not self._pages_when_blocked or pages >= self._pages_when_blocked + schema.WAL_CHECKPOINT_PAGES
+        if is_due and may_retry:
+            self._pages_when_blocked = 0 if self.checkpoint(connection) else pages
+
+    def checkpoint(self, connection: sqlite3.Connection) -> bool:
+        """Copy the write-ahead log into the database and empty it. Return False if readers or a full disk prevent that.
+
+        The log's contents are durable either way. Writes are blocked during a checkpoint, so it waits only long enough
+        for the node's own queries, and not for another program's transaction. On a full disk, a short log file keeps
+        its size, because another program could otherwise take the freed space.
+        """
+        keeps_file_size = (
+            self._directory.free_bytes()[0] < BYTES_MIN
+            and self._directory.log.exists()
+            and self._directory.log.stat().st_size <= BYTES_MIN
+        )
+        mode = "RESTART" if keeps_file_size else "TRUNCATE"
+        connection.execute(f"PRAGMA busy_timeout = {schema.READERS_WAIT_MS}").fetchall()
+        try:
+            while True:
+                try:
+                    is_blocked = connection.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()[0]
+                except sqlite3.OperationalError as error:
+                    if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_FULL:
+                        raise
+                    if not self._reserve.release():  # The log stays as it is until disk space is available.
+                        return False
+                else:
+                    return not is_blocked
+        finally:
+            self.refill_reserve()
+            connection.execute(f"PRAGMA busy_timeout = {schema.BUSY_TIMEOUT_MS}").fetchall()
+
+    def trim_log_file(self, connection: sqlite3.Connection) -> None:
+        """Remove the bytes after the last commit from the log file, unless another program holds the write lock.
+
+        If another program holds the lock, those bytes are its transaction in progress.
+        """
+        with suppress(RetryableWriteError), rollback_on_error(connection):
+            connection.execute("BEGIN IMMEDIATE")
+            self._directory.trim_log_file()
+            connection.execute("ROLLBACK")

@@ -1,0 +1,53 @@
+"""Functions that classify SQLite's errors and turn the retryable ones into storage errors."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from kvstore.storage.engine import OutOfDiskSpace, RetryableWriteError, WriteLocked
+
+MALFORMED_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+"""The primary result codes with which SQLite reports a structurally corrupt database."""
+_CORRUPTION_CODES = (*MALFORMED_CODES, sqlite3.SQLITE_IOERR)
+
+
+def is_malformed(error: BaseException) -> bool:
+    """Return True if SQLite reported a structurally corrupt database. An I/O error or a full disk does not count."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF in MALFORMED_CODES
+
+
+def is_corruption(error: sqlite3.DatabaseError) -> bool:
+    """Return True if SQLite reported a malformed or unreadable page. A busy database or a full disk does not count."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF in _CORRUPTION_CODES
+
+
+@contextmanager
+def rollback_on_error(connection: sqlite3.Connection) -> Iterator[None]:
+    """Roll back the enclosed transaction if SQLite fails it. Raises RetryableWriteError if it may be retried."""
+    try:
+        yield
+    except sqlite3.OperationalError as error:
+        if (retryable := roll_back(connection, error)) is None:
+            raise
+        raise retryable from error
+
+
+def roll_back(connection: sqlite3.Connection, error: sqlite3.OperationalError) -> RetryableWriteError | None:
+    """Roll a failed transaction back. Return the error to raise if it may be retried, and None otherwise."""
+    if connection.in_transaction:
+        connection.execute("ROLLBACK")
+    code = error.sqlite_errorcode & 0xFF
+    if code == sqlite3.SQLITE_BUSY:  # The write lock is taken when a transaction begins, so nothing was written.
+        return WriteLocked(
+            "Database locked: another program holds the write lock on the node's database. Nothing was written or "
+            "acknowledged. The write can be retried when that program releases the lock."
+        )
+    if code != sqlite3.SQLITE_FULL:
+        return None
+    # SQLite reports a full disk before the last frame of the transaction is complete, so nothing was committed.
+    return OutOfDiskSpace(
+        "Disk full: the disk of the data directory has no free space. Nothing was written or acknowledged. "
+        "The write can be retried when space is available."
+    )

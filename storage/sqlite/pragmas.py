@@ -1,0 +1,33 @@
+"""Helpers that set, verify and read SQLite PRAGMAs. schema.py lists the settings and their reasons."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Sequence
+
+from kvstore.storage.engine import DataDirectoryUnusable
+from kvstore.storage.sqlite.rows import SqlRow
+from kvstore.storage.sqlite.schema import PragmaSetting
+
+
+def apply_settings(connection: sqlite3.Connection, settings: Iterable[PragmaSetting]) -> None:
+    """Set each PRAGMA and read it back. Raises DataDirectoryUnusable if SQLite ignored a setting."""
+    for setting in settings:
+        connection.execute(f"PRAGMA {setting.name} = {setting.value}").fetchall()
+        verify_setting(setting, connection.execute(f"PRAGMA {setting.name}").fetchall())
+
+
+def verify_setting(setting: PragmaSetting, rows: Sequence[SqlRow]) -> None:
+    """Raise DataDirectoryUnusable unless `rows`, the result of reading the PRAGMA back, show the required value."""
+    actual = rows[0][0] if rows else 0  # A SQLite build without the feature returns no row; the feature is then off.
+    if actual != setting.value:
+        raise DataDirectoryUnusable(
+            f"Unsupported SQLite setting: SQLite {sqlite3.sqlite_version} ignored PRAGMA {setting.name} = "
+            f"{setting.value} (the value is {actual}). kvstore needs this setting because {setting.reason}. "
+            "Use a local file system and SQLite 3.31 or newer."
+        )
+
+
+def read_pragma(connection: sqlite3.Connection, name: str) -> int:
+    """Return the value of an integer PRAGMA."""
+    return int(connection.execute(f"PRAGMA {name}").fetchone()[0])

@@ -1,0 +1,113 @@
+"""The steps that check, create or upgrade a node's database when the storage engine opens it."""
+
+from __future__ import annotations
+
+import secrets
+import sqlite3
+from pathlib import Path
+
+from kvstore.storage.engine import DataDirectoryCorrupt, DataDirectoryUnusable
+from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.integrity import blob_checksum, directory_checksum, matches_checksum
+from kvstore.storage.sqlite.journals.journal_slots import OBSOLETE_MARKER_SLOT, pack_entry
+from kvstore.storage.sqlite.pragmas import apply_settings, read_pragma
+
+
+def prepare_database(connection: sqlite3.Connection, database: Path, cache_bytes: int) -> None:
+    """Check the database's format, apply the writer's settings, and create or upgrade the tables if necessary."""
+    _check_format(connection, database)
+    version = read_pragma(connection, "user_version")
+    is_new = version == 0
+    if is_new:
+        apply_settings(connection, schema.NEW_FILE_SETTINGS)
+    apply_settings(connection, (*schema.WRITER_SETTINGS, schema.cache_setting(cache_bytes)))
+    if is_new:
+        _create_tables(connection)
+    elif version < schema.SCHEMA_VERSION:
+        _upgrade_schema(connection, database, version)
+
+
+def verify_after_log_truncation(connection: sqlite3.Connection, truncation_reason: str) -> None:
+    """Raise DataDirectoryCorrupt if the database is inconsistent with its truncated log, even after a REINDEX.
+
+    A checkpoint may already have copied pages into the database from the lost part of the write-ahead log. The pages
+    that remain in the log are then older than their neighbours in the database.
+    """
+    try:
+        for _ in range(2):
+            result = " ".join(connection.execute("PRAGMA integrity_check(1)").fetchone()[0].split())
+            if result == "ok":
+                return
+            connection.execute("REINDEX")
+    except sqlite3.DatabaseError as error:
+        result = str(error)
+    raise DataDirectoryCorrupt(
+        f"Corrupt database: {truncation_reason}. The rest of the log is inconsistent with the database ({result}). "
+        "Move this data directory away and start with an empty one; the node then recovers its data from the other "
+        "nodes."
+    )
+
+
+def has_history_column(connection: sqlite3.Connection) -> bool:
+    """Return True if the records table has the `history` column, which older releases do not add."""
+    return any(column[1] == "history" for column in connection.execute("PRAGMA table_info(records)"))
+
+
+def checksum_error(database: Path, subject: str) -> DataDirectoryCorrupt:
+    """Return the error for a checksum mismatch in data that the whole node depends on. `subject` names that data."""
+    return DataDirectoryCorrupt(
+        f"Corrupt database: {subject} in {database} does not match its checksum. Nothing was changed. The node may "
+        "have lost Paxos promises, so replace this member and give it an empty data directory."
+    )
+
+
+def _check_format(connection: sqlite3.Connection, database: Path) -> None:
+    """Reject another program's database or an unsupported schema version, before anything in the file is changed."""
+    version = read_pragma(connection, "user_version")
+    tables = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
+    is_new = version == 0 and tables == 0
+    if not is_new and read_pragma(connection, "application_id") != schema.APPLICATION_ID:
+        raise DataDirectoryUnusable(
+            f"Invalid data directory: {database} is another program's database. Nothing was changed. "
+            "Choose another data directory."
+        )
+    if not is_new and version < schema.OLDEST_VERSION:
+        raise DataDirectoryUnusable(
+            f"Unsupported schema: {database} has schema version {version}, but this release needs at least version "
+            f"{schema.OLDEST_VERSION}, which assigns keys to different partitions and nodes. Nothing was changed. "
+            "Export the data with the release that wrote it, and import it into a new cluster that runs this release."
+        )
+    if version > schema.MEMBERS_CHANGED_VERSION:
+        raise DataDirectoryUnusable(
+            f"Unsupported schema: {database} has schema version {version}, but this release supports versions up to "
+            f"{schema.MEMBERS_CHANGED_VERSION}. Nothing was changed. Start the node with the newer release that wrote "
+            "the database."
+        )
+
+
+def _create_tables(connection: sqlite3.Connection) -> None:
+    """Create all tables in one transaction, so that a crash leaves either a complete database or an empty file."""
+    incarnation = secrets.token_hex(16)
+    connection.execute("BEGIN IMMEDIATE")
+    for statement in schema.TABLES:
+        connection.execute(statement)
+    connection.execute(schema.INSERT_DIRECTORY, (incarnation, 0, directory_checksum(incarnation, 0)))
+    connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
+    connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")
+    connection.execute("COMMIT")
+
+
+def _upgrade_schema(connection: sqlite3.Connection, database: Path, version: int) -> None:
+    """Upgrade a database of schema version 2 or 3 to the current state journal format, in one transaction."""
+    connection.execute("BEGIN IMMEDIATE")
+    entries: list[tuple[int, bytes, int]] = []
+    if version > schema.OLDEST_VERSION:
+        entries = connection.execute(schema.SELECT_VERSION_3_JOURNAL).fetchall()
+        connection.execute("DROP TABLE state_journal")
+    connection.execute(schema.STATE_JOURNAL)
+    for row, (number, content, checksum) in enumerate(entries, OBSOLETE_MARKER_SLOT + 1):
+        if not matches_checksum(blob_checksum, (number, content, checksum)):
+            raise checksum_error(database, "the state journal")
+        connection.execute(schema.WRITE_JOURNAL_ENTRY, (row, pack_entry(number, content)))
+    connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")
+    connection.execute("COMMIT")
