@@ -1,13 +1,13 @@
-"""Ballots: the versions of this store, totally ordered and never reused.
+"""Ballots: the unique, totally ordered numbers that Paxos uses for proposals and that clients see as versions.
 
-A ballot is a 63-bit integer, so that SQLite, msgpack and Python all carry it as it is:
+A ballot is a 63-bit integer, so SQLite, msgpack and Python can all store it without conversion:
 
-    41 bits  milliseconds since 2025-01-01 UTC (69 years)
-    12 bits  counter, for ballots within one millisecond
-    10 bits  slot of the node that issued it
+    41 bits  milliseconds since 2025-01-01 UTC (enough for 69 years)
+    12 bits  counter for ballots within one millisecond
+    10 bits  id of the node that issued the ballot
 
-Zero is below every ballot that a node issues and stands for "none yet". The slot makes ballots of
-different nodes differ; the clock (cluster/runtime/ballot_clock.py) makes those of one node differ.
+Zero means "no ballot" and is lower than every issued ballot. The node id keeps the ballots of different nodes distinct,
+and the ballot clock (cluster/runtime/ballot_clock.py) keeps the ballots of one node distinct.
 """
 
 from __future__ import annotations
@@ -25,41 +25,44 @@ BALLOT_MAX = (1 << 63) - 1
 NONE = 0
 
 Ballot = Annotated[int, msgspec.Meta(ge=NONE, le=BALLOT_MAX)]
-"""A ballot in a message: whatever comes over the wire and is none is refused when it is decoded."""
+"""The type of a ballot field in a message. Decoding rejects any number outside the range of ballots."""
 
 _MS_SHIFT = COUNTER_BITS + NODE_ID_BITS
 
 
 def ballot_of(unix_ms: int, counter: int, node_id: int) -> int:
-    """The ballot of that moment, counter and slot. Raises ValueError when a part does not fit."""
+    """Build a ballot from a Unix time in milliseconds, a counter and a node id.
+
+    Raises ValueError if one of the three is out of range.
+    """
     if not 0 <= counter < COUNTERS_MAX or not 0 <= node_id < NODE_IDS_MAX:
-        raise ValueError(f"counter {counter} or slot {node_id} does not fit a ballot")
+        raise ValueError(f"counter {counter} or node id {node_id} is out of range for a ballot")
     ballot = ((unix_ms - EPOCH_MS) << _MS_SHIFT) | (counter << NODE_ID_BITS) | node_id
     if not 0 < ballot <= BALLOT_MAX:
-        raise ValueError(f"{unix_ms} ms is outside the years that a ballot can hold")
+        raise ValueError(f"Unix time {unix_ms} ms is out of range for a ballot")
     return ballot
 
 
 def unix_ms_of(ballot: int) -> int:
-    """The Unix time in milliseconds that the ballot carries."""
+    """Return the timestamp of a ballot, in Unix milliseconds."""
     return (ballot >> _MS_SHIFT) + EPOCH_MS
 
 
 def node_id_of(ballot: int) -> int:
-    """The slot of the node that issued the ballot."""
+    """Return the id of the node that issued a ballot."""
     return ballot & (NODE_IDS_MAX - 1)
 
 
 def version_text(ballot: int) -> str:
-    """How a version is shown to people and applications: 16 lower-case hexadecimal digits."""
+    """Format a ballot as the version string that clients see: 16 lower-case hexadecimal digits."""
     return f"{ballot:016x}"
 
 
 def parse_version(text: str) -> int:
-    """The ballot that version_text() showed. Raises ValueError for anything else."""
+    """Parse a version string of 16 hexadecimal digits into a ballot. Raises ValueError if the string is invalid."""
     if len(text) != 16 or not all(digit in "0123456789abcdef" for digit in text):
-        raise ValueError("a version is 16 lower-case hexadecimal digits")
+        raise ValueError("a version must be 16 lower-case hexadecimal digits")
     ballot = int(text, 16)
     if ballot > BALLOT_MAX:
-        raise ValueError("a version is below 8000000000000000")
+        raise ValueError("a version must be below 8000000000000000")
     return ballot

@@ -1,10 +1,8 @@
-"""Engine: what a node's durable memory must do, whatever it is made of.
+"""The StorageEngine interface, with the data types and errors that it uses.
 
-SqliteEngine keeps this contract, and so does its twin in memory that tests and the simulator can crash at any commit
-(tests/support/memory_engine.py); both run through one suite, tests/contracts. An engine knows rows, not protocols: it
-writes what it is told to, unconditionally, and the acceptor above it decides.
-
-Everything is asynchronous and nothing here blocks the event loop.
+There are two implementations: SqliteEngine, and an in-memory engine that tests and the simulator can crash at any
+commit (tests/support/memory_engine.py). Both must pass tests/contracts/storage_engines. A storage engine knows nothing
+about Paxos and writes unconditionally whatever it is given. Its asynchronous methods never block the event loop.
 """
 
 from __future__ import annotations
@@ -20,343 +18,357 @@ from kvstore.storage.record import Hint, Record, ReplicaState
 
 @dataclass(slots=True)
 class StorageBatch:
-    """What one transaction writes: all of it or nothing."""
+    """The changes that one storage transaction writes atomically."""
 
     states: dict[bytes, ReplicaState] = field(default_factory=dict)
-    """The new state per key; replaces whatever was there."""
+    """The new state of each key, which replaces the stored state."""
     displaced: dict[tuple[bytes, int], Record] = field(default_factory=dict)
-    """Records to keep aside until they are merged back, by (key, origin)."""
+    """Displaced writes to store, by (key, version): weak writes that were overwritten and must be proposed again."""
     drop_displaced: set[tuple[bytes, int]] = field(default_factory=set)
-    """Kept-aside records that are settled and may go, by (key, origin). Never one that is in `keep` too."""
+    """The (key, version) of displaced writes to delete because they are resolved. Never overlaps `displaced`."""
     metadata: dict[str, bytes] = field(default_factory=dict)
-    """Named facts about this node: its cluster, its topology, its clock ceiling."""
+    """Node metadata entries to write, such as the cluster id, the topology and the upper bound of the ballot clock."""
     drop: set[bytes] = field(default_factory=set)
-    """Keys whose rows go, promise and all. Never one that is in `states` too."""
+    """Keys to delete completely, including their promises. Never overlaps `states`."""
     leaves: dict[int, int] = field(default_factory=dict)
-    """The new sum of each leaf of the hash trees that changed, by the leaf's number (cluster/replica/hash_trees.py)."""
+    """The new sum of each hash tree leaf that changed, by leaf number (see cluster/replica/hash_trees.py)."""
     replaces_all_leaves: bool = False
-    """Whether `leaves` are all there are: a leaf that is not among them is empty from then on."""
+    """If True, `leaves` replaces all stored hash tree leaves, and every leaf that it omits becomes empty."""
     hints: dict[int, Hint] = field(default_factory=dict)
-    """Hints to keep, by their number; replaces one of the same number. Numbers grow in order of arrival."""
+    """Hints to store, by hint number. Numbers increase in order of arrival, and reusing a number replaces that hint."""
     drop_hints: set[int] = field(default_factory=set)
-    """Hints that may go. Never one that is in `hints` too."""
+    """The numbers of hints to delete. Never overlaps `hints`."""
 
 
 LOG_TRUNCATED_METADATA = "log_cut_short"
-"""The fact that says why commits are lost, UTF-8. Whoever has recovered them writes it empty."""
+"""The name of the metadata entry that explains, in UTF-8, why the node lost commits. Recovery clears it at the end."""
 
 MEMBERS_CHANGED_METADATA = "members_changed"
-"""The fact that says that the cluster's members have changed. From the commit that writes it on, programs that take
-them for fixed refuse the folder."""
+"""The name of the metadata entry that records that the cluster's membership has changed.
+
+Writing this entry raises the schema version, so releases that assume fixed membership reject the data directory.
+"""
 
 
 class CorruptState(msgspec.Struct, frozen=True):
-    """Stands where a state should be whose checksum does not match. It is never to be taken for an absence."""
+    """Returned instead of a key's state when its row fails the checksum. It must never be treated as a missing key."""
 
     reason: str
 
 
 class ScanEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One key of a scan: its record without the value unless values were asked for."""
+    """One key in the result of a scan. Its record contains the value only if the scan requested values."""
 
     key: bytes
     record: Record
     size: int
-    """Bytes of the value, 0 for a tombstone."""
+    """The length of the value in bytes, or 0 for a tombstone."""
     tombstone: bool
 
     @classmethod
     def from_record(cls, key: bytes, record: Record, values: bool) -> ScanEntry:
-        """The key with this record, which has its value."""
+        """Build a scan entry from a complete record, leaving out the value unless `values` is True."""
         listed = record if values else record.without_value()
         return cls(key, listed, len(record.value or b""), record.value is None)
 
 
 class RowSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a row says of itself without its value."""
+    """The ballots and digests of a stored key without its value, which replicas use to compare their data."""
 
     key: bytes
     promised: int
     ballot: int
-    """NONE where there is only a promise."""
+    """The ballot of the accepted record, or NONE if the key has only a promise."""
     version: int
     tombstone: bool
-    """A deletion; False for a promise alone."""
+    """True if the key was deleted. False for a value, and for a key that has only a promise."""
     expires_at_ms: int
     fences: int = 0
-    """What stands for its fences (fences.digest_of); 0 where it has none."""
+    """The digest of the key's fencing tokens, or 0 if it has none."""
     requests: int = 0
-    """The digest of its request log. Replicas can have different logs under the same ballot."""
+    """The digest of the key's request log. Replicas can have different logs under the same ballot."""
 
 
 @dataclass(frozen=True, slots=True)
 class RowPage:
-    """Rows of a range of the key space, in order of (place, key)."""
+    """One page of the rows in a range of key hashes, ordered by (hash, key)."""
 
     rows: list[RowSummary]
     complete: bool
-    """False when the range has more behind the last of them."""
+    """False if the range has more rows after this page."""
 
 
 @dataclass(frozen=True, slots=True)
 class HintPage:
-    """Hints in order of arrival, with their numbers."""
+    """One page of stored hints, by hint number and in order of arrival."""
 
     hints: dict[int, Hint]
     complete: bool
-    """False when there are more behind the last of them; then there is at least one."""
+    """False if more hints follow this page. An incomplete page contains at least one hint."""
     corrupt: dict[int, str] = field(default_factory=dict)
-    """Those among them whose checksum does not match, by number, and why: they can't be delivered, only dropped."""
+    """The error text for each hint that fails its checksum, by hint number. Such hints can only be dropped."""
 
 
 class CorruptRow(msgspec.Struct, frozen=True):
-    """A row that a scrub found damaged."""
+    """A corrupt row that the scrub (the background integrity check) found."""
 
     row: int
-    """Its number in the table, for `mend`.
+    """The SQLite rowid to pass to `repair_rows`, or one of two special values.
 
-    0 for one that is none of the replica's own: a record that is kept aside, or a hint. -1 where the pages themselves
-    can't be read: nothing mends that but a new folder.
+    0 means that the row is a displaced write or a hint. -1 means that the database pages are unreadable, so only a new
+    database helps.
     """
     key: bytes | None
-    """Whose it is; None where its own key has rotted and nothing else tells."""
+    """The key of the corrupt row, or None if the key itself is corrupt and cannot be recovered from the index."""
     reason: str
+    is_index_fault: bool = False
+    """True if the row passes its checksums, but a lookup through one of the indexes does not find it."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScrubPage:
-    """What one step of a scrub found."""
+    """The result of one step of the scrub, the background check of all rows for corruption."""
 
     checked: int
-    """Rows looked at."""
+    """The number of rows that this step checked."""
     corrupt: list[CorruptRow]
     last: int | None
-    """Where the next step goes on from; None when all rows have been looked at."""
+    """The rowid after which the next scrub step continues, or None if all rows have been checked."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScanPage:
-    """Keys in byte order. `complete` is False when there may be more behind the last."""
+    """One page of a key listing, in byte order. `complete` is False if more keys may follow."""
 
     entries: list[ScanEntry]
     complete: bool
 
 
 class StorageError(Exception):
-    """The root of what can go wrong below the acceptor.
+    """The base class of all storage errors.
 
     StorageError
-    ├── DataDirectoryLocked       another process uses the folder: nothing was touched
-    ├── DataDirectoryUnusable     not ours, of a newer schema, or its settings did not take: nothing was touched
-    │   └── DataDirectoryCorrupt  the database as a whole can't be trusted, or read: only a new one mends that
-    ├── RetryableWriteError             a transaction was undone, and may be tried again
-    │   ├── OutOfDiskSpace       there is no room for it
-    │   └── WriteLocked    another program holds the lock that it needs
-    ├── RepairFailed           damaged rows can't be removed: nothing was changed
-    ├── CorruptPages       what was asked for is on pages that can't be made sense of; other reads may go well
-    └── CommitFailed       a write may or may not be on disk: the process must end and read its disk anew
-        └── CommitHitCorruption  and would fail again after that: the database is damaged, and needs a new one
+    ├── DataDirectoryLocked       another process uses the data directory; nothing was changed
+    ├── DataDirectoryUnusable     foreign database, unsupported schema or rejected setting; nothing was changed
+    │   └── DataDirectoryCorrupt  the whole database is unreadable or unreliable and must be replaced
+    ├── RetryableWriteError       the transaction was rolled back and may be retried
+    │   ├── OutOfDiskSpace        the disk is full
+    │   └── WriteLocked           another program holds the database's write lock
+    ├── RepairFailed              corrupt rows could not be removed; nothing was changed
+    ├── CorruptPages              the requested data is on malformed pages; other reads may succeed
+    └── CommitFailed              the write may or may not be on disk; the process must restart
+        └── CommitHitCorruption   the database is corrupt, so the commit would also fail after a restart
     """
 
 
 class DataDirectoryLocked(StorageError):
-    """Another process uses this data folder. Nothing was touched."""
+    """Another process is using the data directory. Nothing was changed."""
 
 
 class DataDirectoryUnusable(StorageError):
-    """This data folder can't be used as it is. Nothing was touched."""
+    """The data directory cannot be used, for example because of its permissions or schema. Nothing was changed."""
 
 
 class DataDirectoryCorrupt(DataDirectoryUnusable):
-    """The database in this folder has changed on disk so that no single record can be blamed. Nothing was touched."""
+    """The database is corrupt in a way that is not limited to individual records. Nothing was changed."""
 
 
 class RetryableWriteError(StorageError):
-    """A transaction can't be written now. Nothing of it is on disk; the same batch may be written later."""
+    """A transaction failed for a temporary reason. Nothing was written, and the same batch may be retried."""
 
 
 class OutOfDiskSpace(RetryableWriteError):
-    """There was no room for it."""
+    """A transaction was rolled back because the disk is full."""
 
 
 class WriteLocked(RetryableWriteError):
-    """Another program is writing to the database, or says that it will."""
+    """A transaction could not start because another program holds the database's write lock."""
 
 
 class RepairFailed(StorageError):
-    """Damaged rows can't be removed. Nothing was changed."""
+    """Corrupt rows could not be removed from the database. Nothing was changed."""
 
 
 class CommitFailed(StorageError):
-    """A commit or fsync failed: what it carried may or may not be on disk, so nothing in memory can be trusted."""
+    """A commit or fsync failed. The write may or may not be on disk, so the state in memory is no longer reliable."""
 
 
 class CorruptPages(StorageError):
-    """Pages of the database are malformed, so that nobody can tell what was on them."""
+    """The requested data is on malformed database pages, so it is unknown which keys are affected."""
 
 
 class CommitHitCorruption(CommitFailed):
-    """A commit failed over malformed pages, and would again."""
+    """A commit failed because of malformed database pages, and it would fail again after a restart."""
 
 
 class StorageEngine(Protocol):
-    """The durable memory of one node. One engine per data folder, one writer at a time."""
+    """The durable storage of one node. Each data directory has one engine, which runs one write at a time."""
 
     @property
     def incarnation(self) -> str:
-        """32 hexadecimal digits, drawn when the folder was made: a new folder is a new member."""
+        """The random id of the data directory, as 32 hexadecimal digits. A new directory gets a new id."""
 
     @property
     def commit_sequence(self) -> int:
-        """How many transactions this folder has committed, over all restarts. Grows by one with each."""
+        """The number of transactions ever committed in this data directory, counted across restarts."""
 
     @property
     def metadata(self) -> Mapping[str, bytes]:
-        """The committed facts."""
+        """The node's committed metadata entries, by name."""
 
     async def open(self) -> None:
-        """Takes the folder, checks it and reads incarnation, sequence and facts.
+        """Lock and check the data directory, and load its incarnation, commit sequence and metadata.
 
-        Raises DataDirectoryLocked, DataDirectoryUnusable or DataDirectoryCorrupt; that also for a folder that
-        was condemned.
+        Raises DataDirectoryLocked, DataDirectoryUnusable or DataDirectoryCorrupt. The last is also raised for a
+        directory on which `mark_corrupt` was called.
         """
 
     async def write(self, batch: StorageBatch) -> None:
-        """Commits the batch as one transaction: durable on disk before it returns.
+        """Commit a batch as one transaction, and return when it is durable.
 
-        Never called twice at once; the caller must not change the batch afterwards. Cancelling the awaiting
-        task does not undo it: the transaction is finished. Raises RetryableWriteError, after which the same
-        batch may be
-        written again; or CommitFailed, after which the engine refuses everything.
+        Writes must not overlap, and the caller must not modify the batch afterwards. The transaction finishes even if
+        the calling task is cancelled.
+
+        Raises:
+            RetryableWriteError: Nothing was written, and the same batch may be retried.
+            CommitFailed: The outcome is unknown, and the engine rejects all further calls.
         """
 
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
-        """The committed state of each key; ReplicaState() for one never heard of.
+        """Return the committed state of each key, or an empty ReplicaState for an unknown key.
 
-        Each row's checksum has been verified; one that does not match is Damaged.
+        Checksums are verified, and a key whose row fails the check maps to CorruptState.
         """
 
     async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
         """Return the committed records of these keys with the sizes of their values, without reading the values.
 
-        Keys without a record and damaged rows are left out. Raises StorageError.
+        Keys without a record and corrupt rows are left out. Raises StorageError.
         """
 
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
     ) -> ScanPage:
-        """Committed records whose key starts with prefix and comes behind `after`, in byte order.
+        """List the committed records whose keys start with `prefix` and sort after `after`, in byte order.
 
-        Tombstones are included, keys that have only a promise are not. At most `limit` entries, and no more
-        than one entry past `value_bytes_max` bytes of values when values are asked for. Raises StorageError
-        naming the key when a row's checksum does not match: a listing never shows, nor skips, a bad row.
+        Tombstones are included, but keys that have only a promise are not. The page has at most `limit` entries. If
+        `values` is True, it also ends with the entry that reaches `value_bytes_max` bytes of values.
+
+        A listing never returns or skips a corrupt row. It raises a StorageError that names the key.
         """
 
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
-        """All records kept aside, by (key, origin)."""
+        """Return all overwritten weak writes that are stored for proposing again, by (key, version)."""
 
     @property
     def log_truncation_reason(self) -> str | None:
-        """Why this folder is known to have lost commits it once had; None if it is not.
+        """The reason why the write-ahead log lost committed transactions, or None if no loss is known.
 
-        Found when it is opened, and kept over restarts as the fact LOG_TRUNCATED_METADATA until that is written empty.
+        The loss is detected when the engine is opened. It is stored as the metadata entry LOG_TRUNCATED_METADATA, so it
+        survives restarts until that entry is set to an empty value.
         """
 
     @property
     def leaves(self) -> Mapping[int, int]:
-        """The sums of the hash trees' leaves as they were when the folder was opened, by number; a leaf that is not
-        there is empty, 0.
-        """
+        """The sum of each hash tree leaf at the time the engine was opened, by leaf number. A missing leaf is 0."""
 
     @property
     def leaves_are_corrupt(self) -> bool:
-        """Whether the sums of the leaves on disk are damaged: then `leaves` is empty, and stays so over restarts.
+        """True if the stored hash tree leaves are corrupt. `leaves` is then empty, also after a restart.
 
-        They come back with a batch whose leaves are all there are, summed up from `rows`; until then, the leaves of
-        other batches are not written.
+        The caller must recompute the leaves from `rows` and write them in a batch with `replaces_all_leaves`. Until
+        then, the engine ignores the leaves of other batches.
         """
 
     async def keys(self, after: bytes, limit: int) -> list[bytes]:
-        """At most `limit` of the keys of which something was committed before the call for those behind b"", in byte
-        order, behind `after`; none when there are no more. Whose promises alone are held, too.
+        """Return up to `limit` keys that sort after `after`, in byte order. An empty list marks the end.
+
+        A pass that starts with `after=b""` sees every key that was committed before that first call, including keys
+        that have only a promise.
         """
 
     async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
-        """Committed rows, promises alone too, whose key's place (keyspace.hash_of) is from `first` up to `behind`.
+        """List the committed rows whose key hash is in the range [start, end), including rows with only a promise.
 
-        At most `limit` of them, those behind the (place, key) of `after`; at least one unless that is all. A damaged
-        row is there with what can be read of it, if its key can be read and lies at its place; the scrub finds the
-        others.
+        The page has up to `limit` rows that sort after `after`, a (hash, key) pair. An incomplete page has at least one
+        row. A corrupt row is listed with its readable fields if its key still matches its stored hash. The scrub finds
+        the other corrupt rows.
         """
 
     async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
-        """How many values that range of the key space holds, and their bytes with those of their keys; where they are
-        many, an estimate from the first of them.
+        """Return the number of values with key hashes in [start, end), and the total bytes of their keys and values.
+
+        For a large range, both numbers are extrapolated from the first rows.
         """
 
     async def expiring(
         self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int
     ) -> list[tuple[bytes, int]]:
-        """Keys with the prefix behind `after`, in byte order, whose values expire between these Unix times, and when.
+        """Return (key, expiry time) for keys that expire between `from_ms` and `until_ms`, in byte order.
 
-        Not verified: it says which keys are worth reading. Raises StorageError.
+        Only keys that start with `prefix` and sort after `after` are listed. Checksums are not verified, so the result
+        says only which keys are worth reading. Raises StorageError.
         """
 
     async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
-        """The keys in that range of the key space whose rows say nothing any more once all up to `ballot_max` is past.
+        """Return the keys with hashes in [start, end) that garbage collection may purge up to `ballot_max`.
 
-        Tombstones, values that expired before that Unix time in milliseconds, and promises alone; each with neither
-        its ballot nor its promise above `ballot_max`. None that has fences: those outlive their key.
+        These are tombstones, values that expired before `expired_before_ms`, and rows with only a promise. Neither
+        their ballot nor their promise exceeds `ballot_max`. Keys with fencing tokens are excluded, because the tokens
+        must outlive the key.
         """
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
-        """Hints with numbers above `after`, in order: at most `limit`, no more than one past so many bytes of value."""
+        """Return up to `limit` hints with numbers above `after`, in order.
+
+        The page also ends with the hint that reaches `value_bytes_max` bytes of values.
+        """
 
     async def scrub(self, after: int, limit: int) -> ScrubPage:
-        """Looks at the next rows of the table, by number: their checksums, and whether each is found by key and place.
+        """Check the next `limit` rows for corruption: verify their checksums and that every index finds them.
 
-        Starts from 0, and goes on from `last`. The last step looks at what is kept aside and at the hints, too. Where
-        damage hides how the rows go on, some may be reported twice.
+        Pass 0 as `after` to start, and the previous page's `last` to continue. The final step also checks displaced
+        writes and hints. If corruption obscures the order of rows, a row may be reported twice.
         """
 
     async def repair_rows(self, rows: Sequence[int]) -> None:
-        """Removes those of these rows that are still damaged, and makes the indexes anew. Their keys load as never
-        heard of; but a row that is sound and that only an index had lost stays, and is found again.
+        """Delete the given rows if they are still corrupt, and rebuild the indexes.
 
-        The caller has seen to it that they take part in nothing until they are recovered, and loads them anew. Numbers
-        below 1 are passed over. Reads the whole table, and nothing is written meanwhile: better once for many rows.
-        Like `write`, never while one is under way. Raises RepairFailed or RetryableWriteError, which changed
-        nothing; or CommitFailed.
+        The keys of deleted rows then load as unknown. An intact row that was only missing from an index is kept and can
+        be found again. Rowids below 1 are ignored. The caller must keep the affected keys out of the protocol until
+        they are recovered, and must then reload them.
+
+        The repair reads the whole table and blocks writes, so pass many rows in one call. It must not overlap a write.
+        Raises RepairFailed or RetryableWriteError if nothing was changed, and CommitFailed otherwise.
         """
 
     async def compact(self, remaining: range | None, limit: int) -> range:
-        """Moves so many rows together, so that the gaps which dropped ones left between them can be reclaimed.
+        """Move up to `limit` rows into densely filled pages, so that the space of deleted rows can be reclaimed.
 
-        Starts from None, and goes on from what it gives, until that is empty. Rows get new numbers, and nothing else
-        changes. Like `write`, never while one is under way. Raises RetryableWriteError or CorruptPages, which
-        changed nothing; or
-        CommitFailed.
+        Pass None as `remaining` to start, and then pass the returned range until it is empty. Only the rowids change.
+        The call must not overlap a write. Raises RetryableWriteError or CorruptPages if nothing was changed, and
+        CommitFailed otherwise.
         """
 
     async def reclaim(self, bytes_max: int) -> int:
-        """Gives up to about so many bytes that deleted rows left behind back to the file system; how many it gave.
+        """Return up to about `bytes_max` bytes of unused database space to the file system, and report the amount.
 
-        A log that has grown is emptied, too. Like `write`, never while one is under way. Raises
-        RetryableWriteError, which
-        changed nothing, for moving pages takes room for a moment; or CommitFailed.
+        A large write-ahead log is emptied as well. The call must not overlap a write. Moving pages needs some temporary
+        disk space, so it can raise RetryableWriteError, in which case nothing was changed. It can also raise
+        CommitFailed.
         """
 
     def free_bytes(self) -> tuple[int, int]:
-        """Bytes free for this user, and in all, on the disk that holds the folder."""
+        """Return the bytes available to this user and the total bytes of the data directory's disk."""
 
     def log_bytes(self) -> int:
-        """What the write-ahead log holds. It grows for as long as another program reads in one transaction."""
+        """Return the size of the write-ahead log, which grows while another program holds a read transaction."""
 
     def mark_corrupt(self, reason: str) -> None:
-        """Notes in the folder that its database is damaged: whoever opens it next is raised DataDirectoryCorrupt.
+        """Mark the database as corrupt, so that the next `open` raises DataDirectoryCorrupt.
 
-        Short, and of use whatever state the engine is in. Raises OSError.
+        The call is quick and works in any state of the engine, even after a failed commit. Raises OSError.
         """
 
     async def close(self) -> None:
-        """Finishes the write under way and releases the folder. Idempotent."""
+        """Finish the write in progress and unlock the data directory. Safe to call twice."""

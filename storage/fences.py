@@ -1,7 +1,7 @@
-"""The fences of a key: lock name -> the highest number seen of it.
+"""The fencing tokens of a key, as a mapping from lock name to the highest token seen for that lock.
 
-They only grow: two sets of them are joined lock by lock, by maximum, and that is all that ever happens to them. So it
-does not matter in which order, nor how often, they are joined: what every replica has been told, all end up with.
+The only operation is a merge that takes the maximum for each lock. Merging is commutative and idempotent, so all
+replicas converge regardless of the order or repetition of messages.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _unpack = msgspec.msgpack.Decoder(Fences).decode
 
 
 def merge_fences(current: Fences | None, incoming: Fences | None) -> Fences | None:
-    """Of each lock the higher number; `some` itself (`is`) where the others add nothing to it."""
+    """Return the higher fencing token for each lock. Return `current` itself if `incoming` raises no token."""
     if not incoming:
         return current
     if not current:
@@ -29,22 +29,22 @@ def merge_fences(current: Fences | None, incoming: Fences | None) -> Fences | No
 
 
 def pack(fences: Mapping[str, int]) -> bytes:
-    """As they stand in a column of the database: equal fences are equal bytes."""
+    """Encode fencing tokens for the database. Equal mappings always produce equal bytes."""
     return _pack(dict(sorted(fences.items())))
 
 
 def unpack(packed: bytes) -> Fences:
-    """The fences of pack(). Raises msgspec.MsgspecError for what no pack() gives."""
+    """Decode fencing tokens that pack() encoded. Raises msgspec.MsgspecError for invalid bytes."""
     return _unpack(packed)
 
 
 def fences_digest(fences: Mapping[str, int] | None) -> int:
-    """64 bits that stand for these fences, the same on every node; 0 for none."""
+    """Return a 64-bit digest by which replicas compare a key's fencing tokens, or 0 if there are no tokens."""
     return packed_fences_digest(pack(fences)) if fences else 0
 
 
 def packed_fences_digest(packed: bytes | None) -> int:
-    """The same of fences as they are packed."""
+    """Return the 64-bit digest of fencing tokens that are already encoded, or 0 for None."""
     if packed is None:
         return 0
     return int.from_bytes(blake2b(packed, digest_size=DIGEST_BYTES).digest(), "big") or 1

@@ -1,4 +1,4 @@
-"""Names on a disk: a file whose name is lost is lost, however well its content was synced."""
+"""Functions that make directory entries durable. After a crash, a synced file is still lost if its entry was not."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from pathlib import Path
 
 
 def sync_directory(path: Path) -> None:
-    """Makes the folder's entries durable: what was made, renamed or removed in it. Raises OSError."""
+    """Fsync a directory, so that files created, renamed or removed in it stay so after a crash. Raises OSError."""
     if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open or sync a directory
         return
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
-        if sys.platform == "darwin":  # there, fsync leaves this and all earlier writes in the drive's cache
+        if sys.platform == "darwin":  # On macOS, fsync leaves this and all earlier writes in the drive's cache
             import fcntl  # noqa: PLC0415 - Windows does not have it
 
             with suppress(OSError):  # not every file system supports it
@@ -25,9 +25,10 @@ def sync_directory(path: Path) -> None:
 
 
 def sync_parent_directories(path: Path) -> None:
-    """Makes all names durable that lead to this file, whoever made the folders and may have died before that.
+    """Fsync every directory above a file, so that the whole path to the file survives a crash.
 
-    Folders further up that can't be read or synced are others', and were there before.
+    An earlier process may have created these directories and died before syncing them. Errors are ignored above the
+    direct parent: a directory that cannot be read or synced belongs to another user and existed before.
     """
     parent, *ancestors = path.absolute().parents
     sync_directory(parent)

@@ -1,11 +1,12 @@
-"""GroupCommit: the event loop's side of the writer. Whatever arrives while a transaction is under way shares the next.
+"""Group commit for a node: all writes that arrive during one transaction share the next transaction and its fsync.
 
-One fsync then pays for all the requests that wait. A caller puts its rows, keeps the number of the batch they are in,
-and asks to be called when it is durable.
+A caller adds its rows and receives a ticket, which is the number of the batch that contains them. It can then wait for
+that ticket or register a callback.
 
-The disk's pace gathers them, and under load the loop's: as long as each of its turns brings more rows, the transaction
-waits for another one. Where all who wait wait for this transaction, the next turn brings none, and it begins. So there
-is no delay to set, as in databases that wait for company (PostgreSQL's commit_delay), and none for a single client.
+Batches grow naturally while the disk is busy. Under load, a transaction also waits for as long as each event loop
+iteration adds more rows. Once all clients are waiting for the transaction, an iteration adds nothing and the
+transaction starts. There is therefore no delay to configure, unlike PostgreSQL's commit_delay, and a single client is
+never delayed.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from kvstore.storage.engine import CommitFailed, RetryableWriteError, StorageBat
 from kvstore.storage.record import Hint, Record, ReplicaState
 
 RETRY_S = 0.25
-"""Pause before a transaction is tried again that found no room, or that another program held up."""
+"""The pause before retrying a transaction that failed on a full disk or on another program's write lock."""
 GATHER_S_MAX = 0.016
-"""How long rows wait for more of their kind, on a loop that is busy all that time."""
+"""The longest time that a batch waits for more rows while the event loop keeps adding them."""
 GATHER_ROWS_MAX = 256
-"""What is as large has company enough."""
+"""A batch with this many rows is committed without waiting for more, because its fsync is already well shared."""
 QUIET_ROWS_MAX = 3
 """While transactions are this small, few clients are writing, and a transaction starts without waiting for more."""
 _NO_BATCH = StorageBatch()
@@ -32,10 +33,11 @@ Result = TypeVar("Result")
 
 
 class GroupCommit:
-    """Gathers writes into batches 1, 2, 3, ... and commits one after another. Lives on one event loop.
+    """Collects writes into numbered batches and commits them one after another. All calls run on one event loop.
 
-    When a commit fails, on_failure is called once, and nothing that waits is ever told that it is durable: what
-    was in flight may or may not be on disk, and the process has to end.
+    Methods that add a write return a ticket, the number of the write's batch, to pass to `wait` or `on_durable`. If a
+    commit fails, `on_failure` is called once and no waiting write is reported as durable. The batch may or may not be
+    on disk, so the process must exit.
     """
 
     def __init__(self, engine: StorageEngine, on_failure: Callable[[BaseException], None]) -> None:
@@ -44,11 +46,11 @@ class GroupCommit:
         self.committed = 0
         """The number of the last batch that is durable."""
         self.blocked_by: RetryableWriteError | None = None
-        """Why the batch under way waits: for room on the disk, or for another program."""
+        """The error that blocks the current batch (a full disk or another program's lock), or None."""
         self.open_batch = 1
-        """The ticket of whatever is put now."""
+        """The number of the batch that is collecting new writes."""
         self.commit_timer: AbstractContextManager[None] = nullcontext()
-        """Entered for as long as each commit takes."""
+        """A context manager that is entered for the duration of each commit, to measure commit latency."""
         self._pending = StorageBatch()
         self._in_flight = _NO_BATCH
         self._callbacks: dict[int, list[Callable[[], None]]] = {}
@@ -61,11 +63,11 @@ class GroupCommit:
 
     @property
     def backlog(self) -> int:
-        """Rows that are not durable yet: those gathered and those under way."""
+        """The number of rows that are queued or being written, and so are not durable yet."""
         return _size(self._pending) + _size(self._in_flight)
 
     def put(self, key: bytes, state: ReplicaState) -> int:
-        """Writes this state of the key, in place of any it was given before; the ticket of its batch."""
+        """Queue a key's new state, replacing any state already queued for that key. Return the batch number."""
         self._pending.states[key] = state
         if self._pending.drop:
             self._pending.drop.discard(key)
@@ -74,7 +76,7 @@ class GroupCommit:
         return self.open_batch
 
     def put_all(self, states: Mapping[bytes, ReplicaState], leaves: Mapping[int, int]) -> int:
-        """put() and set_leaf() for many keys at once; the ticket of their batch."""
+        """Queue the states of many keys and the hash tree leaves that they change. Return the batch number."""
         pending = self._pending
         pending.states.update(states)
         pending.leaves.update(leaves)
@@ -83,41 +85,41 @@ class GroupCommit:
         return self._schedule_commit()
 
     def drop(self, key: bytes) -> int:
-        """Removes all that is held of the key, the promise too; the ticket of its batch."""
+        """Queue the complete removal of a key, including its promise. Return the batch number."""
         self._pending.states.pop(key, None)
         self._pending.drop.add(key)
         return self._schedule_commit()
 
     def set_leaf(self, leaf: int, total: int) -> None:
-        """Writes the sum of a leaf with the batch that is gathered now; always beside the rows that changed it."""
+        """Add a hash tree leaf's sum to the open batch. The rows that changed the leaf must be in the same batch."""
         self._pending.leaves[leaf] = total
 
     def repair_leaf(self, leaf: int, total: int) -> int:
-        """Writes the sum of a leaf that was summed up anew, beside no row; the ticket of its batch."""
+        """Queue a recomputed hash tree leaf that has no accompanying row change. Return the batch number."""
         self.set_leaf(leaf, total)
         return self._schedule_commit()
 
     def set_all_leaves(self, sums: Mapping[int, int]) -> int:
-        """Writes the sums of all leaves, in place of what was lost; the ticket of the batch."""
+        """Queue a replacement for all stored hash tree leaves, after they were corrupt. Return the batch number."""
         self._pending.leaves = dict(sums)
         self._pending.replaces_all_leaves = True
         return self._schedule_commit()
 
     def put_hint(self, number: int, hint: Hint) -> int:
-        """Keeps a hint, in place of one of the same number; the ticket of its batch."""
+        """Queue a hint for storage, replacing any hint with the same number. Return the batch number."""
         self._pending.drop_hints.discard(number)
         self._pending.hints[number] = hint
         return self._schedule_commit()
 
     def drop_hint(self, number: int) -> int:
-        """Drops a hint, if there is one; the ticket of its batch."""
+        """Queue the deletion of a hint, which need not exist. Return the batch number."""
         self._pending.hints.pop(number, None)
         self._pending.drop_hints.add(number)
         return self._schedule_commit()
 
     @property
     def ticket(self) -> int:
-        """Once this batch is durable, so is all that was put before: the one before, where nothing is gathered."""
+        """The number of the batch to wait for to be sure that all writes queued so far are durable."""
         return self.open_batch if not _is_empty(self._pending) else self.open_batch - 1
 
     def _schedule_commit(self) -> int:
@@ -126,33 +128,36 @@ class GroupCommit:
         return self.open_batch
 
     def put_displaced(self, key: bytes, record: Record) -> int:
-        """Keeps the record aside; the ticket of its batch."""
+        """Queue an overwritten weak write for storage until it is proposed again. Return the batch number."""
         identity = (key, record.version)
         self._pending.drop_displaced.discard(identity)
         self._pending.displaced[identity] = record
         return self._schedule_commit()
 
     def drop_displaced(self, key: bytes, version: int) -> int:
-        """Drops the record kept aside, if there is one; the ticket of its batch."""
+        """Queue the deletion of a stored displaced write, which need not exist. Return the batch number."""
         identity = (key, version)
         self._pending.displaced.pop(identity, None)
         self._pending.drop_displaced.add(identity)
         return self._schedule_commit()
 
     def set_metadata(self, name: str, value: bytes) -> int:
-        """Writes a fact about this node; the ticket of its batch."""
+        """Queue a write of one node metadata entry. Return the batch number."""
         self._pending.metadata[name] = value
         return self._schedule_commit()
 
     def on_durable(self, ticket: int, callback: Callable[[], None]) -> None:
-        """Calls back once that batch is durable: at once if it is, else after its commit, in order of asking."""
+        """Call `callback` when batch number `ticket` is durable, or immediately if it already is.
+
+        The callbacks of one batch run in the order in which they were registered.
+        """
         if ticket <= self.committed:
             self._run_callback(callback)
         else:
             self._callbacks.setdefault(ticket, []).append(callback)
 
     async def wait(self, ticket: int) -> None:
-        """Returns once that batch is durable. Raises what the commit raised."""
+        """Wait until batch number `ticket` is durable. If the commit fails, raise its error."""
         if ticket <= self.committed:
             return
         if self._failure is not None:
@@ -166,13 +171,13 @@ class GroupCommit:
             self._waiting.discard(durable)
 
     async def run_exclusive(self, work: Callable[[], Awaitable[Result]]) -> Result:
-        """Does this between two transactions, while none is under way: for what an engine can't do beside one.
+        """Run `work` between two transactions, for engine calls that must not overlap a write.
 
-        Gives or raises what the work does; if that is CommitFailed, it ends the writer as any failed commit does.
-        Raises StorageError when the writer has ended.
+        The result or error of `work` is passed on. CommitFailed also stops the commit loop, like any failed commit.
+        Raises StorageError if the commit loop is not running.
         """
         if self._writer is None or self._writer.done():
-            raise StorageError("nothing is written to this folder any more")
+            raise StorageError("Storage is stopped and accepts no more writes.")
         done: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         self._exclusive_jobs.append((work, done))
         if self._idle is not None:
@@ -180,15 +185,15 @@ class GroupCommit:
         return await done
 
     def start(self) -> None:
-        """Begins to commit, with what has been put already. Needs a running event loop."""
-        assert self._writer is None, "a group commit is started once"
+        """Start the task that commits batches, beginning with the writes already queued. Needs a running event loop."""
+        assert self._writer is None, "start() must be called only once"
         self._writer = asyncio.get_running_loop().create_task(self._commit_batches())
 
     async def stop(self) -> None:
-        """Commits everything that was put, then ends; what is put after that is never written. Idempotent.
+        """Commit all queued writes and stop. Writes that are queued later are never written. Safe to call twice.
 
-        After a failed commit it just ends; so it does while a batch is held up, for that may last: those who wait are
-        told RetryableWriteError, and what they put is not there.
+        After a failed commit, nothing more is written. If a batch is blocked, for example by a full disk, this method
+        does not wait for it: the writes are discarded and their waiters get RetryableWriteError.
         """
         self._stopping = True
         if self._idle is not None:
@@ -228,10 +233,10 @@ class GroupCommit:
                 self._run_callback(callback)
 
     async def _run_exclusive_jobs(self) -> bool:
-        """Does what waits for a moment without a transaction; False when a commit of it failed."""
+        """Run the jobs that were queued by run_exclusive(). Return False if one of them raised CommitFailed."""
         while self._exclusive_jobs:
             work, done = self._exclusive_jobs.popleft()
-            if done.done():  # whoever asked has gone
+            if done.done():  # The caller was cancelled.
                 continue
             try:
                 result = await work()
@@ -250,13 +255,13 @@ class GroupCommit:
         while self._exclusive_jobs:
             _, done = self._exclusive_jobs.popleft()
             if not done.done():
-                done.set_exception(StorageError("nothing is written to this folder any more"))
+                done.set_exception(StorageError("Storage is stopped and accepts no more writes."))
 
     async def _write_with_retries(self) -> None:
-        """Writes the batch under way, however long it is held up; raises RetryableWriteError when that lasts
-        until the end.
+        """Write the current batch, retrying while it is blocked. Raises RetryableWriteError only after stop().
 
-        Nobody was told of it, so that it waits breaks no promise, and nothing of it is on disk until it is written.
+        Waiting is safe, because no write in the batch has been acknowledged and a failed attempt leaves nothing on
+        disk.
         """
         while True:
             try:
@@ -278,8 +283,10 @@ class GroupCommit:
             self._idle = None
 
     async def _wait_for_more_rows(self) -> None:
-        """Returns when a turn of the loop has brought no more states, or it is time. All else goes with them: where no
-        state waits, that is one turn."""
+        """Wait until an event loop iteration adds no key states to the batch, or a size or time limit is reached.
+
+        Other kinds of rows do not extend the wait, so a batch without key states waits for one iteration.
+        """
         clock = asyncio.get_running_loop().time
         deadline_s = clock() + GATHER_S_MAX
         before = -1
@@ -288,7 +295,7 @@ class GroupCommit:
             await asyncio.sleep(0)
 
     def _wake(self) -> None:
-        """The writer goes on in the loop's next turn, so that all that arrives in this one joins."""
+        """Wake the commit task in the next event loop iteration, so that all writes of this iteration share a batch."""
         idle = self._idle
         self._idle = None
         if idle is not None and not idle.done():
@@ -299,7 +306,7 @@ class GroupCommit:
         self._on_failure(failure)
 
     def _fail_waiters(self, failure: BaseException) -> None:
-        """Nothing is written any more, and whoever waits is told why."""
+        """Record the error that stopped the commit loop, and raise it in every task that waits for a batch."""
         self._failure = failure
         self._callbacks.clear()
         for durable in self._waiting:
@@ -312,7 +319,7 @@ class GroupCommit:
             callback()
         except Exception as error:
             asyncio.get_running_loop().call_exception_handler(
-                {"message": "a callback that waited for a commit failed; the commit stands", "exception": error}
+                {"message": "A commit callback raised an exception. The commit itself succeeded.", "exception": error}
             )
 
 

@@ -1,7 +1,7 @@
-"""Where a key lies in the key space: a stable 32-bit hash, the same on every node, version and machine.
+"""The 32-bit key hash that assigns keys to partitions. It must be identical on every node and in every release.
 
-Partitions and the leaves of the hash trees are equal ranges of this hash, whatever their number, so a partition is a
-range of rows and a leaf a smaller one.
+Partitions and hash tree leaves are both equal-sized ranges of this hash. Each partition or leaf is therefore one
+contiguous range in the database's hash index.
 """
 
 from __future__ import annotations
@@ -12,40 +12,43 @@ from zlib import crc32
 
 HASH_BITS = 32
 _KNUTH_MULTIPLIER = 2_654_435_761
-"""The prime nearest to 2^32 divided by the golden ratio."""
+"""The multiplier of Knuth's multiplicative hash: a prime close to 2^32 divided by the golden ratio."""
 _SUFFIXES = [b"%x" % number for number in range(256)]
 
 
 def hash_of(key: bytes) -> int:
-    """The place of the key, 0 to 2^32 - 1.
+    """Return the hash of a key, from 0 to 2^32 - 1.
 
-    CRC-32 is not meant to spread, so its bits are mixed by Knuth's multiplication ("The Art of Computer Programming",
-    volume 3, section 6.4); together they cost a tenth of a cryptographic hash, several times a request.
+    CRC-32 alone does not spread keys evenly, so its bits are mixed by Knuth's multiplication ("The Art of Computer
+    Programming", volume 3, section 6.4). The two steps cost a tenth of a cryptographic hash, which matters because each
+    request hashes its key several times.
     """
     return crc32(key) * _KNUTH_MULTIPLIER & 0xFFFF_FFFF
 
 
 def partition_of(key: bytes, partitions: int) -> int:
-    """Which of so many equal slices of the key space the key is in: hash_of(key), written out, for it is asked several
-    times a request."""
+    """Return the number of the partition that contains a key.
+
+    The hash is computed inline, because each request calls this function several times.
+    """
     return (crc32(key) * _KNUTH_MULTIPLIER & 0xFFFF_FFFF) * partitions >> HASH_BITS
 
 
 def slices_of(keys: Iterable[bytes], slices: int) -> list[int]:
-    """partition_of() for each of these keys."""
+    """Split the hash space into `slices` equal ranges, and return the number of the range that contains each key."""
     return [(crc32(key) * _KNUTH_MULTIPLIER & 0xFFFF_FFFF) * slices >> HASH_BITS for key in keys]
 
 
 def key_in_partition(prefix: bytes, partition: int, partitions: int) -> bytes:
     """Return the prefix followed by the lowest hexadecimal number that puts the whole key into this partition."""
     prefix_crc = crc32(prefix)
-    first, end = hash_range_of(partition, partitions)
+    start, end = hash_range_of(partition, partitions)
     for suffix in chain(_SUFFIXES, (b"%x" % number for number in count(len(_SUFFIXES)))):
-        if first <= crc32(suffix, prefix_crc) * _KNUTH_MULTIPLIER & 0xFFFF_FFFF < end:
+        if start <= crc32(suffix, prefix_crc) * _KNUTH_MULTIPLIER & 0xFFFF_FFFF < end:
             break
     return prefix + suffix
 
 
 def hash_range_of(number: int, slices: int) -> tuple[int, int]:
-    """The first place of a slice, and the first behind it."""
+    """Return the start and the exclusive end of range `number` when the hash space is split into `slices` ranges."""
     return -(-(number << HASH_BITS) // slices), -(-((number + 1) << HASH_BITS) // slices)

@@ -1,10 +1,10 @@
-"""What a replica holds of one key: a Record, and beside it the promise (ReplicaState).
+"""The data that a replica stores for one key: a Record, and the ReplicaState that adds the Paxos promise to it.
 
-A Record is a value or a tombstone with the ballot under which it was accepted here and the origin under
-which it was first proposed. The origin stays when the record is proposed again under a newer ballot: it
-is what applications see as the version.
+A record is a value or a tombstone with two ballots. `ballot` is the one under which this replica accepted the record.
+`version` is the one under which the value was first proposed. Proposing a record again changes its ballot but not its
+version, and clients see only the version.
 
-Both are immutable. Whoever holds one may keep it, share it and send it without copying.
+All types in this module are immutable, so they can be shared without copying.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from kvstore.storage.fences import Fences, merge_fences
 from kvstore.storage.request_log import RequestLog, inherit_requests
 
 NonNegativeInt64 = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-"""What fits a column of the database."""
+"""A non-negative integer that fits into a SQLite INTEGER column."""
 INTENT_TYPE = "\0intent"
-"""The content type, which no application can give, of a key that a transaction holds: cluster/model/intents.py."""
+"""The content type that marks a value as a transaction's write intent. Clients cannot set this content type."""
 
 
 class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The earlier writes that an edited value derives from.
+    """The versions of the earlier writes from which an atomic operation computed a value.
 
-    An edit has a newer origin than a weak write that it never saw. These two numbers let that weak write be recognised
-    as still unapplied (Merge, in cluster/model/changes.py). Releases before this field drop it, which only makes
-    the record supersede more weak writes.
+    The result of an atomic operation can have a newer version than a weak write that the operation never saw. These two
+    numbers show that such a weak write has not been applied yet (see cluster/model/changes.py). Older releases drop
+    this field, which only makes the record supersede more weak writes.
     """
 
     value_version: Ballot
@@ -40,108 +40,117 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A value or a tombstone, as one replica accepted it."""
 
     ballot: Ballot
-    """Accepted under this ballot."""
+    """The ballot under which this replica accepted the record."""
     version: Ballot
     """The ballot under which this value was first proposed: the version that applications see."""
     weak: bool
-    """Written by a weak or eventual request, without prepare."""
+    """True if the record was written at the weak or eventual consistency level, which skips the prepare phase."""
     value: bytes | None
-    """The bytes, or None for a tombstone."""
+    """The value's bytes, or None if the record is a tombstone."""
     content_type: str = ""
-    """Media type as the writer gave it; empty for a tombstone."""
+    """The media type that the client gave for the value. It is empty for a tombstone."""
     expires_at_ms: NonNegativeInt64 = 0
-    """Unix milliseconds from which the value counts as a tombstone; 0 is never."""
+    """The Unix time in milliseconds at which the value expires, or 0 if it never expires."""
     fences: dict[str, NonNegativeInt64] | None = None
-    """Highest fence seen, per lock name; None is no fence. They are the key's, not the write's: whatever it holds, they
-    only grow, and outlive it."""
+    """The highest fencing token that this key has seen for each lock name, or None if it has seen none.
+
+    The tokens belong to the key and not to one write: they only increase, and they remain after the key is deleted.
+    """
     lineage: Lineage | None = None
-    """None for a write that did not depend on the record before it."""
+    """The writes from which this value was computed, or None if the write did not read the previous value."""
     requests: RequestLog | None = None
-    """The key's recent retry-safe writes and their results."""
+    """The key's recent idempotent writes and their results, which let a retry be recognised."""
 
     @property
     def value_version(self) -> int:
-        """The origin of the write that gave the key this value. A touch changes `origin`, but not this."""
+        """The version of the write that set this value. A touch (a TTL change) changes only `version`."""
         return self.version if self.lineage is None else self.lineage.value_version
 
     @property
     def root_version(self) -> int:
-        """The origin of the latest write that replaced the value without reading it."""
+        """The version of the latest write that replaced the value without reading it."""
         return self.version if self.lineage is None else self.lineage.root_version
 
     def derived_from(self, base: Record | None, *, keeps_value: bool = False) -> Record:
-        """Return this record marked as the result of an edit that read `base`. A touch sets `keeps_value`."""
+        """Return a copy whose lineage says that an atomic operation computed it from the record `base`.
+
+        `keeps_value` is True for a touch, which changes only the TTL.
+        """
         if base is None:
             return replace(self, lineage=Lineage(self.version, NONE))
         return replace(self, lineage=Lineage(base.value_version if keeps_value else self.version, base.root_version))
 
     def with_ballot(self, ballot: int, weak: bool) -> Record:
-        """The same write, proposed again under another ballot: origin and value stay."""
+        """Return a copy of the record for proposing under another ballot. The version and the value stay the same."""
         return replace(self, ballot=ballot, weak=weak)
 
     def without_value(self) -> Record:
-        """The same ballots with no value: what a reader needs of a replica whose value it will not use."""
+        """Return a copy of the record without its value, for a reader that needs only the ballot and the version."""
         return replace(self, value=None)
 
     def as_tombstone(self) -> Record:
-        """The tombstone that an expired value becomes: of the same write, so its origin stays, and so do its fences."""
+        """Return the tombstone that replaces this record when it expires. It keeps the version and fencing tokens."""
         return replace(self, value=None, content_type="", expires_at_ms=0)
 
     def with_fences(self, fences: Fences | None) -> Record:
-        """The same with these fences joined to its own; itself (`is`) where they add nothing."""
+        """Return a copy with `fences` merged into the record's fencing tokens, or `self` if no token increases."""
         merged = merge_fences(self.fences, fences)
         return self if merged is self.fences else replace(self, fences=merged)
 
     def without_fences(self) -> Record:
-        """Return the write alone, without the key's fences and request log; itself (`is`) if it has neither."""
+        """Return a copy without the key's fencing tokens and request log, or `self` if the record has neither."""
         return self if self.fences is None and self.requests is None else replace(self, fences=None, requests=None)
 
     def with_inherited_requests(self, earlier: Record) -> Record:
-        """Return this record with the requests of `earlier` that its log lacks; itself (`is`) if there are none."""
+        """Return a copy whose request log also lists the requests of the record `earlier`, or `self` if none is new."""
         log = inherit_requests(self.requests, earlier.requests)
         return self if log is self.requests else replace(self, requests=log)
 
     def is_expired(self, now_ms: int) -> bool:
-        """Whether its value counts as a tombstone at that Unix time in milliseconds."""
+        """Return True if the record's TTL has run out at `now_ms`, a Unix time in milliseconds."""
         return 0 < self.expires_at_ms <= now_ms
 
 
 def is_intent(record: Record | None) -> bool:
-    """Whether its value is none of an application's, but stands in the place of one."""
+    """Return True if the record holds a transaction's write intent instead of a client's value."""
     return record is not None and record.content_type == INTENT_TYPE
 
 
 class ReplicaState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """All that a replica remembers of one key: what Paxos calls the state of an acceptor.
+    """The Paxos acceptor state of one key on one replica: the promised ballot and the last accepted record.
 
-    A key that was never heard of is ReplicaState(): no promise, no record.
+    A key that the replica has never seen has the state `ReplicaState()`.
     """
 
     promised: Ballot = NONE
-    """No ballot below this is accepted."""
+    """The replica rejects every proposal with a ballot lower than this one."""
     record: Record | None = None
-    """The record accepted last; its ballot never exceeds `promised`."""
+    """The record that the replica accepted last. Its ballot never exceeds `promised`."""
     watermark: Ballot = NONE
-    """For a key that is not held: whatever it held up to this ballot is deleted for good. Not on disk per key, but per
-    partition; NONE where there is a record."""
+    """For a key without a record, the GC watermark: every write up to this ballot has been permanently deleted.
+
+    The watermark is stored per partition and not per key. It is NONE if the key has a record.
+    """
 
     @property
     def ballot(self) -> int:
-        """The ballot accepted last, NONE when there is no record."""
+        """The ballot of the last accepted record, or NONE if the key has no record."""
         return self.record.ballot if self.record is not None else NONE
 
     @property
     def version(self) -> int:
-        """The origin of the record; where there is none, the floor: nothing as old may come back."""
+        """The record's version. Without a record this is the GC watermark, so that purged writes cannot reappear."""
         return self.record.version if self.record is not None else self.watermark
 
 
 class Hint(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A weak write kept on disk for replicas that could not be reached."""
+    """A weak write that is stored on disk until it can be delivered to replicas that were unreachable."""
 
     key: bytes
     record: Record
     targets: tuple[int, ...]
-    """The slots of the replicas that are still to have it."""
+    """The node ids of the replicas that have not received the write yet."""
     is_only_copy: bool
-    """No home replica has acknowledged it: this may be its only copy, and it is never dropped unsent."""
+    """True if no replica of the key acknowledged the write. The hint may then be the only copy, so it is never dropped
+    before it is delivered.
+    """

@@ -1,4 +1,4 @@
-"""The request log of a key: the recent retry-safe writes that led to its record, and their results.
+"""The request log of a key, which lists recent idempotent writes and their results so that retries are recognised.
 
 The log is part of the record, so it is chosen, stored and repaired together with the value. The rules that use it are
 in cluster/protocol/retries.py.
@@ -13,12 +13,12 @@ from msgspec.structs import replace
 
 
 class RequestId(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Identifies one write. Every attempt of that write carries the same id."""
+    """The unique id of one write. Every retry of the write carries the same id."""
 
     client: int
-    """A random number that the client chose for itself."""
+    """A random number that identifies the client that sent the write."""
     number: int
-    """Counts the client's writes."""
+    """The sequence number of this write among the client's writes."""
     created_ms: int
     """When the client made the id, in Unix milliseconds by the cluster's clock. It never decreases with `number`."""
     finished_below: int
@@ -28,11 +28,11 @@ class RequestId(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class LoggedRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One entry of a request log."""
+    """An entry of a key's request log: the id of a write and the result to return if the write is retried."""
 
     id: RequestId
     result: int | bytes | None
-    """The version of a put, or the encoded outcome of anything else. None if the write may or may not have happened."""
+    """The version written by a put, or the encoded result of another operation. None if the outcome is unknown."""
 
 
 class RequestLog(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -50,10 +50,11 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def inherit_requests(log: RequestLog | None, earlier: RequestLog | None) -> RequestLog | None:
-    """Return the log of a record that replaces one with the `earlier` log; `log` itself if that adds nothing.
+    """Return the request log for a record that replaces a record whose log is `earlier`.
 
-    A complete log already accounts for all earlier requests. A partial or missing one inherits them without their
-    results, because nobody knows whether the earlier record was ever chosen.
+    A complete log already accounts for all earlier requests. A partial or missing log inherits them without their
+    results, because it is unknown whether the earlier record was ever chosen. If nothing is inherited, `log` itself is
+    returned.
     """
     if earlier is None or (log is not None and not log.is_partial):
         return log
@@ -74,5 +75,5 @@ def inherit_requests(log: RequestLog | None, earlier: RequestLog | None) -> Requ
 
 
 def request_log_digest(log: RequestLog | None) -> int:
-    """Return a number by which replicas compare their logs of one record; 0 if there is no log."""
+    """Return a checksum by which replicas compare their request logs for a key, or 0 if there is no log."""
     return 0 if log is None else crc32(_encode(log)) + 1

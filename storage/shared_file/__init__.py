@@ -1,13 +1,14 @@
-"""One SQLite file that several processes of a host have open at once: the shared memory of kvstore.open().
+"""The storage behind `kvstore.open()`: one SQLite file that several processes on a host can use at the same time.
 
-Its atomic step is a transaction under SQLite's own locks: `SharedFile.write(work)` carries out a function of what the
-file holds, and nobody else writes between its first look and its commit. What the entries and registers in it mean is
-decided above.
+`SharedFile.write(work)` runs a function inside a transaction under SQLite's own locks, so no other process writes
+between its first read and its commit. The meaning of the stored entries and registers is defined in
+kvstore/backends/file. This package guarantees:
 
-- What `write` returned for is on disk. What it raised for is not there, but for CommitFailed, which says so.
-- A row that has rotted is EntryDamaged, never an absence.
-- A file that is not ours, or of a newer schema, is refused before anything in it is changed.
+- When `write` returns, the changes are on disk. If it raises, nothing was changed, except that after CommitFailed the
+  outcome is unknown.
+- A corrupt row raises EntryCorrupt. It never looks like a missing key.
+- Another program's file, or a file with a newer schema, is rejected before anything in it is changed.
 
-Reading order: schema (tables, settings and why), errors, places, rows, transaction, forks, direct, file, group_commit.
-DESIGN.md in storage/ says why there is no write-ahead log.
+Start with file.py, then transaction.py and schema.py. direct.py speeds up reads and group_commit.py speeds up writes.
+storage/DESIGN.md explains why the file has no write-ahead log.
 """

@@ -1,4 +1,7 @@
-"""The last changes of a file, for those who watch it. The first of them makes the table: until then none are noted."""
+"""The log of recent changes in a shared file, which watches read.
+
+The first watch creates the log's table. Until then, writes are not logged.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,13 @@ from msgspec import Struct, msgpack
 from kvstore.storage.record import Record
 
 CHANGES_KEPT = 10_000
+"""The number of recent changes that a shared file keeps for watches."""
 VALUE_BYTES_MAX = 4 * 1024
-"""A larger value is not written twice."""
+"""A value larger than this is left out of the change log, so that it is not written to the file twice."""
 
 
 class FileChange(Struct, frozen=True, array_like=True):
-    """One write, or expiry."""
+    """One entry of a shared file's change log: a put, a delete or an expiry."""
 
     key: bytes
     kind: Literal["put", "delete", "expire"]
@@ -25,18 +29,21 @@ class FileChange(Struct, frozen=True, array_like=True):
 
 
 ChangeCursor = tuple[int, int]
-"""The number and the checksum of a change: another file has no such, nor this one once it is put back from a copy."""
+"""A position in the change log: the number and the checksum of a change.
+
+The checksum makes the position invalid in another file, or in this file after it is restored from an older copy.
+"""
 
 
 class FileChangeLog:
-    """Within one transaction."""
+    """Reads and appends to a shared file's change log within one transaction."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._execute = connection.execute
         self.is_enabled = self._execute("SELECT 1 FROM sqlite_master WHERE name = 'changes'").fetchone() is not None
 
     def enable(self, version: int) -> None:
-        """From now on they are noted. The first is of no key."""
+        """Create the change log, with a placeholder as its first entry. All later writes are logged."""
         self._execute(
             "CREATE TABLE changes (number INTEGER PRIMARY KEY, checksum INTEGER NOT NULL, change BLOB NOT NULL)"
         )
@@ -44,7 +51,7 @@ class FileChangeLog:
         self._add(FileChange(b"\0", "delete", version))
 
     def record_write(self, key: bytes, record: Record) -> None:
-        """The key is about to hold this record. To remember a fence is no change."""
+        """Log that `record` is about to be stored under `key`. Updates of fencing tokens alone are not logged."""
         if not self.is_enabled:
             return
         row = self._execute("SELECT version, value IS NOT NULL FROM entries WHERE key = ?", (key,)).fetchone()
@@ -61,12 +68,12 @@ class FileChangeLog:
         self._execute("DELETE FROM changes WHERE number <= last_insert_rowid() - ?", (CHANGES_KEPT,))
 
     def last(self) -> ChangeCursor:
-        """That of the newest."""
+        """Return the position of the newest entry in the change log."""
         cursor: ChangeCursor = self._execute("SELECT max(number), checksum FROM changes").fetchone()
         return cursor
 
     def read_after(self, cursor: ChangeCursor, limit: int) -> list[tuple[ChangeCursor, FileChange]] | None:
-        """Those that follow; None where that one is not there, or one is damaged."""
+        """Return up to `limit` changes after `cursor`, or None if that position is gone or a change is corrupt."""
         rows = self._execute("SELECT * FROM changes WHERE number >= ? ORDER BY number LIMIT ?", (cursor[0], limit + 1))
         first, *others = rows.fetchall() or [()]
         if first[:2] != cursor or any(type(row[2]) is not bytes or crc32(row[2]) != row[1] for row in others):

@@ -1,6 +1,6 @@
 """Reads one entry in the caller's thread, without waiting for another process or for a commit.
 
-A direct read either returns the committed entry or raises Declined. After Declined, the caller uses an ordinary
+A direct read either returns the committed entry or raises DirectReadDeclined. The caller then uses an ordinary
 transaction, which waits for locks, recovers from crashes and reports errors. There are two ways to read directly.
 
 A locked read is one SELECT on a read-only connection with no busy timeout. It is always possible, but SQLite spends
@@ -39,10 +39,11 @@ from kvstore.storage.sqlite.pragmas import apply_settings
 from kvstore.storage.sqlite.rows import SqlRow, decode_text
 
 READS_BEFORE_SNAPSHOT = 16
-"""A snapshot needs a new connection, so it is taken only after this many reads have found the file unchanged."""
+"""Unlocked reads need a new connection, so they start only after this many reads have found the file unchanged."""
 
 CLOCK_TOLERANCE_NS = 1_000_000
-"""A snapshot survives if the wall clock is set back by less than this. Its ctime is at least twice as old."""
+"""Unlocked reads continue if the wall clock is set back by less than this. The file's ctime is at least twice as old.
+"""
 
 _CLOCK_REALTIME_COARSE = 5
 """Linux's number for the clock that stamps files. The time module has no name for it."""
@@ -54,7 +55,7 @@ Stamp = tuple[int, int, int, int]
 
 
 class DirectReadDeclined(Exception):
-    """The entry cannot be read directly at this moment. Read it in an ordinary transaction."""
+    """The entry cannot be read without waiting right now. The caller must read it in an ordinary transaction."""
 
 
 class _UnlockedSnapshot(NamedTuple):
@@ -67,24 +68,27 @@ class _UnlockedSnapshot(NamedTuple):
 
 
 class DirectReader:
-    """The direct reads of one SharedFile. Threads take turns, each for the duration of one SELECT."""
+    """Reads single entries of a shared file in the calling thread. Threads take turns, each for one SELECT."""
 
     def __init__(self, path: str) -> None:
         self._path = path
         self.guard = _thread.RLock()
-        """Held while a connection is in use. It is a real lock even under gevent, because no holder ever yields."""
+        """The lock held while a connection is in use. It is a native lock even under gevent, as its holder never
+        yields.
+        """
         self._locked: sqlite3.Connection | None = None
         self._snapshot: _UnlockedSnapshot | None = None
         self._last_stamp: Stamp | None = None
         self._unchanged_reads = 0
-        self._has_reliable_ctime = self._is_closed = False
+        self._has_reliable_ctime = False
+        self._is_closed = False
         forks.register(self)
 
     def entry(self, key: bytes, identity: tuple[int, int] | None, may_queue: bool) -> Record | None:
-        """Return the verified entry, or None if there is no row. Raises Declined.
+        """Return a key's verified record, or None if it has no row. Raises DirectReadDeclined.
 
-        identity: the device and inode that the path must still have. may_queue: whether to wait for the direct read
-        of another thread.
+        `identity` is the device and inode that the path must still have. `may_queue` says whether to wait for another
+        thread's direct read.
         """
         try:
             if not self.guard.acquire(may_queue):  # inside the try block, so that Ctrl-C cannot leave the guard held
@@ -112,12 +116,13 @@ class DirectReader:
             self._disconnect()
 
     def forget_connection(self) -> None:
-        """See forks.Forkable."""
+        """Abandon the connections that a forked child inherited from its parent, without closing them."""
         if self._locked is not None:
             forks.keep_unclosed(self._locked)
         if self._snapshot is not None:
             forks.keep_unclosed(self._snapshot.connection)
-        self._locked = self._snapshot = None
+        self._locked = None
+        self._snapshot = None
 
     def _read_unlocked(self, key: bytes) -> list[SqlRow] | None:
         """Return the key's rows from the snapshot, or None if there is no snapshot that is still current."""
@@ -153,7 +158,10 @@ class DirectReader:
         return rows
 
     def _clock_offset_if_snapshot_is_due(self, stamp: Stamp) -> int | None:
-        """Return the wall clock minus the monotonic clock if any future write is certain to change this stamp."""
+        """Return the wall clock minus the monotonic clock if unlocked reads can safely start, and None otherwise.
+
+        They can start once every future write is certain to give the file a different ctime than the one in `stamp`.
+        """
         if sys.platform != "linux" or not self._has_reliable_ctime or self._unchanged_reads < READS_BEFORE_SNAPSHOT:
             return None
         monotonic_ns = time.monotonic_ns()  # first, so that a pause here can only make the offset too strict

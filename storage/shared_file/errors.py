@@ -1,12 +1,12 @@
-"""What can go wrong with a shared file, beside what any storage can (storage/engine.py).
+"""The errors that a shared file raises. The last two are defined in storage/engine.py.
 
 StorageError
-├── FileUnusable    not ours, of a newer schema, on a network, or its settings did not take: nothing was touched
-├── FileBusy        other processes hold it: nothing was read or written, and it may be tried again
-├── EntryCorrupt    a row or a page has changed on disk: nothing was written
-├── FileFailed      the disk refused: nothing was written
-├── DiskFull        no room: the transaction was undone
-└── CommitFailed    a commit failed half way: what it carried may or may not be there
+├── FileUnusable    foreign file, newer schema, network file system or rejected setting; nothing was changed
+├── FileBusy        another process has locked the file; nothing was read or written, and the call may be retried
+├── EntryCorrupt    a row or a page is corrupt; nothing was written
+├── FileFailed      an I/O error occurred; nothing was written
+├── OutOfDiskSpace  the disk is full; the transaction was rolled back
+└── CommitFailed    a commit failed partway; the write may or may not be on disk
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from kvstore.storage.engine import StorageError
 
 
 class FileUnusable(StorageError):
-    """This file can't be used as it is. Nothing was touched."""
+    """The database file cannot be used, for example because it belongs to another program. Nothing was changed."""
 
 
 class FileBusy(StorageError):
-    """Other processes hold the file at this moment. Nothing was read or written."""
+    """Another process has locked the database file. Nothing was read or written, and the call may be retried."""
 
 
 class EntryCorrupt(StorageError):
-    """What the file holds there has changed on disk. Nothing was written."""
+    """The requested data in the database file is corrupt. Nothing was written."""
 
 
 class FileFailed(StorageError):
-    """The disk, or the system, refused. Nothing was written."""
+    """The operating system reported an I/O error for the database file. Nothing was written."""

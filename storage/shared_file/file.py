@@ -1,11 +1,9 @@
-"""SharedFile: one file on a local disk, with one connection for transactions, which run one at a time.
+"""The SharedFile class, which runs transactions one at a time on a SQLite file that other processes also use.
 
-Any thread may call; they take turns. Each call is one attempt, which lasts as long as a transaction does and at most
-BUSY_MS longer, or COMMIT_WAIT_S where others read: whoever is told FileBusy tries again, with a pause, until its own
-deadline.
+Any thread may call its methods. Each call makes one attempt: it waits at most BUSY_MS for a lock, and a commit waits at
+most COMMIT_WAIT_S for readers. After FileBusy, the caller should pause and retry until its own deadline.
 
-Nothing here opens the file but SQLite: to close any descriptor of a file drops all POSIX locks that the process has on
-it.
+Only SQLite may open the file, because closing any descriptor of a file releases all of the process's POSIX locks on it.
 """
 
 from __future__ import annotations
@@ -36,40 +34,43 @@ T = TypeVar("T")
 
 _BUSY = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 IDENTIFY_ATTEMPTS_MAX = 40
+"""How many times to re-read the header of an unrecognised file that another process may still be creating."""
 IDENTIFY_RETRY_S = 0.05
-"""How often, and at which interval, a file is looked into that may be in the making: that takes some milliseconds."""
+"""The pause between two attempts to recognise a file. Creating the file takes only a few milliseconds."""
 _UNUSABLE = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY)
 
 
 class SharedFile:
-    """The file at a path, made when it is first used if it is not there."""
+    """A SQLite database file that several processes can read and write. It is created on first use if necessary."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        """Touches nothing yet."""
+        """Remember the path. The file is not opened until the first read or write."""
         self.path = os.path.abspath(os.fsdecode(path))
         self.guard = threading.RLock()
-        """Held while the connection is in use."""
+        """The lock that a thread holds while it uses the SQLite connection."""
         self._connection: sqlite3.Connection | None = None
         self._pid = os.getpid()
         self._identity: tuple[int, int] | None = None
-        """Device and number of the file that was opened first."""
-        self._is_closed = self._was_replaced = False
+        """The device and inode of the file when it was first opened, used to detect that the file was replaced."""
+        self._is_closed = False
+        self._was_replaced = False
         self._direct = DirectReader(self.path)
         forks.register(self)
 
     def read_direct(self, key: bytes, may_queue: bool) -> Record | None:
-        """Return the entry without waiting for a transaction or another process. Raises Declined; then use read().
+        """Read one entry without waiting for a transaction or another process.
 
-        may_queue: whether to wait for the direct read of another thread, which an event loop must not do.
+        If this raises DirectReadDeclined, use read() instead. `may_queue` says whether to wait for another thread's
+        direct read, which an event loop must not do.
         """
         if self._connection is None or self._pid != os.getpid():  # a transaction has to check the file first
             raise DirectReadDeclined
         return self._direct.entry(key, self._identity, may_queue)
 
     def read(self, work: Callable[[ReadTransaction], T]) -> T:
-        """What the work makes of the file as it is at one moment.
+        """Call `work` in a read transaction, which sees a consistent snapshot of the file, and return its result.
 
-        Raises FileBusy, FileUnusable, FileFailed, EntryCorrupt.
+        Raises FileBusy, FileUnusable, FileFailed or EntryCorrupt.
         """
         with self._locked_connection() as connection:
             connection.execute("BEGIN")
@@ -79,10 +80,10 @@ class SharedFile:
                 _roll_back(connection)
 
     def write(self, work: Callable[[WriteTransaction], T]) -> T:
-        """What the work makes of the file while nobody else can change it; what it changed is on disk on return.
+        """Call `work` in an exclusive write transaction, commit its changes durably, and return its result.
 
-        The work is called once at most. What it raises undoes what it changed. Raises FileBusy, FileUnusable,
-        FileFailed, EntryCorrupt and OutOfDiskSpace, after which surely nothing is changed; and CommitFailed.
+        `work` is called at most once. If it raises, its changes are rolled back. After FileBusy, FileUnusable,
+        FileFailed, EntryCorrupt or OutOfDiskSpace, nothing was changed. After CommitFailed, the outcome is unknown.
         """
         with self._locked_connection() as connection:
             connection.execute("BEGIN IMMEDIATE")
@@ -98,24 +99,25 @@ class SharedFile:
             return result
 
     def close(self) -> None:
-        """Closes it, for good, when the transaction under way has ended. Idempotent."""
+        """Wait for the current transaction, then close the file permanently. Safe to call twice."""
         self._reset_after_fork()
-        self._direct.close()  # not under the guard: a fork takes both guards, in either order
+        self._direct.close()  # Outside the guard, to avoid a deadlock: a fork takes both guards in either order.
         with self.guard:
             self._is_closed = True
             self._disconnect()
 
     def forget_connection(self) -> None:
-        """See forks.Forkable."""
+        """Abandon the connection that a forked child inherited from its parent, without closing it."""
         self._pid = os.getpid()
         if self._connection is not None:
             forks.keep_unclosed(self._connection)
             self._connection = None
 
-    # ---------------------------------------------------------------------------------------------------------------
-
     def _reset_after_fork(self) -> None:
-        """Start over after a fork that Python did not see. A thread that no longer exists may hold a guard."""
+        """Reset the connections and locks if the process was forked without running Python's fork hooks.
+
+        A thread that does not exist in the child may still hold one of the locks.
+        """
         if self._pid != os.getpid():
             self.guard = threading.RLock()
             self._direct.forget_connection()
@@ -124,7 +126,7 @@ class SharedFile:
 
     @contextmanager
     def _locked_connection(self) -> Iterator[sqlite3.Connection]:
-        """The connection, for this thread alone; what SQLite says becomes what the caller is told."""
+        """Yield the connection for exclusive use by this thread, and translate SQLite errors into storage errors."""
         self._reset_after_fork()
         with self.guard:
             try:
@@ -132,19 +134,19 @@ class SharedFile:
             except sqlite3.Error as error:
                 translated = self._translate_error(error)
                 if not isinstance(translated, FileBusy | OutOfDiskSpace):
-                    self._disconnect()  # whatever state it is in: the next one looks at the file anew
+                    self._disconnect()  # The connection's state is unknown, so the next call opens a new one.
                 raise translated from error
 
     def _ensure_connected(self) -> sqlite3.Connection:
         if self._is_closed:
-            raise FileUnusable(f"{self.path} was closed; nothing was read or written")
+            raise FileUnusable(f"The file {self.path} was closed. Nothing was read or written.")
         if self._identity is not None and _identity_of(self.path) != self._identity:
             self._disconnect()
-            self._was_replaced = True  # for good: the number of a file that is gone is soon another's
+            self._was_replaced = True  # This is permanent, because a new file may soon reuse the old inode.
         if self._was_replaced:
             raise FileUnusable(
-                f"{self.path} was removed or replaced while it was in use; nothing was read or written. Close it in "
-                "every process, and open it again"
+                f"The file {self.path} was removed or replaced while it was in use. Nothing was read or written. "
+                "Close the file in every process and open it again."
             )
         if self._connection is None:
             self._connection = self._connect()
@@ -154,11 +156,11 @@ class SharedFile:
     def _connect(self) -> sqlite3.Connection:
         directory = os.path.dirname(self.path)
         if not os.path.isdir(directory):
-            raise FileUnusable(f"the folder {directory} does not exist; make it, or choose another place for the file")
+            raise FileUnusable(f"The directory {directory} does not exist. Create it, or choose another path.")
         if (network := network_file_system_of(self.path)) is not None:
             raise FileUnusable(
-                f"{self.path} lies on a network file system ({network}), whose locks can't be relied on; nothing was "
-                "touched. Choose a local disk, or run a cluster"
+                f"Unsupported file system: {self.path} is on a network file system ({network}), where file locks are "
+                "unreliable. Nothing was changed. Use a local disk, or run a cluster."
             )
         self._reject_foreign_file()
         connection = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False, timeout=0)
@@ -168,21 +170,24 @@ class SharedFile:
             self._ensure_tables(connection)
         except DataDirectoryUnusable as error:
             connection.close()
-            raise FileUnusable(f"{self.path} can't be used: {error}") from None
+            raise FileUnusable(f"Cannot use {self.path}. {error}") from None
         except BaseException:
             connection.close()
             raise
         return connection
 
     def _reject_foreign_file(self) -> None:
-        """Looks into the file without a lock and without any effect on it, not even on a write-ahead log beside it."""
+        """Raise FileUnusable if an existing file is not a kvstore file.
+
+        The check takes no lock and changes neither the file nor its write-ahead log, if it has one.
+        """
         if not os.path.exists(self.path) or os.path.getsize(self.path) == 0:
             return
         for attempt in range(1, IDENTIFY_ATTEMPTS_MAX + 1):
             try:
                 self._identify_without_lock()
             except FileUnusable:
-                # Without its lock, a file that is just being made looks like anything; but its journal is there.
+                # A file that another process is still creating can look invalid, but it then has a journal file.
                 if attempt == IDENTIFY_ATTEMPTS_MAX or not os.path.exists(f"{self.path}-journal"):
                     raise
                 time.sleep(IDENTIFY_RETRY_S)
@@ -190,25 +195,25 @@ class SharedFile:
                 return
 
     def _identify_without_lock(self) -> None:
-        """Raises FileUnusable for what is not ours."""
+        """Read the file's header once, without a lock, and raise FileUnusable if it is not a kvstore file."""
         try:
             uri = f"{Path(self.path).as_uri()}?mode=ro&immutable=1"
             connection = sqlite3.connect(uri, uri=True, isolation_level=None)
             try:
-                if not self._check_format(
-                    connection
-                ):  # what it says may stand in a log; ours says it from its first page on
+                # A kvstore file has its id from the first commit on. A non-empty file that looks empty is another
+                # program's database whose contents are still in its write-ahead log.
+                if not self._check_format(connection):
                     raise self._foreign_file_error()
             finally:
                 connection.close()
         except sqlite3.Error as error:
             raise FileUnusable(
-                f"{self.path} can't be used: {error}. It is no database of this program's, or damaged, or not to be "
-                "read by this user; nothing was touched"
+                f"Cannot use {self.path}: {error}. The file is not a kvstore database, is corrupt, or is not readable "
+                "by this user. Nothing was changed."
             ) from error
 
     def _check_format(self, connection: sqlite3.Connection) -> bool:
-        """Whether there is anything in the file. Raises FileUnusable where that is not ours."""
+        """Return False for an empty database and True for a supported kvstore file. Otherwise raise FileUnusable."""
         version, application = (read_pragma(connection, name) for name in ("user_version", "application_id"))
         tables = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
         if not version and not application and not tables:
@@ -217,23 +222,24 @@ class SharedFile:
             raise self._foreign_file_error()
         if version > schema.SCHEMA_VERSION:
             raise FileUnusable(
-                f"{self.path} has schema version {version}, this program knows up to {schema.SCHEMA_VERSION}; nothing "
-                "was touched. Use the newer program that wrote it"
+                f"Unsupported schema: {self.path} has schema version {version}, but this release supports versions up "
+                f"to {schema.SCHEMA_VERSION}. Nothing was changed. Use the newer release that wrote the file."
             )
         return True
 
     def _foreign_file_error(self) -> FileUnusable:
         return FileUnusable(
-            f"{self.path} is another program's database, or a node's; nothing was touched. Choose another file"
+            f"Invalid file: {self.path} is another program's database or a cluster node's database. "
+            "Nothing was changed. Choose another file."
         )
 
     def _ensure_tables(self, connection: sqlite3.Connection) -> None:
-        """Makes the tables where there are none, in one transaction: a crash leaves all of it or an empty file."""
+        """Create the tables if the file is empty. This is one transaction, so a crash leaves all tables or none."""
         if self._check_format(connection):
             return
         connection.execute("BEGIN IMMEDIATE")
         try:
-            if self._check_format(connection):  # another process was quicker
+            if self._check_format(connection):  # Another process has created the tables in the meantime.
                 return
             for table in schema.TABLES:
                 connection.execute(table)
@@ -246,55 +252,58 @@ class SharedFile:
         sync_parent_directories(Path(self.path))
 
     def _check_journal_mode(self, connection: sqlite3.Connection) -> None:
-        """Somebody may have set the file to a write-ahead log since it was opened, which lasts."""
+        """Raise FileUnusable if another program has switched the file to WAL mode, which persists in the file."""
         mode = connection.execute("PRAGMA journal_mode").fetchone()[0]
         if mode != schema.JOURNAL_MODE:
             raise FileUnusable(
-                f"{self.path} was set to journal mode {mode} by another program, which is not safe for several "
-                "processes; nothing was written. Close it everywhere and open it again, which sets it back"
+                f"Another program has switched {self.path} to journal mode {mode}, which is unsafe with several "
+                "processes. Nothing was written. Close and reopen the file in every process to reset the mode."
             )
 
     def _commit(self, connection: sqlite3.Connection) -> None:
-        """Nobody begins to read while a commit waits for readers, so those who read for moments don't hold it up."""
+        """Commit the transaction, waiting up to COMMIT_WAIT_S for readers to finish.
+
+        SQLite admits no new readers while a commit waits, so a stream of short reads cannot starve the commit.
+        """
         deadline_s = time.monotonic() + schema.COMMIT_WAIT_S
         while True:
             try:
                 connection.execute("COMMIT")
                 return
             except sqlite3.Error as error:
-                # Busy: readers would not go; full: no room. Both are said before the journal ends, so it is undone.
+                # SQLite reports BUSY (readers remain) and FULL before the commit point, so both can be rolled back.
                 code = _primary_code(error)
                 if code == sqlite3.SQLITE_FULL:
                     raise
                 if code not in _BUSY:
                     self._disconnect()
                     raise CommitFailed(
-                        f"writing to {self.path} failed: {error}. What was being written may or may not be there, now "
-                        "or after a crash; read before you write it again, and look after the disk"
+                        f"Commit failed in {self.path}: {error}. The write may or may not have been applied, and may "
+                        "not survive a crash. Read the data before you retry, and check the disk."
                     ) from error
                 if time.monotonic() > deadline_s:
                     raise FileBusy(
-                        f"others read {self.path}, and nothing can be written to it until they are done: most likely "
-                        "another program in one long transaction (a sqlite3 shell, DB Browser); nothing was written"
+                        f"File locked: another process is reading {self.path} and blocks all writes. It is probably a "
+                        "tool with an open transaction, such as the sqlite3 shell or DB Browser. Nothing was written."
                     ) from error
 
     def _translate_error(self, error: sqlite3.Error) -> StorageError:
         code = _primary_code(error)
         if code in _BUSY:
-            return FileBusy(f"other processes hold {self.path}; nothing was read or written")
+            return FileBusy(f"File locked: another process is using {self.path}. Nothing was read or written.")
         if code == sqlite3.SQLITE_FULL:
-            return OutOfDiskSpace(f"there is no room on the disk of {self.path}; nothing was written")
+            return OutOfDiskSpace(f"Disk full: there is no space left for {self.path}. Nothing was written.")
         if code in _UNUSABLE:
             return FileUnusable(
-                f"{self.path} can't be used: {error}; nothing was written. Check that it is a file of this program's, "
-                "and that this user may write it and its folder"
+                f"Cannot use {self.path}: {error}. Nothing was written. Check that it is a kvstore file, "
+                "and that this user has write permission for the file and its directory."
             )
         if code in MALFORMED_CODES:
             return EntryCorrupt(
-                f"{self.path} has changed on disk so that SQLite can't make sense of it: {error}; nothing was written. "
-                "Restore it from a backup"
+                f"Corrupt file: SQLite cannot read {self.path}: {error}. Nothing was written. "
+                "Restore the file from a backup."
             )
-        return FileFailed(f"{self.path} could not be read or written: {error}; nothing was written")
+        return FileFailed(f"I/O error: cannot read or write {self.path}: {error}. Nothing was written.")
 
     def _disconnect(self) -> None:
         connection = self._connection
@@ -313,13 +322,13 @@ def _identity_of(path: str) -> tuple[int, int] | None:
 
 
 def _roll_back(connection: sqlite3.Connection) -> None:
-    """Ends the transaction, if there is one. Where that fails, whoever opens the file next plays the journal back."""
+    """Roll back the open transaction, if any. If that fails, SQLite rolls it back when the file is next opened."""
     with suppress(sqlite3.Error):
         if connection.in_transaction:
             connection.execute("ROLLBACK")
 
 
 def _primary_code(error: sqlite3.Error) -> int:
-    """SQLite's primary result code; 0 where it was Python's module that complained."""
+    """Return SQLite's primary result code for an error, or 0 if Python's sqlite3 module raised the error itself."""
     code: int = getattr(error, "sqlite_errorcode", 0)
     return code & 0xFF

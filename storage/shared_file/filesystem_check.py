@@ -1,7 +1,7 @@
-"""Where a shared file may lie: not on a network, whose file systems don't keep the locks of one host to themselves,
-lose them, or grant them twice.
+"""Functions that identify the file system on which a shared file is stored.
 
-Only Linux says what lies behind a path in a way that can be read without more; elsewhere nothing is refused.
+Network file systems are rejected, because they may keep a lock local to one host, lose it, or grant it twice. Only
+Linux makes the file system of a path easy to look up, so nothing is rejected on other systems.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ _RELIABLE_CTIME = frozenset({"ext4", "xfs", "btrfs", "tmpfs", "overlay"})
 
 
 def network_file_system_of(path: str) -> str | None:
-    """The network file system that this file or folder lies on; None where it lies on none, as far as can be told."""
+    """Return the type of the network file system that contains `path`, or None if it is local or unknown."""
     return network_file_system_in(_mounts(), os.path.realpath(path))
 
 
 def network_file_system_in(mounts: str, path: str) -> str | None:
-    """Look the path up in the text of /proc/self/mountinfo."""
+    """Return the network file system type of `path` according to the text of /proc/self/mountinfo, or None."""
     kind = _file_system_in(mounts, path)
     return kind if _NETWORK.fullmatch(kind) else None
 
@@ -43,7 +43,7 @@ def _mounts() -> str:
 
 
 def _file_system_in(mounts: str, path: str) -> str:
-    """Return the type of the last and longest of the mounts above the path, or "" if there is none."""
+    """Return the file system type of the innermost, most recent mount that contains `path`, or "" if there is none."""
     best = ""
     kind = ""
     for line in mounts.splitlines():

@@ -1,12 +1,12 @@
-"""Forks: a connection is never used on both sides of one.
+"""Fork handlers that prevent a SQLite connection from being used in both the parent and the child process.
 
-SQLite keeps a table, per process, of which locks it holds on which file. A child inherits the table but not the locks:
-if the process forks while a thread of it is within a transaction, the child takes the file for locked by itself, and
-reads or writes without a lock. So a fork waits until no transaction is under way in this process, and the child
-forgets the connections that it inherited, without closing them: each opens its own.
+SQLite keeps a per-process table of the file locks that it holds. A child inherits this table but not the locks. If the
+process forked during a transaction, the child would believe that it holds the lock and would read or write without it.
+A fork therefore waits until no transaction is in progress. The child then abandons the inherited connections without
+closing them, and opens its own.
 
-Where a process is forked behind Python's back, the number of the process tells (SharedFile looks at it); a transaction
-that was under way in another thread at that moment is beyond help.
+A fork that bypasses Python's hooks is detected by SharedFile through the changed process id. It cannot be made safe if
+another thread was in a transaction at that moment.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from typing import Any, Protocol
 
 
 class Forkable(Protocol):
-    """What holds a connection."""
+    """An object that owns a SQLite connection and must be reset in a forked child."""
 
     guard: Any
-    """Held while the connection is in use."""
+    """The lock that a thread holds while it uses the connection. A fork waits for this lock."""
 
     def forget_connection(self) -> None:
-        """In the child: the connection is not its own."""
+        """Abandon the inherited connection without closing it. This is called in the child after a fork."""
 
 
 _open: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -35,13 +35,13 @@ _inherited: list[sqlite3.Connection] = []
 
 
 def register(holder: Forkable) -> None:
-    """From now on forks wait for this one."""
+    """Make every future fork wait until `holder` is not using its connection, and reset `holder` in the child."""
     with _registry_lock:
         _open.add(holder)
 
 
 def keep_unclosed(connection: sqlite3.Connection) -> None:
-    """Keeps an inherited connection from being closed by the garbage collection."""
+    """Keep a reference to a connection inherited from the parent, so that the garbage collector never closes it."""
     _inherited.append(connection)
 
 

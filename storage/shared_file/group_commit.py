@@ -1,7 +1,8 @@
 """Group commit for a shared file: writes that are waiting at the same moment share one transaction.
 
-Nothing waits for company. The first write starts a transaction at once, and the writes that are in the queue by the
-time it has run join that transaction, each inside its own savepoint. No result is delivered before the commit.
+No write is delayed to wait for others. The first write starts a transaction at once, and the writes that are in the
+queue by the time it has run join that transaction, each inside its own savepoint. No result is delivered before the
+commit.
 """
 
 from __future__ import annotations
@@ -43,10 +44,10 @@ class _QueuedWrite:
 
 
 class WriteQueue:
-    """The writes that wait for a file's worker thread."""
+    """Queues the writes to a shared file, and commits them in groups on the file's worker thread."""
 
     def __init__(self, file: SharedFile, schedule: Callable[[Callable[[], None]], object]) -> None:
-        """schedule: runs functions on one thread, in the order in which it gets them."""
+        """Create the queue. `schedule` must run the functions that it receives on one thread, in order."""
         self._file = file
         self._schedule = schedule
         self._waiting: deque[_QueuedWrite] = deque()
@@ -67,7 +68,7 @@ class WriteQueue:
         return write.future
 
     def _lead(self, write: _QueuedWrite) -> None:
-        """Start transactions until this write is done. Usually it needs one, or an earlier one has included it."""
+        """Run transactions until `write` is done. Usually this takes one, or none if an earlier group included it."""
         while self._waiting and (not write.future.done() or self._waiting[0].future.cancelled()):
             if (first := self._take()) is not None:
                 self._commit_group([first])
@@ -100,8 +101,8 @@ class WriteQueue:
     def _recover(self, group: list[_QueuedWrite], error: BaseException) -> None:
         """Give each write of a failed transaction its own outcome.
 
-        Any one write may have caused a full disk or met a damaged page, so each is repeated alone. After a failed
-        commit, a write that changed something may be on disk and must not be repeated.
+        Any one write may have filled the disk or hit a corrupt page, so each is retried alone. After a failed commit, a
+        write that changed something may be on disk and must not be retried.
         """
         if len(group) == 1:
             group[0].future.set_exception(error)

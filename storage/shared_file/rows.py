@@ -1,4 +1,7 @@
-"""Between records and registers and their rows: pure functions, both ways. Records have the checksums of a node's."""
+"""Pure functions that convert records and registers to and from the rows of a shared file.
+
+Records use the same checksums as in a node's database.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,14 @@ _ABSENT = -1
 
 
 class RegisterRow(NamedTuple):
-    """What a register's row holds."""
+    """The opaque value and metadata of a register, which stores the state of a lock, a vote or an idempotency key."""
 
     value: bytes | None = None
     metadata: bytes | None = None
 
 
 class ListedEntry(NamedTuple):
-    """An entry of a scan: its record, without the value unless values were asked for."""
+    """One key in a listing of a shared file. Its record contains the value only if the listing requested values."""
 
     key: bytes
     record: Record
@@ -32,7 +35,7 @@ class ListedEntry(NamedTuple):
 
 
 def entry_row(key: bytes, record: Record) -> SqlRow:
-    """The row of `entries` for this record, in the order of PUT_ENTRY."""
+    """Return the parameters of PUT_ENTRY that store this record."""
     _, _, ballot, _, _, content_type, expires_at_ms, fences, value_checksum, checksum, value = record_row(
         key, ReplicaState(0, record)
     )
@@ -40,11 +43,13 @@ def entry_row(key: bytes, record: Record) -> SqlRow:
 
 
 def decode_entry_row(row: SqlRow) -> Record:
-    """The record that a row holds; without its value, b"" stands for one that is there. Raises EntryCorrupt."""
+    """Decode a row of the entries table. If its value was not selected, b"" stands in for it. Raises EntryCorrupt."""
     state = state_of(row)
     if isinstance(state, CorruptState) or state.record is None:
         reason = (
-            state.reason if isinstance(state, CorruptState) else f"the entry of key {format_key(row[0])} has no version"
+            state.reason
+            if isinstance(state, CorruptState)
+            else f"the entry of key {format_key(row[0])} is corrupt: it has no version"
         )
         raise EntryCorrupt(reason)
     record = state.record
@@ -54,17 +59,17 @@ def decode_entry_row(row: SqlRow) -> Record:
 
 
 def decode_listed_entry(row: SqlRow) -> ListedEntry:
-    """An entry of a scan. Raises EntryCorrupt."""
+    """Decode one row of a listing into its key, record and value size. Raises EntryCorrupt."""
     return ListedEntry(row[0], decode_entry_row(row), row[SIZE])
 
 
 def register_row(key: bytes, register: RegisterRow) -> SqlRow:
-    """The row of `registers`, in the order of PUT_REGISTER."""
+    """Return the parameters of PUT_REGISTER that store this register."""
     return key, _register_checksum(key, register), register.metadata, register.value
 
 
 def decode_register_row(row: SqlRow) -> RegisterRow:
-    """What a row of `registers` holds. Raises EntryCorrupt."""
+    """Verify and decode a row of the registers table. Raises EntryCorrupt."""
     key, checksum, metadata, value = row
     register = RegisterRow(value, metadata)
     try:
@@ -72,7 +77,7 @@ def decode_register_row(row: SqlRow) -> RegisterRow:
     except TypeError:
         is_valid = False
     if not is_valid:
-        raise EntryCorrupt(f"the register {format_key(key)} does not match its checksum: it has changed on disk")
+        raise EntryCorrupt(f"the internal record {format_key(key)} is corrupt: it does not match its checksum")
     return register
 
 
@@ -83,5 +88,5 @@ def _register_checksum(key: bytes, register: RegisterRow) -> int:
 
 
 def file_checksum(last_version: int) -> int:
-    """The checksum of what the file says about itself."""
+    """Return the checksum that protects the highest version assigned in a shared file."""
     return crc32(_NUMBER.pack(last_version))

@@ -1,12 +1,12 @@
-"""The shared file's SQLite schema: tables, settings with their reasons, and how a file is known to be ours.
+"""The tables, PRAGMA settings and SQL statements of a shared file.
 
-`entries` has the columns of a record, but for what only replicas need: the version is ballot and origin in one. A row
-without a value remembers the fences of a key that was deleted; a deleted key without fences has no row.
+`entries` stores the keys. It has the columns of a node's record without those that only replicas need, and one version
+column serves as both ballot and version. A deleted key keeps a row without a value only if it has fencing tokens.
 
-`registers` are the cells of locks, of votes, and of results that are kept under an idempotency key. `beside` is what
-goes with a value without being part of it: when leases were seen, and who waits. Both are opaque here.
+`registers` stores the state of locks and votes, and the results kept under idempotency keys. Its column `beside` holds
+metadata that is not part of the value, such as lease timestamps and waiters. This package interprets neither column.
 
-`file` is one row: the highest version that was ever given, so that versions grow over restarts and deletions.
+`file` has one row with the highest version ever assigned, so versions keep increasing across restarts and deletions.
 """
 
 from __future__ import annotations
@@ -14,39 +14,37 @@ from __future__ import annotations
 from kvstore.storage.sqlite.schema import SHARED_SETTINGS, PragmaSetting, upsert
 
 SCHEMA_VERSION = 1
-"""Kept in PRAGMA user_version. A file of a newer one is refused: what it means is not known here."""
+"""The shared file's schema version, stored in PRAGMA user_version. A file with a newer version is rejected."""
 
 APPLICATION_ID = 0x6B767366
-"""Kept in PRAGMA application_id, "kvsf" in ASCII: tells our files from a node's database, and from others'."""
+"""The PRAGMA application_id ("kvsf" in ASCII) that distinguishes a shared file from all other SQLite databases."""
 
 BUSY_MS = 20
-"""How long SQLite itself waits for other processes before it says busy; whoever asked tries again until its deadline.
-Long enough for an ordinary commit to end meanwhile, short enough not to hold up others of this process."""
+"""How long SQLite waits for another process's lock before it reports busy. The caller then retries until its deadline.
+
+This is long enough for an ordinary commit to finish, and short enough not to delay this process's other calls.
+"""
 
 COMMIT_WAIT_S = 0.2
-"""How long a commit waits for those who read, and all who would begin to read wait with it."""
+"""How long a commit waits for readers to finish. New readers are blocked during that time."""
 
 JOURNAL_BYTES_MAX = 4 * 1024 * 1024
-"""What is left of the journal's file after a large transaction."""
+"""The size to which the rollback journal file is truncated after a large transaction."""
 
 CACHE_KIB = 8 * 1024
 
 JOURNAL_MODE = "persist"
 
-_CACHE_SIZE = PragmaSetting("cache_size", -CACHE_KIB, "memory is bounded; negative is in KiB")
+_CACHE_SIZE = PragmaSetting("cache_size", -CACHE_KIB, "memory use must be bounded")  # A negative size means KiB.
 
 SETTINGS = (
     *SHARED_SETTINGS,
-    PragmaSetting("busy_timeout", BUSY_MS, "wait a moment for another process rather than fail at once"),
-    PragmaSetting("locking_mode", "normal", "other processes take their turn between two transactions"),
-    PragmaSetting(
-        "journal_mode", JOURNAL_MODE, "a log is not safe for several writers before SQLite 3.51.3; see DESIGN.md"
-    ),
-    PragmaSetting(
-        "synchronous", 2, "FULL: the journal, the file and the journal's end are on disk before a commit returns"
-    ),
-    PragmaSetting("fullfsync", 1, "macOS: fsync alone leaves data in the drive's cache"),
-    PragmaSetting("journal_size_limit", JOURNAL_BYTES_MAX, "a journal that has grown shrinks again"),
+    PragmaSetting("busy_timeout", BUSY_MS, "a lock that another process holds briefly must not fail a query"),
+    PragmaSetting("locking_mode", "normal", "other processes must be able to use the file between transactions"),
+    PragmaSetting("journal_mode", JOURNAL_MODE, "WAL mode is unsafe for several writers before SQLite 3.51.3"),
+    PragmaSetting("synchronous", 2, "FULL mode syncs the journal and the file before a commit returns"),
+    PragmaSetting("fullfsync", 1, "on macOS, fsync leaves commits in the drive's cache"),
+    PragmaSetting("journal_size_limit", JOURNAL_BYTES_MAX, "the journal must shrink after a large transaction"),
     _CACHE_SIZE,
 )
 
@@ -79,7 +77,7 @@ TABLES = (
 )
 
 _HEADER = "key, 0, version, version, 0, content_type, expires_at_ms, fences, value_checksum, checksum, length(value)"
-"""As rows.state_of() takes a row: with a promise, an origin and a weakness that are always the same."""
+"""The columns of an entry in the order that state_of() expects, with constants for the promise and the weak flag."""
 
 SELECT_HEADER = f"SELECT {_HEADER} FROM entries WHERE key = ?"
 SELECT_ENTRY = f"SELECT {_HEADER}, value FROM entries WHERE key = ?"
@@ -100,12 +98,12 @@ UPDATE_FILE = "UPDATE file SET last_version = ?, checksum = ? WHERE only_row = 1
 
 
 def is_shared_file(header: bytes) -> bool:
-    """By the first 100 bytes of a file, for who has not opened it."""
+    """Return True if `header`, the first 100 bytes of a file, identifies the file as a kvstore shared file."""
     return header.startswith(b"SQLite format 3") and int.from_bytes(header[68:72]) == APPLICATION_ID
 
 
 def scan_entries(values: bool, bounded: bool) -> str:
-    """Entries with a value, in byte order, up to a bound or to the end; parameters: from, (bound,) limit."""
+    """Return SQL that lists non-deleted entries in key order. Parameters: first key, end key (if `bounded`), limit."""
     columns = _HEADER + (", value" if values else "")
     bound = " AND key < ?" if bounded else ""
     return f"SELECT {columns} FROM entries WHERE key >= ?{bound} AND value IS NOT NULL ORDER BY key LIMIT ?"

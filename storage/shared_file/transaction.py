@@ -1,4 +1,4 @@
-"""What can be read and written within one transaction. Rows are verified as they are read."""
+"""The reads and writes that are available inside a transaction on a shared file. Reads verify each row's checksum."""
 
 from __future__ import annotations
 
@@ -26,37 +26,40 @@ from kvstore.storage.shared_file.rows import (
 T = TypeVar("T")
 
 _MS_SHIFT = COUNTER_BITS + NODE_ID_BITS
-"""A version is a ballot without a slot: milliseconds, and a counter below them."""
+"""The position of the timestamp in a version. A shared file's versions are ballots with a counter but no node id."""
 
 
 class ReadTransaction:
-    """The file as it is at one moment."""
+    """A consistent, read-only view of a shared file for the duration of one transaction."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
 
     @cached_property
     def changes(self) -> FileChangeLog:
-        """For those who watch."""
+        """The file's log of recent changes, which watches read."""
         return FileChangeLog(self._connection)
 
     def entry(self, key: bytes) -> Record | None:
-        """The entry with its value; None where there is no row. Raises EntryCorrupt."""
+        """Return a key's record with its value, or None if the key has no row. Raises EntryCorrupt."""
         row = self._connection.execute(schema.SELECT_ENTRY, (key,)).fetchone()
         return None if row is None else decode_entry_row(row)
 
     def header(self, key: bytes) -> Record | None:
-        """The entry; b"" stands for a value, which is neither read nor verified. Raises EntryCorrupt."""
+        """Return a key's record without reading or verifying its value, or None if the key has no row.
+
+        If the key has a value, b"" stands in for it. Raises EntryCorrupt.
+        """
         row = self._connection.execute(schema.SELECT_HEADER, (key,)).fetchone()
         return None if row is None else decode_entry_row(row)
 
     def scan(
         self, first: bytes, bound: bytes | None, limit: int, values: bool, value_bytes_max: int
     ) -> tuple[list[ListedEntry], bool]:
-        """Entries that have a value, from `first` up to `bound`, in byte order, and whether these are all.
+        """Return the non-deleted entries with keys in [first, bound) in byte order, and whether the list is complete.
 
-        At most `limit`, and no more than one past `value_bytes_max` bytes of values. Raises EntryCorrupt: a listing
-        never shows, nor skips, a bad row.
+        The list has at most `limit` entries. If `values` is True, it also ends with the entry that reaches
+        `value_bytes_max` bytes of values. A corrupt row is never returned or skipped: it raises EntryCorrupt.
         """
         found: list[ListedEntry] = []
         size = 0
@@ -74,54 +77,54 @@ class ReadTransaction:
         try:
             yield from cursor
         finally:
-            cursor.close()  # a statement half way would keep the transaction from ending
+            cursor.close()  # An unfinished statement would prevent the transaction from ending.
 
     def expired(self, now_ms: int, limit: int) -> list[bytes]:
-        """Keys of entries whose time is over, the longest expired first."""
+        """Return up to `limit` keys whose TTL has run out at `now_ms`, earliest expiry first."""
         return [key for (key,) in self._connection.execute(schema.EXPIRED, (now_ms, limit)).fetchall()]
 
     def register(self, key: bytes) -> RegisterRow:
-        """What the register holds; an empty cell where there is none. Raises EntryCorrupt."""
+        """Return the contents of a register, or an empty RegisterRow if it does not exist. Raises EntryCorrupt."""
         row = self._connection.execute(schema.SELECT_REGISTER, (key,)).fetchone()
         return RegisterRow() if row is None else decode_register_row(row)
 
     def registers(self, first: bytes, bound: bytes, limit: int) -> list[tuple[bytes, RegisterRow]]:
-        """Registers from `first` up to `bound`, by key in byte order. Raises EntryCorrupt."""
+        """Return up to `limit` registers with keys in [first, bound), in byte order. Raises EntryCorrupt."""
         rows = self._connection.execute(schema.SCAN_REGISTERS, (first, bound, limit)).fetchall()
         return [(row[0], decode_register_row(row)) for row in rows]
 
     def last_version(self) -> int:
-        """The highest version that a committed write was given. Raises EntryCorrupt."""
+        """Return the highest version that was assigned to a committed write. Raises EntryCorrupt."""
         row = self._connection.execute(schema.SELECT_FILE).fetchone()
         if row is None or not isinstance(row[0], int) or file_checksum(row[0]) != row[1]:
             raise EntryCorrupt(
-                "the highest version that was given has changed on disk: its checksum does not match. No version can "
-                "be given that surely is new; restore the file, or copy what can be read of it into a new one"
+                "Corrupt file: the version counter does not match its checksum, so new versions might not be unique. "
+                "Restore the file from a backup, or copy its readable data into a new file."
             )
         last: int = row[0]
         return last
 
 
 class WriteTransaction(ReadTransaction):
-    """The file while nobody else can change it."""
+    """A transaction that can read and change a shared file while all other writers are locked out."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         super().__init__(connection)
         self.is_dirty = False
-        """Whether anything was changed."""
+        """True if the transaction has changed anything and so needs a commit."""
         self._last_version: int | None = None
 
     def next_version(self, now_ms: int) -> int:
-        """A version above every other that this file has ever given, at any time and in any process."""
+        """Return a new version that is higher than every version that any process has assigned in this file."""
         last = self.last_version() if self._last_version is None else self._last_version
         physical = (now_ms - EPOCH_MS) << _MS_SHIFT
-        if physical > BALLOT_MAX:  # the clock is out of all bounds, and must not use up the numbers
+        if physical > BALLOT_MAX:  # A wildly wrong clock must not use up the range of versions.
             physical = 0
         self._last_version = max(physical, last + 1)
         return self._last_version
 
     def put(self, key: bytes, record: Record) -> None:
-        """Writes the entry; drops its row where nothing is to be remembered of it."""
+        """Store a key's record. If the record is a tombstone without fencing tokens, delete the key's row instead."""
         self.is_dirty = True
         self.changes.record_write(key, record)
         if record.value is None and not record.fences:
@@ -130,12 +133,12 @@ class WriteTransaction(ReadTransaction):
             self._connection.execute(schema.PUT_ENTRY, entry_row(key, record))
 
     def put_register(self, key: bytes, register: RegisterRow) -> None:
-        """Writes the register."""
+        """Create or replace the register with this key."""
         self.is_dirty = True
         self._connection.execute(schema.PUT_REGISTER, register_row(key, register))
 
     def drop_register(self, key: bytes) -> None:
-        """Forgets the register."""
+        """Delete the register with this key, if it exists."""
         self.is_dirty = True
         self._connection.execute(schema.DROP_REGISTER, (key,))
 
@@ -165,6 +168,6 @@ class WriteTransaction(ReadTransaction):
         return result, failure, has_changes
 
     def finish(self) -> None:
-        """Called before the commit."""
+        """Store the highest version that this transaction assigned. Call this just before the commit."""
         if self._last_version is not None:
             self._connection.execute(schema.UPDATE_FILE, (self._last_version, file_checksum(self._last_version)))

@@ -1,8 +1,8 @@
-"""The data folder: who may use it, and with which permissions.
+"""The files in a node's data directory, their permissions, and the lock that keeps other processes out.
 
-The lock is a `flock` on a file beside the database: the kernel drops it when the process ends, however it ends, so
-a lock never outlives its holder. It is taken before the database is touched. That matters inside one process, too:
-closing any descriptor of a database file drops the process's own POSIX locks on it.
+The lock is a `flock` on a separate file. The kernel releases it when the process exits for any reason, so it never goes
+stale. It is taken before the database file is opened. This also matters within one process, because closing any
+descriptor of the database file releases all of the process's POSIX locks on that file.
 """
 
 from __future__ import annotations
@@ -23,25 +23,28 @@ DATABASE_NAME = "kvstore.db"
 LOCK_NAME = "lock"
 RESERVE_NAME = "reserve"
 LOG_TRUNCATED_MARKER = "log-cut-short"
-"""Says why the log is known to be damaged, until that is a fact in the database."""
+"""The name of a file that records why the write-ahead log lost commits, until the reason is stored in the database."""
 CORRUPT_MARKER = "to-be-set-aside"
-"""Says why the database is known to be damaged, until it is set aside.
+"""The name of a file that records why the database is corrupt, until the database is renamed and replaced.
 
-What is found damaged while a node starts is set aside at once. What a commit or the scrub meets later is set aside at
-the next start, for this note; until then the process that met it takes part in nothing, or has ended.
+A database that is found corrupt at startup is renamed immediately. If a commit or the scrub finds corruption later,
+this marker makes the next start rename it. Until then, the node has either exited or stopped taking part in the
+cluster.
 """
 
 _PAGE_COUNTS = Struct("=II")
 _PAGE_COUNTS_OFFSET = 16
-"""Of the log, and of the database with all that is in the log: where the log's index says so.
-https://sqlite.org/walformat.html#the_wal_index_header"""
+"""The offset in the write-ahead log's index of two page counts: that of the log, and that of the database.
+
+The second count includes pages that exist only in the log. See https://sqlite.org/walformat.html#the_wal_index_header
+"""
 
 _PRIVATE_DIRECTORY = 0o700
 _PRIVATE_FILE = 0o600
 
 
 class DataDirectory:
-    """One folder on a local disk, for one process at a time."""
+    """A node's data directory on a local disk, which only one process may use at a time."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -51,8 +54,8 @@ class DataDirectory:
         self._index_header: mmap.mmap | None = None
 
     def acquire(self) -> None:
-        """Makes the folder if need be and locks it. Raises DataDirectoryLocked or OSError."""
-        import fcntl  # noqa: PLC0415 - the embedded file imports this module, and also runs on Windows
+        """Create the data directory if necessary and lock it. Raises DataDirectoryLocked or OSError."""
+        import fcntl  # noqa: PLC0415 - Windows has no fcntl, and this module must be importable there
 
         _make_private(self.path)
         lock = os.open(self.path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE)
@@ -64,51 +67,51 @@ class DataDirectory:
             if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
                 raise
             raise DataDirectoryLocked(
-                f"process {holder or '(unknown)'} uses the data folder {self.path}; nothing was touched. "
-                "Stop that process, or give this node another folder"
+                f"Data directory locked: process {holder or '(unknown)'} is using {self.path}. Nothing was changed. "
+                "Stop that process, or give this node another data directory."
             ) from None
-        with contextlib.suppress(OSError):  # no room: it is locked all the same
+        with contextlib.suppress(OSError):  # On a full disk the process id is not written, but the lock still holds.
             os.pwrite(lock, str(os.getpid()).ljust(20).encode(), 0)
         self._lock = lock
 
     def ensure_database_file(self) -> None:
-        """Makes an empty database file that only its owner can read; SQLite gives its log the same permissions.
+        """Create an empty database file that only its owner can read, unless one exists, and sync its directory entry.
 
-        Its name is durable before anything is in it.
+        SQLite gives the write-ahead log the same permissions.
         """
         os.close(os.open(self.database, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE))
         sync_parent_directories(self.database)
 
     @property
     def log(self) -> Path:
-        """The database's write-ahead log."""
+        """The path of the database's write-ahead log."""
         return self.path / f"{DATABASE_NAME}-wal"
 
     def detect_log_truncation(self) -> str | None:
-        """Why SQLite will drop, or has dropped, commits from the log, if it does; None if not. Raises OSError.
+        """Return the reason why SQLite will discard commits from a corrupt write-ahead log, or None if it will not.
 
-        To be asked before SQLite opens the database, whose first write may overwrite the proof: so what is found is
-        noted in a file of its own until `forget_cut_log`, however often the process dies meanwhile.
+        Call this before SQLite opens the database, because its first write may overwrite the evidence. The reason is
+        saved in a marker file, so it survives crashes until `clear_log_truncation_marker` is called. Raises OSError.
         """
         if (recorded := self._read_marker(LOG_TRUNCATED_MARKER)) is not None:
-            return recorded or "the write-ahead log was cut short by damage"
+            return recorded or "the write-ahead log is corrupt and lost committed transactions"
         reason = find_log_corruption(self.log.read_bytes()) if self.log.exists() else None
         if reason is not None:
             self._write_marker(LOG_TRUNCATED_MARKER, reason)
         return reason
 
     def clear_log_truncation_marker(self) -> None:
-        """The reason is kept elsewhere now."""
+        """Delete the marker file for a truncated log, once the reason has been stored in the database."""
         (self.path / LOG_TRUNCATED_MARKER).unlink(missing_ok=True)
         sync_directory(self.path)
 
     def mark_corrupt(self, reason: str) -> None:
-        """Notes that the database can't be used any more: the next to open it is told so. Raises OSError."""
+        """Write a marker file that makes the next start treat the database as corrupt. Raises OSError."""
         self._write_marker(CORRUPT_MARKER, reason)
 
     @property
     def corruption_reason(self) -> str | None:
-        """The reason that was noted, if any was. Raises OSError."""
+        """The reason why the database was marked as corrupt, or None if it is not marked. Raises OSError."""
         return self._read_marker(CORRUPT_MARKER)
 
     def _read_marker(self, name: str) -> str | None:
@@ -125,17 +128,17 @@ class DataDirectory:
         sync_directory(self.path)
 
     def set_aside(self) -> Path:
-        """Renames the database and all that belongs to it, so that a new one can be made; the database's new name.
+        """Rename the database and its related files so that a new one can be created. Return the database's new path.
 
-        Raises DataDirectoryLocked or OSError. Nothing is deleted: what is in it may be the only copy of something.
+        Nothing is deleted, because the files may contain the only copy of some data. Raises DataDirectoryLocked or
+        OSError.
         """
         self.acquire()
         try:
-            if (
-                self.corruption_reason is None
-            ):  # else half of it might be taken for a whole folder, if this is cut short
-                with contextlib.suppress(OSError):  # no room
-                    self.mark_corrupt("it is being set aside")
+            # Without the marker, a crash between the renames could leave files that look like a valid database.
+            if self.corruption_reason is None:
+                with contextlib.suppress(OSError):  # The disk may be full.
+                    self.mark_corrupt("an attempt to rename and replace the database was interrupted")
             number = next(n for n in count(1) if not (self.path / f"{DATABASE_NAME}.damaged-{n}").exists())
             log = f"{DATABASE_NAME}-wal"
             log_index = f"{DATABASE_NAME}-shm"
@@ -148,42 +151,46 @@ class DataDirectory:
         return self.path / f"{DATABASE_NAME}.damaged-{number}"
 
     def reserve_log_index(self, size: int) -> None:
-        """Takes room for the log's index, up to that size, while there is some; to be asked once SQLite has made it.
+        """Extend the write-ahead log's index file to `size` bytes in advance. Call this after SQLite has created it.
 
-        SQLite extends it behind a commit that is on disk already: if there were no room for it then, that commit would
-        fail in a way that nobody could tell the outcome of. The descriptor stays open until `release`, for closing it
-        would drop the locks that SQLite holds on the file.
+        SQLite extends the index only after a commit is on disk. If the disk were full at that point, the commit would
+        fail with an unknown outcome. The file stays open until `release`, because closing it would release SQLite's
+        locks on it.
         """
         self._log_index = os.open(self.path / f"{DATABASE_NAME}-shm", os.O_RDWR | os.O_CLOEXEC)
         current_size = os.fstat(self._log_index).st_size
-        with contextlib.suppress(OSError):  # full already: reading goes on, and writing may
+        with contextlib.suppress(OSError):  # If the disk is already full, reads still work and writes may too.
             os.pwrite(self._log_index, bytes(max(0, size - current_size)), current_size)
         if self._index_header is None:
             self._index_header = mmap.mmap(self._log_index, mmap.PAGESIZE, prot=mmap.PROT_READ)
 
     def pages_in_log(self) -> int:
-        """Pages that the log holds; its file may be longer. 0 where nothing is open."""
+        """Return the number of pages in the write-ahead log, or 0 if the database is closed. The file may be longer."""
         return self._page_counts()[0]
 
     def bytes_to_grow(self, page_bytes: int) -> int:
-        """By how much the database's file will have grown when the log has been copied into it."""
+        """Return how many bytes the database file will grow by at the next checkpoint."""
         return max(0, self._page_counts()[1] * page_bytes - self.database.stat().st_size)
 
     def _page_counts(self) -> tuple[int, int]:
-        """In memory that is shared with SQLite: a system call would lose the interpreter's lock."""
+        """Return the page counts of the write-ahead log and of the database.
+
+        They are read from SQLite's shared memory, because a system call would release the GIL.
+        """
         if self._index_header is None:
             return 0, 0
         log, database = _PAGE_COUNTS.unpack_from(self._index_header, _PAGE_COUNTS_OFFSET)
         return log, database
 
     def free_bytes(self) -> tuple[int, int]:
-        """Free for this user, and in all, on the folder's disk."""
+        """Return the bytes available to this user and the total bytes of the data directory's disk."""
         disk = os.statvfs(self.path)
         return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
 
     def trim_log_file(self) -> None:
-        """What a crash left behind the log's end must not come to lie behind new commits, where it would look like
-        damage. For a log that can't be emptied, because another program reads it.
+        """Truncate the write-ahead log file after its last commit, for when another program's read blocks a checkpoint.
+
+        Frames left over from a crash would look like corruption if new commits were written in front of them.
         """
         if self.log.exists():
             end = log_bytes(self.pages_in_log())
@@ -191,7 +198,7 @@ class DataDirectory:
                 os.truncate(self.log, end)
 
     def release_log_index(self) -> None:
-        """Gives its room back, once SQLite has closed and removed it. Idempotent."""
+        """Close the log's index file after SQLite has deleted it, which frees its disk space. Safe to call twice."""
         if self._index_header is not None:
             self._index_header.close()
             self._index_header = None
@@ -200,7 +207,7 @@ class DataDirectory:
             self._log_index = None
 
     def release(self) -> None:
-        """Lets others have the folder, which SQLite has closed before. Idempotent."""
+        """Unlock the data directory. SQLite must have closed the database first. Safe to call twice."""
         self.release_log_index()
         if self._lock is not None:
             os.close(self._lock)
@@ -208,12 +215,13 @@ class DataDirectory:
 
 
 def _make_private(path: Path) -> None:
-    """Makes the folder, or takes over an empty one, so that only its owner can enter.
+    """Create a directory that only its owner can access, or restrict an existing empty directory in the same way.
 
-    A folder that holds anything is left as it is: it may be the system's, and the files in it are private anyway.
+    A non-empty directory keeps its permissions, because it may be a system directory. The node's files are private
+    anyway.
     """
     if not path.exists():
         path.mkdir(_PRIVATE_DIRECTORY, parents=True, exist_ok=True)
     elif not any(path.iterdir()):
-        with contextlib.suppress(PermissionError):  # another user's, lent to us
+        with contextlib.suppress(PermissionError):  # The directory may belong to another user.
             path.chmod(_PRIVATE_DIRECTORY)

@@ -1,4 +1,7 @@
-"""SqliteEngine: the engine on a real disk. ../DESIGN.md says why it is built like this."""
+"""The SQLite implementation of StorageEngine, which connects the writer, the reader and the state journal.
+
+storage/engine.py documents what each method must do. ../DESIGN.md explains the design.
+"""
 
 from __future__ import annotations
 
@@ -43,18 +46,25 @@ from kvstore.storage.sqlite.writer import SqliteWriter
 T = TypeVar("T")
 
 IDLE_S = 0.02
-"""Nothing was written for so long: there is time for other work."""
+"""If nothing was committed for this long, a background flush of the state journal starts its own transaction."""
 JITTER_MIN = 0.6
+"""The lower bound of the per-node factor that scales how often the state journal is flushed.
+
+All replicas of a key receive the same writes. Without jitter, they would flush and checkpoint at the same moment. With
+jitter, a majority keeps responding while one replica pauses for about 0.1 seconds.
+"""
 JITTER_MAX = 1.4
-"""The replicas of a key have the same to write, and would all come to its rows, and to the checkpoint behind them, at
-the same moment. At paces of their own a majority goes on while one is at it: a tenth of a second, now and then."""
+"""The upper bound of the per-node factor that scales how often the state journal is flushed."""
 PAGE_CACHE_BYTES_MAX = 32 * 1024 * 1024
-"""All page caches together: half for the writer, the rest for the readers. More buys little, because the system's
-own cache lies below; a million small records need no more than this to write."""
+"""The total size of SQLite's page caches: half for the writer and half for the readers.
+
+A larger cache gains little, because the operating system also caches the file. This size is enough for writing a
+million small records.
+"""
 
 
 class SqliteEngine:
-    """An Engine over one folder on a local disk, which it makes if need be."""
+    """Stores a node's data in a SQLite database on a local disk. It creates the data directory if necessary."""
 
     def __init__(
         self,
@@ -63,14 +73,16 @@ class SqliteEngine:
         page_cache_bytes_max: int = PAGE_CACHE_BYTES_MAX,
         on_failure: Callable[[BaseException], None] = lambda failure: None,
     ) -> None:
-        """on_failure: told when a transaction of the engine's own failed, the rows of its journal; whoever called
-        write() is told by that. After either nothing is written any more.
+        """Create the engine without touching the disk.
+
+        `on_failure` is called if a commit fails that the engine started itself to flush the state journal. A failure of
+        `write` is raised to its caller instead. After either failure, nothing more is written.
         """
         self._on_failure = on_failure
         self._directory = DataDirectory(directory)
         self._writer = SqliteWriter(self._directory, page_cache_bytes_max // 2)
         self._reader_cache_bytes = page_cache_bytes_max // 2
-        # The writer's thread. A whole transaction is one call: no other task's statement comes in between.
+        # Each transaction is a single call in this thread, so statements of different tasks never interleave.
         self._thread: WorkerThread | None = None
         self._reader: SqliteReader | None = None
         self.incarnation = ""
@@ -80,7 +92,7 @@ class SqliteEngine:
         self._journal = StateJournal({}, 0, JournalSlots())
         self._jitter = 1.0
         self._in_flight: asyncio.Future[None] | None = None
-        """Done when the transaction that is being written is on disk, or undone."""
+        """A future that completes when the current transaction is committed or rolled back. None if there is none."""
         self._flush_timer: asyncio.TimerHandle | None = None
         self._flush_task: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
@@ -88,22 +100,22 @@ class SqliteEngine:
 
     @property
     def leaves_are_corrupt(self) -> bool:
-        """See Engine."""
+        """True if the stored hash tree leaves failed their checksums and must be recomputed."""
         return self._writer.leaf_sums.are_corrupt
 
     @property
     def log_truncation_reason(self) -> str | None:
-        """See Engine."""
+        """The reason why the write-ahead log lost committed transactions, or None if no loss is known."""
         return self.metadata.get(LOG_TRUNCATED_METADATA, b"").decode("utf-8", "replace") or None
 
     @staticmethod
     def set_aside(directory: Path) -> Path:
-        """Renames a damaged database, so that an engine can make a new one; its new name. See DataDirectory."""
+        """Rename a corrupt database so that a new one can be created, and return its new path."""
         return DataDirectory(directory).set_aside()
 
     async def open(self) -> None:
-        """See Engine."""
-        assert self._thread is None, "an engine is opened once"
+        """Start the writer thread, open the database, replay the state journal and open the read connections."""
+        assert self._thread is None, "open() must be called only once"
         self._thread = WorkerThread("kvstore-writer")
         try:
             await self._in_thread(self._writer.open)
@@ -121,21 +133,21 @@ class SqliteEngine:
         except sqlite3.Error as error:
             await self.close()
             error_type = DataDirectoryCorrupt if is_malformed(error) else DataDirectoryUnusable
-            raise error_type(f"{self._directory.database} can't be read: {error}; nothing was touched") from error
+            raise error_type(f"Cannot read {self._directory.database}: {error}. Nothing was changed.") from error
         except BaseException:
             await self.close()
             raise
 
     async def write(self, batch: StorageBatch) -> None:
-        """See Engine."""
+        """Commit a batch as one durable transaction, after any journal flush transaction that is in progress."""
         self._usable_reader()
-        while self._in_flight is not None:  # the rows of what is journalled
+        while self._in_flight is not None:  # A journal flush is in progress.
             await asyncio.shield(self._in_flight)
             self._usable_reader()
         await self._transact(batch)
 
     async def _transact(self, batch: StorageBatch) -> None:
-        """One transaction; none other is under way."""
+        """Commit a batch in the writer thread. The caller must ensure that no other transaction is in progress."""
         plan = self._journal.plan(batch, self.commit_sequence + 1)
         commit = partial(self._writer.commit, batch_statements(batch, plan), batch, plan)
         self._in_flight = asyncio.get_running_loop().create_future()
@@ -143,7 +155,7 @@ class SqliteEngine:
         await self._thread.submit(commit, partial(self._on_commit_finished, batch, plan))
 
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
-        """See Engine."""
+        """Return the committed state of each key: from the state journal if it is there, else from the database."""
         reader = self._usable_reader()
         if not len(self._journal):
             return await reader.load(keys)
@@ -156,7 +168,7 @@ class SqliteEngine:
         return found | await reader.load(rest) if rest else found
 
     async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
-        """See Engine."""
+        """Return the records of these keys and the sizes of their values, without reading the values from disk."""
         reader = self._usable_reader()
         entries = []
         rest = []
@@ -168,7 +180,7 @@ class SqliteEngine:
         return entries + await reader.describe(rest)
 
     async def flush_journal(self) -> None:
-        """Writes the rows of all that is journalled by now, for those who look at the table. Raises like write()."""
+        """Write all journalled states to the records table, so that queries see them. Raises the errors of write()."""
         await self._flush_with(self._write_rows)
 
     async def _write_rows(self, batch: StorageBatch) -> None:
@@ -179,7 +191,7 @@ class SqliteEngine:
             raise
 
     async def _flush_with(self, write: Callable[[StorageBatch], Awaitable[None]]) -> None:
-        for _ in range(2):  # what is being folded, and what has come since that began
+        for _ in range(2):  # Finish the flush in progress, then flush the states that arrived since it began.
             self._journal.request_flush()
             while self._journal.is_flushing:
                 await write(StorageBatch())
@@ -187,7 +199,7 @@ class SqliteEngine:
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
     ) -> ScanPage:
-        """See Engine. While nothing can be written, what has no row yet is taken from the journal."""
+        """List records by key prefix. If the state journal cannot be flushed, its states are merged into the result."""
         if not self._journal.is_write_blocked:
             with contextlib.suppress(RetryableWriteError):
                 await self.flush_journal()
@@ -197,29 +209,29 @@ class SqliteEngine:
         return _overlay_journal(page, matching, limit, values) if matching else page
 
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
-        """See Engine."""
+        """Return all stored displaced writes, by (key, version)."""
         return await self._usable_reader().displaced_writes()
 
     async def keys(self, after: bytes, limit: int) -> list[bytes]:
-        """See Engine."""
+        """Return the next keys in byte order. The state journal is flushed before the first page."""
         if not after:
             await self.flush_journal()
         return await self._usable_reader().keys(after, limit)
 
     async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
-        """See Engine."""
+        """Flush the state journal, then list the rows whose key hash is in the range [start, end)."""
         await self.flush_journal()
         return await self._usable_reader().rows(start, end, after, limit)
 
     async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
-        """See Engine."""
+        """Flush the state journal, then estimate the number and total size of the values in a range of key hashes."""
         await self.flush_journal()
         return await self._usable_reader().estimate_size(start, end)
 
     async def expiring(
         self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int
     ) -> list[tuple[bytes, int]]:
-        """See Engine. What has no row yet is taken from the journal."""
+        """List the keys that expire within a time range, from both the records table and the state journal."""
         journalled = [
             (key, state.record.expires_at_ms)
             for key, state in self._journal.all().items()
@@ -232,8 +244,13 @@ class SqliteEngine:
         return sorted(dict(rows + journalled).items())[:limit]
 
     async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
-        """See Engine. What is journalled is nearly always too young for it, and most ranges have nothing."""
-        may_be_journalled = self._journal.may_promise_up_to(ballot_max)  # before the table: it may move there meanwhile
+        """Return the keys in a range of key hashes that garbage collection may purge.
+
+        The state journal is flushed only if it could change the result. Journalled states are almost always too recent
+        to purge, and most ranges have nothing to purge.
+        """
+        # Check the journal first, because a state may move from the journal to the table during the query.
+        may_be_journalled = self._journal.may_promise_up_to(ballot_max)
         found = await self._usable_reader().purgeable(start, end, ballot_max, expired_before_ms)
         if found or may_be_journalled:
             await self.flush_journal()
@@ -241,11 +258,15 @@ class SqliteEngine:
         return found
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
-        """See Engine."""
+        """Return the next page of stored hints, in order of arrival."""
         return await self._usable_reader().hints(after, limit, value_bytes_max)
 
     async def scrub(self, after: int, limit: int) -> ScrubPage:
-        """See Engine. The rows of the journal are written once a sweep, or where they may be those that rotted."""
+        """Check the next rows for corruption.
+
+        The state journal is flushed at the start of each pass. It is also flushed when corruption is found, because a
+        journalled state may replace the corrupt row.
+        """
         if after == 0:
             await self.flush_journal()
         page = await scrub_step(self._usable_reader().fetch_uncached, after, limit)
@@ -255,35 +276,39 @@ class SqliteEngine:
         return page
 
     async def repair_rows(self, rows: Sequence[int]) -> None:
-        """See Engine."""
+        """Flush the state journal, delete the given rows if they are still corrupt, and rebuild the indexes."""
         await self.flush_journal()
         self._usable_reader()
         await self._in_thread(partial(self._writer.repair_rows, rows), self._on_repair_finished)
 
     async def compact(self, remaining: range | None, limit: int) -> range:
-        """See Engine."""
+        """Move up to `limit` rows into densely filled pages, and return the range of rowids still to be moved."""
         self._usable_reader()
         return await self._in_thread(partial(self._writer.compact, remaining, limit), self._record_failure)
 
     async def reclaim(self, bytes_max: int) -> int:
-        """See Engine."""
+        """Return unused database pages to the file system, and report the number of bytes freed."""
         self._usable_reader()
         return await self._in_thread(partial(self._writer.reclaim, bytes_max), self._record_failure)
 
     def free_bytes(self) -> tuple[int, int]:
-        """See Engine."""
+        """Return the available and the total bytes of the disk that holds the data directory."""
         return self._directory.free_bytes()
 
     def log_bytes(self) -> int:
-        """See Engine."""
+        """Return the number of bytes in use in the write-ahead log."""
         return log_bytes(self._directory.pages_in_log())
 
     def mark_corrupt(self, reason: str) -> None:
-        """See Engine."""
+        """Write a marker file that makes the next `open` raise DataDirectoryCorrupt."""
         self._directory.mark_corrupt(reason)
 
     async def close(self) -> None:
-        """See Engine. Readers go first, so that the writer is the last connection: it alone may checkpoint."""
+        """Flush the state journal and close the database. Safe to call twice.
+
+        The read connections close first. SQLite runs a checkpoint on the last connection to close, and only the writer
+        may do that.
+        """
         if self._closing is None:
             self._closing = asyncio.get_running_loop().create_task(self._close())
         await asyncio.shield(self._closing)
@@ -296,7 +321,7 @@ class SqliteEngine:
         if self._in_flight is not None:
             await self._in_flight
         if self._reader is not None and self._failure is None:
-            with contextlib.suppress(StorageError):  # then the next start finds it in the journal
+            with contextlib.suppress(StorageError):  # If the flush fails, the next start replays the journal.
                 await self._flush_with(self._transact)
         if self._reader is not None:
             await self._reader.close()
@@ -308,10 +333,10 @@ class SqliteEngine:
     def _usable_reader(self) -> SqliteReader:
         if self._failure is not None:
             error_type = CommitHitCorruption if isinstance(self._failure, CommitHitCorruption) else CommitFailed
-            message = f"this engine refuses everything since a commit failed: {self._failure}"
+            message = f"Storage unavailable because an earlier commit failed: {self._failure}"
             raise error_type(message) from self._failure
         if self._reader is None or self._closing is not None:
-            raise StorageError(f"the data folder {self._directory.path} is not open; nothing was read or written")
+            raise StorageError(f"The data directory {self._directory.path} is not open. Nothing was read or written.")
         return self._reader
 
     def _on_commit_finished(self, batch: StorageBatch, plan: CommitPlan, outcome: int | BaseException) -> None:
@@ -342,9 +367,10 @@ class SqliteEngine:
             self._flush_task = asyncio.get_running_loop().create_task(self._flush_in_background())
 
     async def _flush_in_background(self) -> None:
-        """Transactions that are written anyway take the rows along; where none come, it makes some of its own.
+        """Flush the state journal a few rows at a time, as part of ordinary write transactions.
 
-        A full disk leaves the journal as it is.
+        If no writes arrive, this task commits empty batches to make progress. On a full disk it stops, and the
+        remaining states stay in the journal.
         """
         self._journal.request_flush()
         with contextlib.suppress(StorageError):
@@ -360,18 +386,18 @@ class SqliteEngine:
             self.commit_sequence = outcome
 
     def _record_failure(self, outcome: object) -> None:
-        """After any failure but those that changed nothing, this engine refuses everything."""
+        """If `outcome` is an error that may have left a partial write, make the engine reject all further calls."""
         if isinstance(outcome, BaseException) and not isinstance(outcome, (RetryableWriteError, RepairFailed)):
             self._failure = outcome
 
     async def _in_thread(self, work: Callable[[], T], on_done: OnDone[T] | None = None) -> T:
-        """In the writer's thread; see Worker.do."""
+        """Run `work` in the writer thread and return its result. `on_done` runs even if the caller is cancelled."""
         assert self._thread is not None
         return await self._thread.submit(work, on_done)
 
 
 def _overlay_journal(page: ScanPage, states: Mapping[bytes, ReplicaState], limit: int, values: bool) -> ScanPage:
-    """The page with those of the states that are newer than what is there, as far as it goes."""
+    """Merge journalled states into a page of scan results where they are newer, without extending its key range."""
     entries = {entry.key: entry for entry in page.entries}
     last = None if page.complete else page.entries[-1].key
     for key, state in states.items():
@@ -384,5 +410,5 @@ def _overlay_journal(page: ScanPage, states: Mapping[bytes, ReplicaState], limit
 
 
 def _jitter_of(incarnation: str) -> float:
-    """This folder's own, of all that is done once in a while: JITTER_MIN to JITTER_MAX."""
+    """Derive a node's flush jitter factor, between JITTER_MIN and JITTER_MAX, from its data directory's random id."""
     return JITTER_MIN + (JITTER_MAX - JITTER_MIN) * int(incarnation[:4], 16) / 0xFFFF

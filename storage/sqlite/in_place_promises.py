@@ -1,9 +1,10 @@
-"""Promises for keys with large values, where there is no room to write those again.
+"""A way to store a Paxos promise for a key with a large value when the disk is too full to rewrite the value.
 
-A row that is changed goes to the log with all its pages, the value's too; but one that stays as long as it was goes
-there with the pages that differ. A promise changes two numbers of a row: a ballot, which always takes eight bytes, and
-the checksum, which takes four or six. So a promise is made that is a little higher than it was asked for, until the
-checksum is as long as the one before. To promise more than was asked for is safe: it only refuses more.
+If an update changes the length of a row, SQLite writes all of the row's pages to the write-ahead log, including the
+value. If the length stays the same, it writes only the pages that changed. A new promise changes two columns: the
+ballot, which always takes eight bytes, and the checksum, which takes four or six. This module raises the promised
+ballot slightly until the new checksum has the same length as the old one. Promising a higher ballot than requested is
+safe, because the replica then only rejects more proposals.
 """
 
 from __future__ import annotations
@@ -16,14 +17,15 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.rows import CHECKSUM, record_row
 
 VALUE_BYTES_MIN = 4_096
+"""Promises are updated in place only for values of at least one page. Smaller rows are cheap to rewrite."""
 TRIES_MAX = 64
-"""Each has an even chance."""
+"""How many successive ballots to try. Each one gives a checksum of the required length with a chance of about half."""
 
 
 def in_place_promise_statements(
     connection: sqlite3.Connection, states: Iterable[tuple[bytes, ReplicaState]]
 ) -> dict[bytes, schema.Statement]:
-    """What takes the place of whole rows, by key: of those states that are a new promise for a large value."""
+    """Return a small UPDATE statement for each key that has a large value and whose only change is a new promise."""
     found = ((key, _in_place_statement(connection, key, state)) for key, state in states if _is_large(state))
     return {key: statement for key, statement in found if statement is not None}
 
@@ -34,7 +36,7 @@ def _is_large(state: ReplicaState) -> bool:
 
 def _in_place_statement(connection: sqlite3.Connection, key: bytes, state: ReplicaState) -> schema.Statement | None:
     stored = connection.execute(schema.SELECT_PROMISE, (key,)).fetchone()
-    if stored is None or stored[1] != _checksum(key, stored[0], state):  # more than the promise is new
+    if stored is None or stored[1] != _checksum(key, stored[0], state):  # The record has changed too.
         return None
     for promised in range(state.promised, state.promised + TRIES_MAX):
         checksum = _checksum(key, promised, state)
@@ -49,5 +51,5 @@ def _checksum(key: bytes, promised: int, state: ReplicaState) -> int:
 
 
 def _stored_width(number: int) -> int:
-    """Bytes that SQLite stores it in: https://sqlite.org/fileformat2.html#record_format"""
+    """Return how many bytes SQLite uses to store an integer (https://sqlite.org/fileformat2.html#record_format)."""
     return next((width for width in (1, 2, 3, 4, 6) if number < 1 << 8 * width - 1), 8) if number > 1 else 0

@@ -1,10 +1,12 @@
-"""Checksums of rows: what SQLite's own checks miss is a flipped bit inside a value, a ballot or a promise.
+"""Row checksums, which detect what SQLite does not: a flipped bit inside a value, a ballot or a promise.
 
-Two CRC-32s per row. One covers the value; the other, over everything else, covers the first and the value's
-length too, so that a header can be verified without reading its value. All lengths and absences are in it: no part
-can trade bytes with its neighbour, and an empty value is not a missing one.
+Each record row has two CRC-32 checksums. The value checksum covers the value. The header checksum covers the other
+columns, the value checksum and the value's length, so a header can be verified without reading the value. It also
+covers the length and presence of every field, so bytes cannot shift between neighbouring fields and an empty value
+differs from a missing one.
 
-CRC-32 finds every burst of up to 32 bits and is no defence against an intruder, who could write the checksum too.
+CRC-32 detects every error burst of up to 32 bits. It does not protect against an attacker, who could also rewrite the
+checksum.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ _TRAILER = Struct("<I")
 
 
 def value_checksum(value: bytes | None) -> int:
-    """The checksum of a value; 0 for none."""
+    """Return the CRC-32 of a value, or 0 if there is no value."""
     return 0 if value is None else crc32(value)
 
 
@@ -39,7 +41,10 @@ def header_checksum(
     checksum_of_value: int,
     value_size: int | None,
 ) -> int:
-    """The checksum of a row without its value's bytes. Raises struct.error or TypeError for what no row may hold."""
+    """Return the checksum of a record row's columns other than the value.
+
+    Raises struct.error or TypeError if a column has an invalid type or range.
+    """
     numbers = _HEADER.pack(
         promised,
         ballot,
@@ -61,34 +66,34 @@ def append_checksum(key: bytes, content: bytes) -> bytes:
 
 
 def strip_checksum(key: bytes, column: bytes) -> bytes | None:
-    """Return the content that sealed() was given, or None if the checksum does not match."""
+    """Undo append_checksum(): return the content without its checksum, or None if the checksum does not match."""
     content = column[: -_TRAILER.size]
     return content if append_checksum(key, content) == column else None
 
 
 def hint_checksum(number: int, targets: bytes, is_only_copy: int, checksum_of_record: int) -> int:
-    """The checksum of what a hint says beside its record, and of its record's checksum."""
+    """Return the checksum that covers a hint's own columns and the checksum of the hint's record."""
     return crc32(targets, crc32(_HINT.pack(number, is_only_copy, len(targets), checksum_of_record)))
 
 
 def blob_checksum(number: int, content: bytes) -> int:
-    """The checksum of numbered bytes: a chunk of the hash trees, an entry of their journal."""
+    """Return the checksum of a numbered blob, such as a chunk of hash tree leaves or a journal entry."""
     return crc32(content, crc32(_LENGTH.pack(number)))
 
 
 def metadata_checksum(name: str, value: bytes) -> int:
-    """The checksum of a named fact."""
+    """Return the checksum of a node metadata entry, which covers its name and its value."""
     encoded = name.encode()
     return crc32(b"".join((_LENGTH.pack(len(encoded)), encoded, value)))
 
 
 def directory_checksum(incarnation: str, commit_sequence: int) -> int:
-    """The checksum of what a folder says about itself."""
+    """Return the checksum of a data directory's incarnation (its random id) and commit sequence."""
     return crc32(_LENGTH.pack(commit_sequence) + incarnation.encode())
 
 
 def matches_checksum(checksum_of: Callable[[Any, Any], int], row: tuple[Any, Any, Any]) -> bool:
-    """Whether a row of two columns and their checksum is as it was written, types included."""
+    """Return True if the third column of `row` is the checksum of the first two. Wrong column types give False."""
     try:
         return bool(checksum_of(row[0], row[1]) == row[2])
     except (AttributeError, TypeError, struct.error):

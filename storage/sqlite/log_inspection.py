@@ -1,34 +1,34 @@
-"""What SQLite does not tell of its write-ahead log: whether it was cut short by damage. Pure: bytes in, a reason out.
+"""Pure functions that detect whether corruption in SQLite's write-ahead log has destroyed committed transactions.
 
-When SQLite opens a log it takes frames until one does not verify, and drops the rest without a word. That is right
-for a transaction that a crash interrupted, and amnesia when a bit has flipped in the middle: every commit behind it is
-gone. Both look alike to SQLite. They do not here, because the frames behind the bad one are looked at too.
+When SQLite opens a log, it reads frames until one fails its checksum and silently discards the rest. That is correct
+for a transaction that a crash interrupted. But if a bit has flipped in the middle of the log, all later commits are
+lost. SQLite cannot tell the two cases apart. This module can, because it also examines the frames after the bad one.
 
-The format is https://sqlite.org/fileformat2.html#walformat : a header of 32 bytes, then frames, each a header of 24
-bytes and a page. A frame belongs to this log if it carries the salts of the log's header. Its checksum covers the
-first 8 bytes of its header and its page, and is chained: it goes on from the checksum of the frame before. Chained on
-the checksum that is *stored* in the frame before, a frame verifies by itself, whatever happened further ahead.
+The log (https://sqlite.org/fileformat2.html#walformat) is a 32-byte header followed by frames. Each frame is a 24-byte
+header and one page. A frame belongs to the log if it has the salts of the log's header. Its checksum covers the first 8
+bytes of its header and its page, and continues from the checksum of the previous frame. By continuing from the checksum
+that is *stored* in the previous frame, each frame can be verified regardless of earlier corruption.
 
-A frame that does not verify is one of two kinds. If a single flipped bit explains it (of 33,000 bits one whose change
-makes 64 bits of checksum right), then that is what happened, and what the frame said is known. Otherwise it is lost.
+If a frame fails its checksum, this module searches its 33,000 bits for a single flip that makes the 64-bit checksum
+match. If there is one, the frame's original content is known. Otherwise the frame counts as lost.
 
-What counts as proof that a commit had been synced, so that somebody may have been told of it:
+Each of the following counts as proof that a commit was synced, and so may have been acknowledged:
 
-- a frame that verifies right behind a commit frame. The next transaction begins only when the one before it is synced;
-- a last transaction that is all there up to its commit frame, but for single flipped bits. No crash does that;
-- a last transaction that is all there, but for exactly one lost frame that is not its commit frame. This one is
-  ambiguous: a power cut that tears a single sector while everything around it arrives does it too. It is rare (what a
-  power cut loses is mostly a page of the system's cache, which is 4096 bytes, so with frames of 4120 bytes it lies
-  across two of them), and we take it for damage: a needless recovery costs time, amnesia costs data.
+- A valid frame directly follows a commit frame. A transaction starts only after the previous one has been synced.
+- The last transaction is complete up to its commit frame, apart from single flipped bits. A crash does not cause that.
+- The last transaction is complete apart from exactly one lost frame, which is not its commit frame. This case is
+  ambiguous, because a power failure that tears a single sector has the same effect. That is rare: a power failure
+  usually loses a 4096-byte page of the system's cache, which spans two 4120-byte frames. The case is treated as
+  corruption, because an unnecessary recovery only costs time, while undetected state loss costs data.
 
-Any other bad frame is the torn end of a transaction that nobody was told of.
+Any other bad frame is the torn end of a transaction that was never acknowledged.
 
-All this presumes that a log holds what one process wrote: what is left behind a torn end, with the salts of the log,
-would look like damage once something shorter was written over its beginning. The writer therefore empties the log
-whenever it opens it. What transactions that were undone leave behind has no commit frame that verifies.
+These rules assume that one process wrote the whole log. Frames left after a torn end have the log's salts, and would
+look like corruption once a shorter transaction overwrote the first of them. The writer therefore empties the log
+whenever it opens the database. Transactions that were rolled back leave no valid commit frame.
 
-A log whose end is missing as if it had never been written can't be told from a shorter one; peers, who remember the
-highest commit sequence, can.
+A log that has cleanly lost its end looks like a shorter log. Only the node's peers can detect that, because they
+remember its highest commit sequence.
 """
 
 from __future__ import annotations
@@ -53,21 +53,23 @@ _PAGE_BYTES = [1 << power for power in range(9, 17)]
 _MASK = 0xFFFF_FFFF
 INDEX_HEADER = Struct("=48s48sI")
 _INDEX = Struct("=16xI12x8s8x")
-"""https://sqlite.org/walformat.html#the_wal_index_header"""
+"""The frame count and salts in the header of the log's index (https://sqlite.org/walformat.html#the_wal_index_header).
+"""
 
 _FRAMES_PER_BLOCK = 512
-"""Checksummed side by side, 2 MiB of a log: what a processor's cache holds."""
+"""The number of log frames that are checksummed in parallel. They take 2 MiB, which fits into a CPU cache."""
 _STEPS_BETWEEN_MASKS = 8
-"""Each step of the checksum grows a lane by at most 1.4 bits, and there are 32 to spare."""
+"""How often the parallel checksums are cut back to 32 bits. A step adds at most 1.4 bits, and each has 32 spare bits.
+"""
 _SEARCHES_MAX = 16
-"""So many bad frames are searched for a flipped bit, at 10 ms each; more is no flipped bit."""
+"""The most bad frames to search for a flipped bit, at 10 ms each. More bad frames than this have another cause."""
 
 Checksum = tuple[int, int]
 
 
 class _LogHeader(NamedTuple):
     is_big_endian: bool
-    """How the words under the checksums are read."""
+    """True if the log's checksums read the data as big-endian 32-bit words."""
     page_bytes: int
     salts: bytes
     checksum: Checksum
@@ -76,35 +78,35 @@ class _LogHeader(NamedTuple):
 class _FrameStatus(Enum):
     VALID = "sound"
     ONE_BIT_FLIPPED = "mended"
-    """One flipped bit explains it; what it said is known."""
+    """The frame fails its checksum because of a single flipped bit, so its original content is known."""
     LOST = "lost"
 
 
 class _LogFrame(NamedTuple):
     status: _FrameStatus
     has_log_salts: bool
-    """Whether it bears the salts of the log."""
+    """True if the frame's salts match those in the header of the write-ahead log."""
     is_commit: bool
-    """Whether a transaction ends with it: as it was where that is known, else as it says."""
+    """True if the frame ends a transaction. If a bit was flipped, this is taken from the corrected frame."""
     problem: str
-    """What is wrong with it."""
+    """A description of the frame's corruption for error messages. It is meaningless for a valid frame."""
 
     @property
     def is_verified(self) -> bool:
-        """Whether it is certain that it was written to this log, behind the frame before it."""
+        """True if the checksum proves that this frame was written to this log, directly after the previous frame."""
         return self.status is not _FrameStatus.LOST
 
 
 def log_bytes(pages: int, page_bytes: int = _PAGE_BYTES_USUAL) -> int:
-    """How long a log is that holds so many pages."""
+    """Return the size in bytes of a write-ahead log that contains `pages` pages."""
     return _HEADER_BYTES + pages * (_FRAME_BYTES + page_bytes) if pages else 0
 
 
 def find_log_corruption(log: bytes) -> str | None:
-    """Why SQLite will drop commits of this log that had been synced, as a sentence; None when it drops none.
+    """Describe the corruption that will make SQLite discard synced commits from this log, or return None.
 
-    To be asked before SQLite opens the log: it may overwrite the proof with its first write. Takes some 50 ms for a
-    log of 16 MiB.
+    Call this before SQLite opens the log, because its first write may overwrite the evidence. A 16 MiB log takes about
+    50 ms.
     """
     if len(log) < _HEADER_BYTES + _FRAME_BYTES:
         return None
@@ -114,19 +116,20 @@ def find_log_corruption(log: bytes) -> str | None:
     for header in _headers_to_try(log):
         lost = sum(frame.is_commit and frame.is_verified for frame in _parse_frames(log, header))
         if lost:
-            return _format_reason("its header has changed on disk", lost)
+            return _format_reason("its header is invalid", lost)
     return None
 
 
 def may_hold_commits(log: bytes) -> bool:
-    """Whether SQLite looks for any in it."""
+    """Return True if the write-ahead log has a valid header followed by data, so SQLite will search it for commits."""
     return len(log) > _HEADER_BYTES and _parse_header(log[:_HEADER_BYTES]) is not None
 
 
 def count_missing_frames(log: bytes, index: bytes) -> int:
-    """How many committed frames the log has lost at its end, by the index that a killed process left beside it.
+    """Count the committed frames missing from the end of a write-ahead log, according to the log's index file.
 
-    index: its first INDEX_HEADER.size bytes. It is never synced, so it counts only where it is whole and of this log.
+    `index` is the first INDEX_HEADER.size bytes of the index file that a killed process left behind. That file is never
+    synced, so it is used only if its header is consistent and belongs to this log.
     """
     if len(index) < INDEX_HEADER.size:
         return 0
@@ -142,11 +145,11 @@ def _find_frame_corruption(frames: Sequence[_LogFrame]) -> str | None:
     if first is None or not (_has_frame_after_commit(frames[first:]) or _is_last_transaction_whole(frames[first:])):
         return None
     lost = sum(frame.is_commit and (frame.is_verified or frame.has_log_salts) for frame in frames[first:])
-    return _format_reason(f"frame {first + 1} of {len(frames)} has changed on disk ({frames[first].problem})", lost)
+    return _format_reason(f"frame {first + 1} of {len(frames)} is invalid ({frames[first].problem})", lost)
 
 
 def _has_frame_after_commit(frames: Sequence[_LogFrame]) -> bool:
-    """Whether a transaction goes on behind the end of another one."""
+    """Return True if a verified frame directly follows a commit frame, which proves that the commit was synced."""
     return any(
         end.is_commit and (end.is_verified or end.has_log_salts) and beginning.is_verified
         for end, beginning in pairwise(frames)
@@ -154,21 +157,21 @@ def _has_frame_after_commit(frames: Sequence[_LogFrame]) -> bool:
 
 
 def _is_last_transaction_whole(frames: Sequence[_LogFrame]) -> bool:
-    """Whether all of a transaction is there up to its commit frame, but for one frame at most."""
+    """Return True if the frames reach a verified commit frame with at most one lost frame before it."""
     end = next((position for position, frame in enumerate(frames) if frame.is_commit and frame.is_verified), None)
     return end is not None and sum(not frame.is_verified for frame in frames[:end]) <= 1
 
 
 def _format_reason(problem: str, transactions: int) -> str:
     counted = "1 transaction" if transactions == 1 else f"{transactions} transactions"
-    return f"the write-ahead log was cut short: {problem}, and with it at least {counted} that had been on disk"
+    return f"the write-ahead log is corrupt and lost at least {counted} that had been committed: {problem}"
 
 
 # The header.
 
 
 def _parse_header(raw_header: bytes) -> _LogHeader | None:
-    """The header, if SQLite would accept it."""
+    """Parse the header of a write-ahead log. Return None if SQLite would reject it."""
     magic, version, page_bytes, _, salts, *stored = _HEADER.unpack(raw_header)
     if magic not in (_MAGIC_LITTLE, _MAGIC_BIG) or version != _FORMAT or page_bytes not in _PAGE_BYTES:
         return None
@@ -179,9 +182,10 @@ def _parse_header(raw_header: bytes) -> _LogHeader | None:
 
 
 def _headers_to_try(log: bytes) -> Iterator[_LogHeader]:
-    """What the header may have said that SQLite would not accept: by one flipped bit, else as the first frame has it.
+    """Yield plausible originals of a corrupt log header.
 
-    More than one bit may do: one of the last salt shows in the checksum as one of the checksum itself.
+    These are all valid headers that differ by one bit. There can be several, because a flip in the last salt looks like
+    a flip in the checksum. If there are none, the header is rebuilt with the salts of the first frame.
     """
     raw_header = log[:_HEADER_BYTES]
     by_one_bit = [_parse_header(_with_flipped_bit(raw_header, bit)) for bit in range(8 * _HEADER_BYTES)]
@@ -192,7 +196,7 @@ def _headers_to_try(log: bytes) -> Iterator[_LogHeader]:
     is_big_endian = magic == _MAGIC_BIG or (magic != _MAGIC_LITTLE and sys.byteorder == "big")
     for page_bytes in dict.fromkeys([stated, _PAGE_BYTES_USUAL]):
         if page_bytes in _PAGE_BYTES:
-            salts = log[_HEADER_BYTES + 8 : _HEADER_BYTES + 16]  # the first frame's
+            salts = log[_HEADER_BYTES + 8 : _HEADER_BYTES + 16]  # These are the first frame's salts.
             yield _LogHeader(is_big_endian, page_bytes, salts, (stored[0], stored[1]))
 
 
@@ -203,7 +207,8 @@ def _with_flipped_bit(content: bytes, bit: int) -> bytes:
 
 
 def _checksum_of_words(content: bytes, is_big_endian: bool) -> Checksum:
-    s0 = s1 = 0
+    s0 = 0
+    s1 = 0
     for first, second in Struct(">II" if is_big_endian else "<II").iter_unpack(content):
         s0 = (s0 + first + s1) & _MASK
         s1 = (s1 + second + s0) & _MASK
@@ -214,14 +219,14 @@ def _checksum_of_words(content: bytes, is_big_endian: bool) -> Checksum:
 
 
 def _parse_frames(log: bytes, header: _LogHeader) -> Iterator[_LogFrame]:
-    """All frames up to the last one that bears the salts of the log, and the one behind it."""
+    """Verify and yield the log's frames, up to and including the one after the last frame that has the log's salts."""
     size = _FRAME_BYTES + header.page_bytes
     frame_headers = [_FRAME.unpack_from(log, start) for start in range(_HEADER_BYTES, len(log) - size + 1, size)]
     positions_in_log = [position for position, raw_header in enumerate(frame_headers) if raw_header[2] == header.salts]
     frame_headers = frame_headers[: positions_in_log[-1] + 2 if positions_in_log else 1]
     chain = _ChecksumChain(header.page_bytes)
     previous_checksums = [header.checksum]
-    """What the checksum of the frame before may have been: where it is lost, what it says and what it should say."""
+    """The possible checksums of the previous frame. For a lost frame, both the stored and the computed one."""
     previous_in_log = True
     searched = 0
     parts = _checksums_from_zero(log, header, len(frame_headers))
@@ -237,7 +242,7 @@ def _parse_frames(log: bytes, header: _LogHeader) -> Iterator[_LogFrame]:
             frame = _LogFrame(status, has_log_salts, database_pages != 0, "its salts do not match")
         elif has_log_salts and (near := [checksum for checksum in computed if _bits_apart(checksum, stored) == 1]):
             previous_checksums = near
-            frame = _LogFrame(_FrameStatus.ONE_BIT_FLIPPED, True, database_pages != 0, "one bit of its checksum")
+            frame = _LogFrame(_FrameStatus.ONE_BIT_FLIPPED, True, database_pages != 0, "a flipped bit in its checksum")
         elif has_log_salts and searched < _SEARCHES_MAX:
             searched += 1
             start = _HEADER_BYTES + position * size
@@ -246,8 +251,8 @@ def _parse_frames(log: bytes, header: _LogHeader) -> Iterator[_LogFrame]:
             if bit is not None:
                 previous_checksums = [stored]
                 pages = _with_flipped_bit(covered, bit)[4:8]
-                where = "page number" if bit < 32 else "size of the database" if bit < 64 else "page"
-                frame = _LogFrame(_FrameStatus.ONE_BIT_FLIPPED, True, any(pages), f"one bit of its {where}")
+                where = "page number" if bit < 32 else "database size" if bit < 64 else "page"
+                frame = _LogFrame(_FrameStatus.ONE_BIT_FLIPPED, True, any(pages), f"a flipped bit in its {where}")
         previous_in_log = has_log_salts or frame.is_verified
         yield frame
 
@@ -256,8 +261,8 @@ def _bits_apart(checksum: Checksum, other: Checksum) -> int:
     return (checksum[0] ^ other[0]).bit_count() + (checksum[1] ^ other[1]).bit_count()
 
 
-# The checksum. A step takes two words: s0 += first + s1; s1 += second + s0. That is linear, modulo 2^32: the
-# checksum of a frame is its own part, computed from zero, plus the checksum before it times a constant matrix.
+# Each step of SQLite's checksum takes two words: s0 += first + s1; s1 += second + s0. This is linear modulo 2^32, so a
+# frame's checksum equals its checksum computed from zero, plus the previous checksum times a constant matrix.
 
 _STEP = (1, 1, 1, 2)
 
@@ -272,7 +277,7 @@ def _matrix_product(a: tuple[int, int, int, int], b: tuple[int, int, int, int]) 
 
 
 class _ChecksumChain:
-    """How the checksum of a frame follows from the one before it, for one size of page."""
+    """Computes a log frame's checksum from the previous frame's checksum, for one page size."""
 
     def __init__(self, page_bytes: int) -> None:
         powers = [(1, 0, 0, 1)]
@@ -282,10 +287,10 @@ class _ChecksumChain:
         self._weights = [
             weight for a, b, c, d in reversed(powers) for weight in (((a + b) & _MASK, (c + d) & _MASK), (b, d))
         ]
-        """By how much each word counts in the two sums."""
+        """The factors with which each 32-bit word of a frame contributes to the two halves of the checksum."""
 
     def advance(self, previous: Checksum, part: Checksum) -> Checksum:
-        """The checksum of a frame whose own part is this, behind that of the frame before."""
+        """Return a frame's checksum from the previous frame's checksum and `part`, its checksum computed from zero."""
         a, b, c, d = self._over_frame
         return (a * previous[0] + b * previous[1] + part[0]) & _MASK, (
             c * previous[0] + d * previous[1] + part[1]
@@ -294,7 +299,7 @@ class _ChecksumChain:
     def find_flipped_bit(
         self, covered: bytes, is_big_endian: bool, computed: Sequence[Checksum], stored: Checksum
     ) -> int | None:
-        """The one bit of what a checksum covers whose change makes one of the computed the stored one."""
+        """Return the index of the bit in `covered` whose flip explains the stored checksum, or None."""
         words = Struct(f"{'>' if is_big_endian else '<'}{len(covered) // 4}I").unpack(covered)
         for checksum in computed:
             if_set = (checksum[0] - stored[0]) & _MASK, (checksum[1] - stored[1]) & _MASK
@@ -309,7 +314,7 @@ class _ChecksumChain:
 
 
 def _checksums_from_zero(log: bytes, header: _LogHeader, count: int) -> Iterator[Checksum]:
-    """The own part of the checksum of each of the first frames."""
+    """Yield the checksums of the first `count` frames, each computed from zero instead of from the previous frame."""
     pairs = (_FRAME_BYTES + header.page_bytes) // 8
     view = memoryview(log)
     for start in range(0, count, _FRAMES_PER_BLOCK):
@@ -322,13 +327,14 @@ def _checksums_from_zero(log: bytes, header: _LogHeader, count: int) -> Iterator
 
 
 def _checksums_of_block(block: array[int], pairs: int, lanes: int) -> Iterator[Checksum]:
-    """All frames of a block side by side, each in its 64 bits of one large integer.
+    """Checksum all frames of a block in parallel, giving each frame a 64-bit lane of one large integer.
 
-    Ten times as fast as word by word: Python has nothing quicker than the arithmetic of its integers.
+    Python's big-integer arithmetic makes this ten times as fast as a loop over the words.
     """
     low = int.from_bytes(b"\xff\xff\xff\xff\0\0\0\0" * lanes, "little")
-    s0 = s1 = 0
-    for step, position in enumerate((0, *range(3, pairs))):  # all but the salts and the checksum
+    s0 = 0
+    s1 = 0
+    for step, position in enumerate((0, *range(3, pairs))):  # Skip the salts and the stored checksum.
         both = int.from_bytes(block[position::pairs].tobytes(), "little")
         first = both & low
         s0 += first + s1

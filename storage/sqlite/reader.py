@@ -1,7 +1,8 @@
-"""Reader: loads, scans and sweeps over read-only connections, so that a long scan does not hold up a load.
+"""The read queries of the SQLite storage engine.
 
-Each connection has a thread. Every query here is one call, whole in itself: nothing is held open between two awaits,
-so a cancelled reader leaves no snapshot behind that would keep the log from being emptied.
+Key lookups, scans and the scrub each have their own read-only connection and thread, so a long scan never delays a
+lookup. The queries see only the records table; SqliteEngine adds the states in the state journal. storage/engine.py
+documents the methods in full.
 """
 
 from __future__ import annotations
@@ -30,25 +31,30 @@ from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, hint_of, state
 from kvstore.storage.sqlite.thread import WorkerThread
 
 KEYS_PER_LOAD = (1, 8, 64)
-"""Sizes of a query's list of keys: a few, so that each stays prepared; a shorter list repeats its last key."""
+"""The numbers of keys that a lookup query can take. Having few sizes keeps each statement in SQLite's cache.
+
+A shorter list of keys is padded by repeating its last key.
+"""
 
 ROWS_PER_STEP = 256
+"""The maximum number of records that a scan fetches with one query."""
 KEYS_PER_STEP = 4_096
+"""The maximum number of rows per query when rows are listed by key hash. These rows are small: they have no values."""
 HINTS_PER_STEP = 16
-"""What is fetched at a time; a hint may be a megabyte."""
+"""The number of hints fetched with one query. It is small because one hint can be a megabyte."""
 
-ROWS_WEIGHED = 1_000
-"""Of a range: its number of keys is then known to about three in a hundred."""
+SAMPLE_ROWS = 1_000
+"""The number of rows sampled to estimate the size of a hash range. The key count is then accurate to about 3%."""
 
 CACHE_SHARES = (1 / 2, 7 / 16, 1 / 16)
-"""Of loads, scans and sweeps: a sweep comes by each page once, and has to forget what it read."""
+"""The fractions of the read cache for lookups, scans and the scrub. The scrub bypasses its cache, so it gets little."""
 
 _SELECTS = {size: schema.select_records(size) for size in KEYS_PER_LOAD}
 _SELECT_HEADERS = {size: schema.select_headers(size) for size in KEYS_PER_LOAD}
 
 
 class SqliteReader:
-    """Reads what is committed. Made by Reader.open, ended by close."""
+    """Reads committed rows from a node's database. Create it with `SqliteReader.open`."""
 
     def __init__(self, database: Path, cache_bytes: int) -> None:
         self._connections = [ReadConnection(database, int(cache_bytes * share)) for share in CACHE_SHARES]
@@ -56,7 +62,10 @@ class SqliteReader:
 
     @classmethod
     async def open(cls, database: Path, cache_bytes: int, daemon_thread: WorkerThread) -> SqliteReader:
-        """Opens the connections, with so many bytes of cache in all. Raises DataDirectoryUnusable or sqlite3.Error."""
+        """Open the three read connections, which share `cache_bytes` of page cache.
+
+        ReadConnection.open explains `daemon_thread`. Raises DataDirectoryUnusable or sqlite3.Error.
+        """
         reader = cls(database, cache_bytes)
         try:
             for connection in reader._connections:
@@ -67,11 +76,11 @@ class SqliteReader:
         return reader
 
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
-        """See Engine.load."""
-        wanted = list(dict.fromkeys(keys))
+        """Return the stored state of each key, using one query for up to 64 keys."""
+        unique_keys = list(dict.fromkeys(keys))
         found: dict[bytes, ReplicaState | CorruptState] = {}
-        for start in range(0, len(wanted), KEYS_PER_LOAD[-1]):
-            found.update(await self._load_chunk(wanted[start : start + KEYS_PER_LOAD[-1]]))
+        for start in range(0, len(unique_keys), KEYS_PER_LOAD[-1]):
+            found.update(await self._load_chunk(unique_keys[start : start + KEYS_PER_LOAD[-1]]))
         return found
 
     async def _load_chunk(self, keys: list[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
@@ -79,18 +88,18 @@ class SqliteReader:
         try:
             rows = await self._loads.fetch(_SELECTS[size], keys + keys[-1:] * (size - len(keys)))
         except sqlite3.DatabaseError as error:
-            return await self._load_around_damage(keys, error)
+            return await self._load_one_by_one(keys, error)
         states = {row[0]: state_of(row) for row in rows}
-        if len(states) < len(rows) or not states.keys() <= set(keys):  # the index led to rows that bear other keys
-            return await self._load_around_damage(keys, None)
-        return {key: states.get(key, _NEVER_HEARD_OF) for key in keys}
+        if len(states) < len(rows) or not states.keys() <= set(keys):  # The index returned rows of other keys.
+            return await self._load_one_by_one(keys, None)
+        return {key: states.get(key, _UNKNOWN_KEY) for key in keys}
 
-    async def _load_around_damage(
+    async def _load_one_by_one(
         self, keys: list[bytes], error: sqlite3.DatabaseError | None
     ) -> dict[bytes, ReplicaState | CorruptState]:
-        """One key at a time, so that a bad page or row costs only the keys on it."""
+        """Load each key with its own query, so that a corrupt page or row affects only the keys stored in it."""
         if error is not None and not is_corruption(error):
-            raise StorageError(f"reading {len(keys)} keys failed: {error}") from error
+            raise StorageError(f"Read failed for {len(keys)} keys: {error}.") from error
         return {key: await self._load_one(key) for key in keys}
 
     async def _load_one(self, key: bytes) -> ReplicaState | CorruptState:
@@ -98,26 +107,26 @@ class SqliteReader:
             rows = await self._loads.fetch(_SELECTS[1], (key,))
         except sqlite3.DatabaseError as error:
             if not is_corruption(error):
-                raise StorageError(f"reading key {format_key(key)} failed: {error}") from error
-            return CorruptState(f"the record of key {format_key(key)} can't be read: {error}")
+                raise StorageError(f"Read failed for key {format_key(key)}: {error}.") from error
+            return CorruptState(f"the record of key {format_key(key)} is corrupt and cannot be read: {error}")
         if not rows:
-            return _NEVER_HEARD_OF
+            return _UNKNOWN_KEY
         if rows[0][0] != key:
             return CorruptState(
-                f"the record of key {format_key(key)} bears the key {format_key(rows[0][0])}: it has changed on disk"
+                f"the record of key {format_key(key)} is corrupt: its row contains the key {format_key(rows[0][0])}"
             )
         return state_of(rows[0])
 
     async def describe(self, keys: list[bytes]) -> list[ScanEntry]:
-        """See Engine.describe."""
+        """Return the records of these keys and the sizes of their values, without reading the values."""
         entries = []
         for start in range(0, len(keys), KEYS_PER_LOAD[-1]):
-            some = keys[start : start + KEYS_PER_LOAD[-1]]
-            size = next(size for size in KEYS_PER_LOAD if size >= len(some))
+            chunk = keys[start : start + KEYS_PER_LOAD[-1]]
+            size = next(size for size in KEYS_PER_LOAD if size >= len(chunk))
             try:
-                rows = await self._loads.fetch(_SELECT_HEADERS[size], some + some[-1:] * (size - len(some)))
+                rows = await self._loads.fetch(_SELECT_HEADERS[size], chunk + chunk[-1:] * (size - len(chunk)))
             except sqlite3.Error as error:
-                raise StorageError(f"reading the sizes of {len(some)} values failed: {error}") from error
+                raise StorageError(f"Read failed for the sizes of {len(chunk)} values: {error}.") from error
             entries += [
                 ScanEntry(row[0], state.record, row[SIZE] or 0, row[SIZE] is None)
                 for row in rows
@@ -128,7 +137,7 @@ class SqliteReader:
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
     ) -> ScanPage:
-        """See Engine.scan."""
+        """List one page of the records whose keys start with `prefix` and sort after `after`."""
         start = prefix if after is None else max(prefix, successor(after))
         end = end_of_prefix(prefix)
         sql = schema.scan_records(values, bounded=end is not None)
@@ -143,12 +152,11 @@ class SqliteReader:
                 state = state_of(row)
                 size = row[SIZE]
                 if isinstance(state, ReplicaState) and state.record is None:
-                    continue  # there is only a promise
+                    continue  # The key has only a promise.
                 if len(entries) >= limit or (values and entries and value_bytes >= value_bytes_max):
                     return ScanPage(entries, complete=False)
                 if isinstance(state, CorruptState):
-                    reason = f"the listing can't go on: {state.reason}"
-                    raise StorageError(f"{reason}. Reading that key settles it from its replicas")
+                    raise StorageError(f"Listing failed: {state.reason}. Read that key to repair it from its replicas.")
                 assert state.record is not None
                 entries.append(ScanEntry(row[0], state.record, size or 0, size is None))
                 value_bytes += entries[-1].size
@@ -160,109 +168,118 @@ class SqliteReader:
         try:
             return await self._scans.fetch(sql, parameters)
         except sqlite3.Error as error:
-            start = format_key(parameters[0]) if parameters else "the first"
-            kind = CorruptPages if is_malformed(error) else StorageError
-            raise kind(f"the records from {start} on can't be listed: {error}") from error
+            start = format_key(parameters[0]) if parameters else "the first row"
+            error_type = CorruptPages if is_malformed(error) else StorageError
+            raise error_type(f"Listing failed for the records starting at {start}: {error}.") from error
 
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
-        """See Engine.kept_aside. Raises StorageError for a row whose checksum does not match."""
-        kept: dict[tuple[bytes, int], Record] = {}
+        """Return all stored displaced writes, by (key, version). Raises StorageError if one of them is corrupt."""
+        displaced: dict[tuple[bytes, int], Record] = {}
         for row in await self._fetch_step(schema.SELECT_DISPLACED, ()):
             state = state_of(row)
             if isinstance(state, CorruptState) or state.record is None:
-                reason = state.reason if isinstance(state, CorruptState) else "it has no ballot"
-                raise StorageError(f"a record that was kept aside to be merged back is lost: {reason}")
-            kept[row[0], state.record.version] = state.record
-        return kept
+                reason = state.reason if isinstance(state, CorruptState) else "its record has no ballot"
+                raise StorageError(f"Corrupt displaced write (a weak write waiting to be re-proposed): {reason}.")
+            displaced[row[0], state.record.version] = state.record
+        return displaced
 
     async def keys(self, after: bytes, limit: int) -> list[bytes]:
-        """See Engine.keys."""
+        """Return up to `limit` keys that sort after `after`, in byte order."""
         return [key for (key,) in await self._fetch_step(schema.KEYS, (after, limit))]
 
-    async def rows(self, first: int, behind: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
-        """See Engine.rows."""
+    async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
+        """List one page of the rows whose key hash is in the range [start, end)."""
         rows: list[RowSummary] = []
-        after = after or (first - 1, b"")
+        after = after or (start - 1, b"")
         while True:
             step = min(limit - len(rows), KEYS_PER_STEP)
-            found = await self._fetch_step(schema.ROWS_BY_HASH, (max(first, after[0]), behind, *after, step + 1))
-            rows += [summarize_row(row[1:]) for row in found[:step] if _is_at_its_place(row)]
+            found = await self._fetch_step(schema.ROWS_BY_HASH, (max(start, after[0]), end, *after, step + 1))
+            rows += [summarize_row(row[1:]) for row in found[:step] if _has_correct_hash(row)]
             if len(found) <= step:
                 return RowPage(rows, complete=True)
             if len(rows) >= limit:
                 return RowPage(rows, complete=False)
             after = found[step - 1][:2]
 
-    async def estimate_size(self, first: int, behind: int) -> tuple[int, int]:
-        """See Engine.weigh. Places are hashes, so the first rows are a fair sample."""
-        ((rows, values, size, last),) = await self._fetch_step(schema.ESTIMATE_SIZE, (first, behind, ROWS_WEIGHED))
-        times = 1 if rows < ROWS_WEIGHED else (behind - first) / (last + 1 - first)
-        return round(values * times), round(size * times)
+    async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
+        """Estimate the number and total size of the values whose key hash is in the range [start, end).
+
+        Hashes are uniformly distributed, so the first rows of the range are a fair sample.
+        """
+        ((rows, values, size, last),) = await self._fetch_step(schema.ESTIMATE_SIZE, (start, end, SAMPLE_ROWS))
+        scale = 1 if rows < SAMPLE_ROWS else (end - start) / (last + 1 - start)
+        return round(values * scale), round(size * scale)
 
     async def expiring(
         self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int
     ) -> list[tuple[bytes, int]]:
-        """See Engine.expiring."""
-        bounds = max(prefix, successor(after)), prefix + b"\xff"  # which is in no key: they are UTF-8
+        """Return (key, expiry time) for keys with the prefix that expire between `from_ms` and `until_ms`."""
+        bounds = max(prefix, successor(after)), prefix + b"\xff"  # Keys are UTF-8, which never contains 0xFF.
         return [
             (row[0], row[1]) for row in await self._fetch_step(schema.EXPIRING, (*bounds, from_ms, until_ms, limit))
         ]
 
-    async def purgeable(self, first: int, behind: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
-        """See Engine.purgeable."""
-        found = await self._fetch_step(schema.PURGEABLE, (first, behind, ballot_max, expired_before_ms))
-        return [row[1] for row in found if _is_at_its_place(row)]
+    async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
+        """Return the keys with hashes in [start, end) that garbage collection may purge."""
+        found = await self._fetch_step(schema.PURGEABLE, (start, end, ballot_max, expired_before_ms))
+        return [row[1] for row in found if _has_correct_hash(row)]
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
-        """See Engine.hints."""
+        """Return one page of the hints whose numbers are above `after`."""
         hints: dict[int, Hint] = {}
-        damaged: dict[int, str] = {}
+        corrupt: dict[int, str] = {}
         value_bytes = 0
         while True:
             found = await self._fetch_step(schema.SELECT_HINTS, (after, HINTS_PER_STEP))
             for row in found:
                 if len(hints) >= limit or (hints and value_bytes >= value_bytes_max):
-                    return HintPage(hints, complete=False, corrupt=damaged)
+                    return HintPage(hints, complete=False, corrupt=corrupt)
                 hint = hint_of(row)
                 if isinstance(hint, CorruptState):
-                    damaged[row[0]] = hint.reason
+                    corrupt[row[0]] = hint.reason
                 else:
                     hints[row[0]] = hint
                     value_bytes += len(hint.record.value or b"")
             if len(found) < HINTS_PER_STEP:
-                return HintPage(hints, complete=True, corrupt=damaged)
+                return HintPage(hints, complete=True, corrupt=corrupt)
             after = found[-1][0]
 
     async def fetch_uncached(self, sql: str, parameters: Sequence[Any]) -> list[SqlRow]:
-        """A query of the scrub, which must not hold up loads. Raises sqlite3.Error.
+        """Run a scrub query on the scrub's own connection, bypassing SQLite's page cache. Raises sqlite3.Error.
 
-        It is answered from the file. Out of its page cache SQLite would give, until the next commit, what was there
-        before it rotted; and would pass over, the second time, that the cells of a page are malformed.
+        Until the next commit, the cache would return pages as they were before they became corrupt on disk. SQLite also
+        checks a page for malformed cells only when it first reads the page.
         """
         await self._scrubs.fetch(schema.DROP_PAGE_CACHE)
         return await self._scrubs.fetch(sql, parameters)
 
     async def close(self) -> None:
-        """Finishes the queries under way. Idempotent."""
+        """Wait for the queries in progress and close the read connections. Safe to call twice."""
         for connection in self._connections:
             await connection.close()
 
 
-_NEVER_HEARD_OF = ReplicaState()
+_UNKNOWN_KEY = ReplicaState()
 
 
-def _is_at_its_place(row: SqlRow) -> bool:
-    """Whether a row's place, which no checksum covers, is its key's: at another it is some other partition's."""
-    place, key = row[:2]
-    return isinstance(key, bytes) and bool(hash_of(key) == place)
+def _has_correct_hash(row: SqlRow) -> bool:
+    """Return True if a row's stored hash matches its key.
+
+    No checksum covers the hash column, and a corrupt hash would list the row under the wrong partition.
+    """
+    key_hash, key = row[:2]
+    return isinstance(key, bytes) and bool(hash_of(key) == key_hash)
 
 
 def successor(key: bytes) -> bytes:
-    """The key right behind this one in byte order."""
+    """Return the smallest key that sorts after `key` in byte order."""
     return key + b"\0"
 
 
 def end_of_prefix(prefix: bytes) -> bytes | None:
-    """The first key behind all that start with the prefix; None when there is none (b"", b"\\xff\\xff")."""
+    """Return the smallest key that sorts after all keys with this prefix.
+
+    Return None if there is no such key, because the prefix is empty or consists only of 0xFF bytes.
+    """
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else None

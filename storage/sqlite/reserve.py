@@ -1,8 +1,8 @@
-"""Reserve: room on the disk that is this folder's own, whoever else fills it. A file of zeros beside the database.
+"""A file of zeros in the data directory that reserves disk space for the time when the disk is full.
 
-On a full disk even a deletion needs some: for the log, and for the pages by which the database has grown in the log
-and not yet in its file. So as much as that is kept here, and given up a piece at a time to what finds no room. What
-the log was given it writes over again and again, once it is copied; so a piece or two last.
+Even a deletion needs free space: for the write-ahead log, and for new database pages that so far exist only in the log.
+The reserve holds that much space and releases it piece by piece to transactions that fail on a full disk. SQLite reuses
+the log file after each checkpoint, so one or two pieces are usually enough.
 """
 
 from __future__ import annotations
@@ -12,13 +12,15 @@ import os
 from pathlib import Path
 
 PIECE_BYTES = 256 * 1024
+"""How much of the disk reserve is released at a time."""
 BYTES_MIN = 1024 * 1024
+"""The minimum size of the disk reserve, except on very small disks."""
 DISK_SHARE_DIVISOR = 32
-"""Of a small disk it takes one part in so many at most."""
+"""On a small disk, the minimum size of the reserve is limited to the disk's size divided by this number."""
 
 
 class DiskReserve:
-    """One folder's. Lives in the writer's thread."""
+    """Manages the file that reserves disk space for one data directory. It is used only from the writer thread."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -26,12 +28,16 @@ class DiskReserve:
         self._size = 0
 
     def open(self) -> None:
-        """Takes over what the last process left. Raises OSError."""
+        """Open the reserve file, or create an empty one. Raises OSError."""
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._size = os.fstat(self._file).st_size
 
     def refill(self, pending_growth: int = 0) -> bool:
-        """Holds what the database's file has still to grow by, and never nothing; whether there was room for it."""
+        """Resize the reserve file to `pending_growth` bytes or to its minimum size, whichever is larger.
+
+        `pending_growth` is how much the database file will grow at the next checkpoint. Return False if the disk has
+        too little space.
+        """
         if self._file is None:
             return False
         disk = os.fstatvfs(self._file)
@@ -46,7 +52,7 @@ class DiskReserve:
         return self._size >= wanted
 
     def release(self, count: int = PIECE_BYTES) -> bool:
-        """Gives so much to whoever is quickest; whether there was anything left."""
+        """Shrink the reserve file by `count` bytes, which any process may then use. Return False if it was empty."""
         if self._file is None or not self._size:
             return False
         self._size = max(0, self._size - count)
@@ -54,7 +60,7 @@ class DiskReserve:
         return True
 
     def close(self) -> None:
-        """Leaves it to the next process. Idempotent."""
+        """Close the reserve file and leave it on disk for the next start. Safe to call twice."""
         if self._file is not None:
             os.close(self._file)
             self._file = None

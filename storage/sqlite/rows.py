@@ -1,6 +1,6 @@
-"""Between a replica's state and a row of SQLite: pure functions, both ways.
+"""Pure functions that convert between replica states and SQLite rows, and verify the rows' checksums.
 
-Text is stored as bytes: SQLite would refuse a whole result for one byte that a flipped bit made invalid UTF-8.
+Text is stored as BLOBs. With TEXT columns, one flipped bit that produces invalid UTF-8 would fail the whole query.
 """
 
 from __future__ import annotations
@@ -26,31 +26,36 @@ from kvstore.storage.sqlite.integrity import (
 )
 
 SqlRow = tuple[Any, ...]
-"""A row as SQLite gives it: of any types, until its checksum has been verified."""
+"""A row as returned by SQLite. Its columns may have any type until its checksum has been verified."""
 
 CHECKSUM = 9
+"""The index of the header checksum in a record row."""
 _CHECKSUM_IN_DISPLACED = 8
 SIZE = 10
-"""Where a row that was read has the size of its value, None for a tombstone; the value, if asked for, follows."""
+"""The index of the value's length (None for a tombstone) in a fetched row. The value follows if it was selected."""
 _VALUE = SIZE + 1
 _HISTORY = SIZE + 2
-"""A row of `records` that is read with its value also has its history column."""
+"""The index of the history column, which is selected from the records table whenever the value is."""
 
-_ANY_TEXT = "surrogatepass"  # every Python string is storable: a header's stray bytes must not stop the writer
+# This error handler can encode every Python string, so invalid bytes in a Content-Type header cannot fail a commit.
+_ANY_TEXT = "surrogatepass"
 
 _pack_targets = msgspec.msgpack.Encoder().encode
 _unpack_targets = msgspec.msgpack.Decoder(tuple[int, ...]).decode
 _NO_RECORD = (0, 0, 0, b"", 0, None, 0, None)
-"""Of a promise alone, what its checksum covers beside key and promise."""
+"""The values that the header checksum uses for the record columns of a key that has only a promise."""
 _HINT_COLUMN_COUNT = 4
-"""Columns of a hint in front of those of its record."""
+"""The number of columns in a hint row that come before the columns of the hint's record."""
 
 
 class _History(msgspec.Struct, array_like=True, gc=False):
-    """The contents of the history column: the fields of a record that releases before the column do not know."""
+    """The contents of the `history` column: the record fields that older releases do not know about."""
 
     ballot: int
-    """The ballot of the record that this describes. An older release replaces a record without updating the column."""
+    """The ballot of the record that this history belongs to.
+
+    An older release replaces a record without updating the column, so a history with another ballot is stale.
+    """
     lineage: Lineage | None = None
     requests: RequestLog | None = None
 
@@ -60,18 +65,21 @@ _unpack_history = msgspec.msgpack.Decoder(_History).decode
 
 
 def decode_text(content: bytes) -> str:
-    """How SQLite's text becomes Python's, on every connection: where a bit made a blob a text, whatever is in it must
-    not fail the whole query with an error that looks like none of the disk's."""
+    """Decode a TEXT column leniently. Every connection uses this function as its `text_factory`.
+
+    A flipped bit can turn a BLOB into TEXT with invalid UTF-8. Strict decoding would then fail the whole query with an
+    error that does not look like corruption.
+    """
     return content.decode("utf-8", "replace")
 
 
 def record_row(key: bytes, state: ReplicaState) -> SqlRow:
-    """The row of `records` for this state, in the order of its columns."""
+    """Return the column values that store a key's state in the records table, including the checksums."""
     promised = state.promised
     record = state.record
     if record is None:
         return (key, promised, 0, 0, 0, b"", 0, None, 0, header_checksum(key, promised, *_NO_RECORD), None)
-    assert record.ballot > 0, "ballot 0 stands for no record"
+    assert record.ballot > 0, "ballot 0 is reserved for rows without a record"
     content_type = record.content_type.encode("utf-8", _ANY_TEXT)
     value = record.value
     fences = pack_fences(record.fences) if record.fences else None
@@ -89,13 +97,13 @@ def history_column(key: bytes, record: Record | None) -> bytes | None:
 
 
 def displaced_row(key: bytes, record: Record) -> SqlRow:
-    """The row of `kept_aside` for this record: a record's row without a promise."""
+    """Return the column values that store a displaced write: those of a record row, without the promise."""
     row = record_row(key, ReplicaState(0, record))
     return (row[0], *row[2:])
 
 
 def hint_row(number: int, hint: Hint) -> SqlRow:
-    """The row of `hints` for this hint."""
+    """Return the column values that store a hint in the hints table."""
     record = displaced_row(hint.key, hint.record)
     targets = _pack_targets(hint.targets)
     return (
@@ -108,7 +116,7 @@ def hint_row(number: int, hint: Hint) -> SqlRow:
 
 
 def hint_of(row: SqlRow) -> Hint | CorruptState:
-    """The hint that a row holds; Damaged if a checksum does not match."""
+    """Decode a row of the hints table. Return CorruptState if a checksum does not match."""
     number, targets, is_only_copy, checksum = row[:_HINT_COLUMN_COUNT]
     record_part = row[_HINT_COLUMN_COUNT:]
     state = state_of(record_part)
@@ -119,14 +127,12 @@ def hint_of(row: SqlRow) -> Hint | CorruptState:
     except (struct.error, TypeError):
         is_valid = False
     if not is_valid or state.record is None:
-        return CorruptState(
-            f"a hint for key {format_key(record_part[0])} does not match its checksum: it has changed on disk"
-        )
+        return CorruptState(f"a hint for key {format_key(record_part[0])} is corrupt: it does not match its checksum")
     return Hint(record_part[0], state.record, _unpack_targets(targets), bool(is_only_copy))
 
 
 def state_of(row: SqlRow) -> ReplicaState | CorruptState:
-    """The state that a row holds: with its value if the row carries one, Damaged if a checksum does not match."""
+    """Decode a record row, with its value if that was selected. Return CorruptState if a checksum does not match."""
     corruption = find_row_corruption(row)
     if corruption is not None:
         return CorruptState(f"the record of key {format_key(row[0])} {corruption}")
@@ -150,7 +156,10 @@ def state_of(row: SqlRow) -> ReplicaState | CorruptState:
 
 
 def summarize_row(row: SqlRow) -> RowSummary:
-    """A row of a listing by place. No checksum is verified: a number that is none any more stands as 0."""
+    """Convert a row that was listed by key hash into a RowSummary, without verifying the row's checksums.
+
+    A numeric column that is corrupt and no longer holds an integer is reported as 0.
+    """
     key, promised, ballot, version, is_null, expires_at_ms, fences, history = row
     numbers = [number if isinstance(number, int) else 0 for number in (promised, ballot, version, expires_at_ms)]
     digest_of_fences = packed_fences_digest(fences) if isinstance(fences, bytes) else 0
@@ -165,25 +174,25 @@ def summarize_row(row: SqlRow) -> RowSummary:
 
 
 def find_row_corruption(row: SqlRow) -> str | None:
-    """What is wrong with a row, as the end of a sentence; None for a sound one."""
+    """Verify a record row. Return None if it is intact, or else a phrase such as "is corrupt: ..." for a message."""
     covered: list[Any] = [*row[:9], row[SIZE]]
     checksum_of_value = row[8]
     checksum = row[9]
     size = row[SIZE]
     try:
         if header_checksum(*covered) != checksum:
-            return "does not match its checksum: its ballots, type, expiry or fences have changed on disk"
+            return "is corrupt: its header (ballots, content type, expiry, fencing tokens) does not match its checksum"
         if len(row) > _VALUE:
             value = row[_VALUE]
             if value_checksum(value) != checksum_of_value or (None if value is None else len(value)) != size:
-                return "does not match its value's checksum: the value has changed on disk"
+                return "is corrupt: its value does not match its checksum"
         if len(row) > _HISTORY and row[_HISTORY] is not None and strip_checksum(row[0], row[_HISTORY]) is None:
-            return "does not match its history's checksum: the history has changed on disk"
+            return "is corrupt: its history column does not match its checksum"
     except (struct.error, TypeError):
-        return "has a column of another type than was written: it has changed on disk"
+        return "is corrupt: a column has the wrong type"
     return None
 
 
 def format_key(key: object) -> str:
-    """A key for an error's text, cut short where it is long."""
+    """Format a key for an error message, truncating it after 64 bytes."""
     return repr(key[:64]) + "..." if isinstance(key, bytes) and len(key) > 64 else repr(key)

@@ -1,14 +1,15 @@
-"""The data folder's SQLite schema: tables, settings with their reasons, and how a file is known to be ours.
+"""The tables, PRAGMA settings and SQL statements of a node's database.
 
-The value follows all header columns of a row, so that a large one lies on overflow pages that a scan of headers never
-reads. `records` is a rowid table: as a B-tree of its own, keyed by the key, it would drag values through every
-rebalancing of the key's tree.
+A row of `records` is a promise without a record (ballot 0), a tombstone (ballot above 0, value NULL) or a value. The
+value comes after all header columns, so a large value is stored on overflow pages that a scan of headers never reads.
+`records` is a rowid table, because a WITHOUT ROWID table would move the values whenever its B-tree is rebalanced.
 
-A row of `records` is one of three: a promise alone (ballot 0), a tombstone (ballot above 0, value NULL) or a value.
+The column `place` holds the key's hash (keyspace.hash_of), so a partition or a hash tree leaf is one range of an index.
+The hash is derived from the key and no checksum covers it, so code that reads rows by hash compares it with the key. An
+update changes neither the hash nor its index.
 
-`place` says where the key lies in the key space (keyspace.hash_of), so that a partition or a leaf of a hash tree is a
-range of an index. It follows from the key, as an index does: no checksum covers it, and whoever reads rows by it
-compares it with the key. An update leaves it alone, and with it its index.
+Some stored names differ from the terms in the code: `origin` is the version, `sole` marks an only-copy hint,
+`kept_aside` holds displaced writes, `facts` holds node metadata, and `folder` describes the data directory.
 """
 
 from __future__ import annotations
@@ -17,41 +18,54 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 SCHEMA_VERSION = 4
-"""Kept in PRAGMA user_version."""
+"""The schema version of a new database. It is stored in PRAGMA user_version."""
 
 MEMBERS_CHANGED_VERSION = 5
-"""The same tables, once members have changed (engine.MOVED_FACT). A newer one is refused: what it means is not known
-here."""
+"""The schema version of a database after the cluster's first membership change. The tables are those of version 4.
+
+This is the highest version that this release understands, so it rejects newer databases.
+"""
 
 OLDEST_VERSION = 2
-"""It has no journal of states, version 3 one that grew and shrank; both are given today's. Version 1 is refused: its
-nodes spread keys over partitions in another way, so that a row would be on the wrong nodes."""
+"""The oldest schema version that can be upgraded.
+
+Version 2 has no state journal and version 3 has an older journal format; both are upgraded when opened. Version 1 is
+rejected, because it assigned keys to partitions differently and its rows would be on the wrong nodes.
+"""
 
 APPLICATION_ID = 0x6B767331
-"""Kept in PRAGMA application_id, "kvs1" in ASCII: tells our files from other programs' SQLite databases."""
+"""The PRAGMA application_id ("kvs1" in ASCII) that distinguishes a node's database from other SQLite files."""
 
 WAL_CHECKPOINT_PAGES = 4_000
-"""The log is copied into the database after this many 4 KiB pages. Fewer copy a hot page too often; more make the
-pause of one checkpoint felt (16 MiB are about 50 ms on an ordinary SSD)."""
+"""SQLite checkpoints the write-ahead log when it has this many 4 KiB pages.
+
+A lower value copies frequently changed pages too often. A higher value makes the pause of a checkpoint noticeable: 16
+MiB take about 50 ms on an ordinary SSD.
+"""
 
 PAGE_BYTES = 4_096
 
 WAL_BYTES_MAX = 64 * 1024 * 1024
-"""Past this size the log is emptied even if that means to wait for the readers of the moment, who would else let it
-grow for as long as there always is one. Also what is left of the file after a burst."""
+"""Above this size, the write-ahead log is emptied even if the writer has to wait for running queries.
+
+Overlapping queries could otherwise make the log grow forever. The log file is also cut to this size after a burst.
+"""
 
 WAL_CHECK_INTERVAL_PAGES = 64
-"""The log is looked at when it has grown by so much."""
+"""The writer decides whether a checkpoint is due each time the write-ahead log has grown by this many pages."""
 
 READERS_WAIT_MS = 50
-"""How long it waits for them, and all writes with it: longer than a query of ours, and not for as long as somebody
-else's transaction may last."""
+"""How long a checkpoint waits for readers, while all writes are blocked.
+
+This is longer than the node's own queries take, but much shorter than another program's transaction may last.
+"""
 
 LOG_INDEX_BYTES = 256 * 1024
-"""Room that is taken for the log's index at the start: enough for a log of twice WAL_BYTES_MAX."""
+"""Disk space allocated at startup for the write-ahead log's index. It is enough for a log of twice WAL_BYTES_MAX."""
 
 BUSY_TIMEOUT_MS = 1_000
-"""How long SQLite waits for its own locks: ours never collide, so reaching it means that a stranger writes."""
+"""How long SQLite waits for a lock. The node's connections never conflict, so a timeout means another program writes.
+"""
 
 _ORIGIN = "origin         INTEGER NOT NULL,"
 _RECORD_COLUMNS = """
@@ -66,7 +80,10 @@ _RECORD_COLUMNS = """
     value          BLOB"""
 
 MAY_BE_PURGED = "(value IS NULL OR expires_at_ms > 0)"
-"""A tombstone, a promise alone, a value that expires: as the index says it, word for word, or it is not used."""
+"""The SQL condition for rows that garbage collection may purge: tombstones, bare promises and values with a TTL.
+
+A query must repeat this exact text, or SQLite does not use the partial index.
+"""
 
 STATE_JOURNAL = """CREATE TABLE state_journal (
     slot  INTEGER PRIMARY KEY,
@@ -119,13 +136,16 @@ TABLES = (
 
 HISTORY_COLUMN = "history BLOB"
 ADD_HISTORY_COLUMN = f"ALTER TABLE records ADD COLUMN {HISTORY_COLUMN}"
-"""Run when a database without the column is opened, whether it is new or old. The schema version stays the same:
-older releases name their columns, so they ignore this one and a node can still be rolled back (rows._History)."""
+"""The statement that adds the `history` column when a new or old database without it is opened.
+
+The schema version stays the same. Older releases name the columns that they use, so they ignore this one and a node can
+still be downgraded (see _History in rows.py).
+"""
 VALUE_AND_HISTORY = "value, history"
 
 
 class PragmaSetting(NamedTuple):
-    """One PRAGMA: set, then read back, because SQLite ignores in silence what it does not know."""
+    """A required PRAGMA value and its reason. It is read back, because SQLite silently ignores unknown PRAGMAs."""
 
     name: str
     value: int | str
@@ -133,44 +153,40 @@ class PragmaSetting(NamedTuple):
 
 
 SHARED_SETTINGS = (
-    PragmaSetting("mmap_size", 0, "a page that rots or a file that shrinks under a mapping is a crash, not an error"),
-    PragmaSetting("cell_size_check", 1, "a damaged page is noticed when it is read, not when it has spread"),
-    PragmaSetting("trusted_schema", 0, "a planted database must not run functions from its schema"),
+    PragmaSetting("mmap_size", 0, "a disk error in a memory-mapped file would crash the process"),
+    PragmaSetting("cell_size_check", 1, "a corrupt page must be detected before the corruption spreads"),
+    PragmaSetting("trusted_schema", 0, "a malicious database file must not run functions from its schema"),
 )
 
-NEW_FILE_SETTINGS = (
-    PragmaSetting("auto_vacuum", 2, "INCREMENTAL: room that deletions leave behind can be given back"),
-)
-"""What a file keeps from when its first page is made."""
+NEW_FILE_SETTINGS = (PragmaSetting("auto_vacuum", 2, "INCREMENTAL mode can return unused space to the file system"),)
+"""Settings that must be applied before the database's first page is written. The file keeps them permanently."""
 
-_BUSY_TIMEOUT = PragmaSetting("busy_timeout", BUSY_TIMEOUT_MS, "wait for a lock rather than fail at once")
+_BUSY_TIMEOUT = PragmaSetting("busy_timeout", BUSY_TIMEOUT_MS, "a briefly held lock must not fail a query")
 
 WRITER_SETTINGS = (
     *SHARED_SETTINGS,
     _BUSY_TIMEOUT,
-    PragmaSetting("journal_mode", "wal", "one sequential write and one fsync per commit, and readers never wait"),
-    PragmaSetting("synchronous", 2, "FULL: the log is on disk before a commit returns"),
-    PragmaSetting("fullfsync", 1, "macOS: fsync alone leaves data in the drive's cache"),
-    PragmaSetting("checkpoint_fullfsync", 1, "macOS: the same for checkpoints"),
-    PragmaSetting("wal_autocheckpoint", WAL_CHECKPOINT_PAGES, "bounds the log; passive, in the writer's own thread"),
-    PragmaSetting("temp_store", 2, "MEMORY: what undoes a large statement needs no other file, and no room elsewhere"),
-    PragmaSetting(
-        "secure_delete", 0, "a deletion must not write once more what it frees: a full disk has no room for that"
-    ),
-    PragmaSetting("journal_size_limit", WAL_BYTES_MAX, "a log that has grown shrinks again"),
+    PragmaSetting("journal_mode", "wal", "a write-ahead log needs one fsync per commit and never blocks readers"),
+    PragmaSetting("synchronous", 2, "FULL mode syncs the log before a commit returns"),
+    PragmaSetting("fullfsync", 1, "on macOS, fsync leaves commits in the drive's cache"),
+    PragmaSetting("checkpoint_fullfsync", 1, "on macOS, fsync leaves checkpoints in the drive's cache"),
+    PragmaSetting("wal_autocheckpoint", WAL_CHECKPOINT_PAGES, "passive checkpoints by the writer bound the log's size"),
+    PragmaSetting("temp_store", 2, "MEMORY mode can roll back a large statement without a temporary file"),
+    PragmaSetting("secure_delete", 0, "overwriting deleted data needs log space, which a full disk does not have"),
+    PragmaSetting("journal_size_limit", WAL_BYTES_MAX, "the log file must shrink after a burst of writes"),
 )
 
 READER_SETTINGS = (
     *SHARED_SETTINGS,
     _BUSY_TIMEOUT,
-    PragmaSetting("query_only", 1, "exactly one connection writes"),
-    PragmaSetting("wal_autocheckpoint", 0, "exactly one connection checkpoints"),
+    PragmaSetting("query_only", 1, "only one connection may write"),
+    PragmaSetting("wal_autocheckpoint", 0, "only one connection may run checkpoints"),
 )
 
 
 def cache_setting(cache_bytes: int) -> PragmaSetting:
-    """The page cache of one connection, in bytes."""
-    return PragmaSetting("cache_size", -(cache_bytes // 1024), "memory is bounded; negative is in KiB")
+    """Return the PRAGMA that limits a connection's page cache to `cache_bytes`. A negative value means KiB."""
+    return PragmaSetting("cache_size", -(cache_bytes // 1024), "memory use must be bounded")
 
 
 _COLUMNS = (
@@ -188,17 +204,19 @@ SELECT_DISPLACED = f"SELECT key, 0, {_HEADER_AFTER_PROMISE}, value FROM kept_asi
 
 Statement = tuple[str, Sequence[Any]]
 STATEMENT_SIZES = (64, 32, 16, 8, 4, 2, 1)
-"""Rows per statement: a few sizes, so that every statement stays prepared. 64 hints are 896 parameters, below the 999
-that SQLite once allowed, and more would be no faster."""
+"""The numbers of rows that one statement can write. Having few sizes keeps every statement in SQLite's cache.
+
+64 hints need 896 parameters, which is below the limit of 999 in older SQLite versions. Larger statements are no faster.
+"""
 
 
 def sql_by_size(statement: Callable[[int], str]) -> dict[int, str]:
-    """The statement for each size, the largest first."""
+    """Build the SQL of a multi-row statement for each supported number of rows, largest first."""
     return {size: statement(size) for size in STATEMENT_SIZES}
 
 
 def multi_row_statements(sizes: Mapping[int, str], rows: Sequence[Sequence[Any]]) -> Iterator[Statement]:
-    """The rows in as few statements as the sizes allow."""
+    """Yield as few multi-row statements as possible that together cover all `rows`."""
     start = 0
     for size, sql in sizes.items():
         while len(rows) - start >= size:
@@ -207,15 +225,16 @@ def multi_row_statements(sizes: Mapping[int, str], rows: Sequence[Sequence[Any]]
 
 
 def upsert_records(rows: int) -> str:
-    """One statement that writes that many rows: each costs one hand-over of the interpreter's lock, however many.
+    """Return SQL that writes `rows` records with one statement, which releases the GIL only once.
 
-    A row's parameters are those of rows.record_row, then the history, then the place, which an update leaves alone.
+    The parameters of each row are those of rows.record_row, then the history, then the key hash. An update does not
+    change the key hash.
     """
     return upsert("records", _UPSERTED_COLUMNS, _UPSERTED_COLUMNS[1:-1], rows)
 
 
 def upsert(table: str, columns: Sequence[str], updated: Sequence[str], rows: int = 1) -> str:
-    """Writes rows, of which the first column is the key; where there is one, these columns of it change."""
+    """Return SQL that inserts rows, or updates the `updated` columns if a row with the same first column exists."""
     update = ", ".join(f"{column}=excluded.{column}" for column in updated)
     return f"INSERT {_into(table, columns, rows)} ON CONFLICT ({columns[0]}) DO UPDATE SET {update}"
 
@@ -230,17 +249,17 @@ RAISE_PROMISE = "UPDATE records SET promised = ?, checksum = ? WHERE key = ?"
 
 
 def drop_records(keys: int) -> str:
-    """Deletes the rows of up to that many keys."""
+    """Return SQL that deletes the records of `keys` keys, with one parameter per key."""
     return f"DELETE FROM records WHERE key IN ({', '.join('?' * keys)})"
 
 
 def select_records(keys: int) -> str:
-    """The rows of up to that many keys; a key named twice is found once."""
+    """Return SQL that selects the records of `keys` keys, with their values. A repeated key is returned once."""
     return f"SELECT {_HEADER}, {VALUE_AND_HISTORY} FROM records WHERE key IN ({', '.join('?' * keys)})"
 
 
 def select_headers(keys: int) -> str:
-    """Like select_records, but it does not read the values."""
+    """Return SQL that selects the records of `keys` keys without reading their values."""
     return f"SELECT {_HEADER} FROM records WHERE key IN ({', '.join('?' * keys)})"
 
 
@@ -265,25 +284,27 @@ def scan_records(values: bool, bounded: bool) -> str:
 
 
 KEYS = "SELECT key FROM records WHERE key > ? ORDER BY key LIMIT ?"
-"""By the index that a load goes by: it finds no key that this does not."""
+"""Lists keys through the same index that lookups use, so it returns every key that a lookup can find."""
 
 ROWS_BY_HASH = """SELECT place, key, promised, ballot, origin, value IS NULL, expires_at_ms, fences, history
     FROM records INDEXED BY records_by_place
     WHERE place >= ? AND place < ? AND (place, key) > (?, ?) ORDER BY place, key LIMIT ?"""
-"""Parameters: the first place, the first behind the last, place and key to go on behind, limit. Doesn't read values."""
+"""Lists rows by key hash, without values. Parameters: start hash, end hash, the hash and key to resume after, limit."""
 
 ESTIMATE_SIZE = """SELECT count(*), count(size), total(size), max(place) FROM (
     SELECT place, length(key) + length(value) AS size FROM records INDEXED BY records_by_place
     WHERE place >= ? AND place < ? ORDER BY place LIMIT ?)"""
-"""Parameters: the first place, the first behind the last, limit. Doesn't read values."""
+"""Counts the first rows of a hash range and sums their sizes. Parameters: start hash, exclusive end hash, row limit."""
 
 LAST_ROW = "SELECT coalesce(max(rowid), 0) FROM records"
 NEXT_ROWS = """SELECT min(rowid), max(rowid)
     FROM (SELECT rowid FROM records WHERE rowid >= ? AND rowid < ? ORDER BY rowid LIMIT ?)"""
 MOVE_ROWS = f"""UPDATE records SET rowid = rowid + ?
     WHERE rowid BETWEEN ? AND ? AND coalesce(length(value), 0) < {4 * PAGE_BYTES}"""
-"""To the end of the table, where pages are filled: SQLite frees none that is still a third full. Larger values have
-pages of their own."""
+"""Moves rows to the end of the table, where SQLite fills pages completely. It never frees a page that is a third full.
+
+Large values are skipped, because they already have pages of their own.
+"""
 
 EXPIRING = """SELECT key, expires_at_ms FROM records
     WHERE key >= ? AND key < ? AND expires_at_ms BETWEEN ? AND ? ORDER BY key LIMIT ?"""
@@ -291,7 +312,7 @@ EXPIRING = """SELECT key, expires_at_ms FROM records
 PURGEABLE = f"""SELECT place, key FROM records INDEXED BY records_to_purge
     WHERE {MAY_BE_PURGED} AND place >= ? AND place < ? AND max(ballot, promised) <= ?
     AND (value IS NULL OR expires_at_ms < ?) AND fences IS NULL ORDER BY place"""
-"""Parameters: the first place, the first behind the last, the highest ballot, a Unix time in milliseconds."""
+"""Lists the keys that may be purged. Parameters: start hash, end hash, highest ballot, expiry cutoff in Unix ms."""
 
 _DISPLACED_COLUMNS = tuple(column for column in _COLUMNS if column != "promised")
 PUT_DISPLACED = f"INSERT OR REPLACE {_into('kept_aside', _DISPLACED_COLUMNS, 1)}"
@@ -300,12 +321,12 @@ _HINT_COLUMNS = ("number", "targets", "sole", "hint_checksum", *_DISPLACED_COLUM
 
 
 def put_hints(rows: int) -> str:
-    """One statement that writes that many hints; see rows.hint_row."""
+    """Return SQL that writes `rows` hints with one statement. rows.hint_row gives the parameters of each hint."""
     return f"INSERT OR REPLACE {_into('hints', _HINT_COLUMNS, rows)}"
 
 
 def drop_hints(numbers: int) -> str:
-    """Deletes up to that many hints."""
+    """Return SQL that deletes `numbers` hints, with one parameter per hint number."""
     return f"DELETE FROM hints WHERE number IN ({', '.join('?' * numbers)})"
 
 
@@ -314,7 +335,7 @@ SELECT_HINTS = f"""SELECT number, targets, sole, hint_checksum, key, 0, {_HEADER
 
 
 def put_trees(chunks: int) -> str:
-    """One statement that writes that many chunks of the hash trees' sums."""
+    """Return SQL that writes `chunks` chunks of hash tree leaf sums with one statement."""
     return f"INSERT OR REPLACE {_into('trees', ('chunk', 'sums', 'checksum'), chunks)}"
 
 
@@ -338,11 +359,10 @@ SELECT_DIRECTORY = "SELECT incarnation, commit_sequence, checksum FROM folder"
 COUNT_COMMIT = "UPDATE folder SET commit_sequence = ?, checksum = ? WHERE only_row = 1"
 
 DROP_PAGE_CACHE = "PRAGMA shrink_memory"
-"""Drops a connection's page cache, which else is only dropped by other connections' commits: what changes on the disk
-beneath it is not seen."""
+"""Drops a connection's page cache. Otherwise, corruption on disk stays hidden until another connection commits."""
 
-# For the scrub. A row is asked for by its number, and each index whether it leads back to it; the type of
-# `promised` is asked for, which is never '', so that the way from the index into the table is gone, as a load goes it.
+# The scrub's queries read each row by rowid and check that every index points back to it. The condition on
+# typeof(promised) is always true. It forces SQLite to follow the index entry into the table, as a real lookup does.
 
 _KEY_INDEX = "sqlite_autoindex_records_1"
 _ROW_IN_KEY_INDEX = f"""(SELECT found.rowid FROM records AS found INDEXED BY {_KEY_INDEX}

@@ -1,10 +1,10 @@
-"""Scrub: goes through all rows for what nobody meets by asking, and removes what has rotted.
+"""The scrub, which checks every row for corruption in the background, and the repair that removes corrupt rows.
 
-A load verifies the checksums of the row that it finds. It can't notice a row that it does not find: a bit that flips
-in a key, or in an index's copy of one, makes the row vanish for whoever asks for the key, and SQLite says nothing. So
-the scrub goes by the rows' own numbers, and asks of each whether its key and its place lead back to it.
+A lookup verifies the checksums of the row that it finds, but it cannot notice a row that it fails to find. A flipped
+bit in a key, or in an index's copy of the key, hides the row without any error from SQLite. The scrub therefore reads
+the rows by rowid and checks that each one can be found by its key and by its key hash.
 
-Which copy of a key has rotted, the row's or the index's, is told by the row's checksum, which covers the key.
+The row's checksum covers the key, so it shows whether the row or the index has the corrupt copy of the key.
 """
 
 from __future__ import annotations
@@ -22,31 +22,33 @@ from kvstore.storage.sqlite.errors import is_corruption
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, format_key, hint_of, state_of
 
 ROWS_PER_STEP = 16
-"""Rows that are fetched at a time: few, as each may carry a megabyte."""
+"""The number of rows that the scrub fetches with one query. It is small because a row can hold a megabyte."""
 
 KEYS_PER_STEP = 256
+"""The number of index entries that the scrub checks with one query."""
 LOST_ROWS_MAX = 10_000
-"""No more are looked for: all of a large table may be lost, and one is enough to give the database up."""
+"""The scrub stops listing lost rows at this count. A whole table may be lost, and one row already means a rebuild."""
 
 OVERFLOW_BYTES_MIN = 400
-"""A row this large may go on on other pages (a page of 4096 bytes keeps at least 489 of a row itself)."""
+"""A value of this size may use overflow pages. A 4096-byte page stores at least 489 bytes of a row itself."""
 
 Fetch = Callable[[str, Sequence[Any]], Awaitable[list[SqlRow]]]
-"""Runs a query by itself, outside the event loop, and gives all its rows. Raises sqlite3.Error."""
+"""An async function that runs one SQL query and returns all its rows. It raises sqlite3.Error."""
 
-NEEDS_NEW_DATABASE = "nothing mends that but a new database"
+NEEDS_NEW_DATABASE = "the database cannot be repaired and must be replaced"
+"""The advice that ends the description of corruption that cannot be repaired in place."""
 
 
 class _CheckedRow(NamedTuple):
-    """A row, and what leads to it."""
+    """A record row that the scrub has read, with the result of looking it up in each index."""
 
     rowid: int
     rowid_in_key_index: int | None
-    """The row that its key leads to."""
+    """The rowid that a lookup of this row's key returns, or None if the lookup finds nothing."""
     key_hash: Any
     is_in_hash_index: int
     is_in_purge_index: int
-    """Whether its place leads to it in either index; also 1 for one that need not be in it."""
+    """1 if the index of purgeable rows contains this row, or if the row does not belong in that index."""
     row: SqlRow
 
     @classmethod
@@ -56,20 +58,20 @@ class _CheckedRow(NamedTuple):
 
     @property
     def corruption(self) -> str | None:
-        """What is wrong with it; None for a row that is sound and is found."""
+        """A description of what is corrupt, or None if the row is intact and every index finds it."""
         row_corruption = find_row_corruption(self.row)
         name = f"the record of key {format_key(self.row[0])}"
         if row_corruption is not None:
             return f"{name} {row_corruption}"
         if self.rowid_in_key_index != self.rowid:
-            return f"{name} is not found by its key: an index has changed on disk"
+            return f"{name} cannot be found by its key because an index is corrupt"
         if self.key_hash != hash_of(self.row[0]) or not (self.is_in_hash_index and self.is_in_purge_index):
-            return f"{name} is not found by its place: an index has changed on disk"
+            return f"{name} cannot be found by its key hash because an index is corrupt"
         return None
 
 
 async def scrub_step(fetch: Fetch, after: int, limit: int) -> ScrubPage:
-    """See Engine.scrub."""
+    """Check up to `limit` rows after the rowid `after` for corruption, as described in StorageEngine.scrub."""
     corrupt: list[CorruptRow] = []
     checked = 0
     last = after
@@ -94,8 +96,8 @@ async def _check_rows(fetch: Fetch, after: int, count: int) -> ScrubPage:
     except sqlite3.DatabaseError as error:
         _raise_unless_corruption(error)
         return await _check_rows_one_by_one(fetch, after, count)
-    # A number, or where it is read, may have rotted: to go on from it could leave out all the rows that it jumps over.
-    # The row behind the last tells, too.
+    # A rowid itself may be corrupt, and continuing after it could skip many rows. So the rowids must increase,
+    # including that of one extra row after the last.
     if any(
         number >= following
         for number, following in pairwise([after, *(checked_row.rowid for checked_row in checked_rows)])
@@ -112,16 +114,19 @@ async def _check_rows(fetch: Fetch, after: int, count: int) -> ScrubPage:
 
 
 async def _check_rows_one_by_one(fetch: Fetch, after: int, count: int) -> ScrubPage:
-    """Row by row, so that a bad page costs only those on it; their numbers from the table, or else from the index."""
+    """Check rows with one query each, so that a corrupt page affects only the rows stored on it.
+
+    The rowids come from the table, or from the key index if the table cannot be read.
+    """
     for sql in (schema.ROWIDS_IN_TABLE, schema.ROWIDS_IN_KEY_INDEX):
         try:
             numbers = await fetch(sql, (after, count + 1))
             if all(number < following for (number, _), (following, _) in pairwise([(after, None), *numbers])):
                 break
-            reason = f"the rows behind number {after} are not in order, nor is their index; {NEEDS_NEW_DATABASE}"
+            reason = f"the rows after rowid {after} are out of order in the table and its index; {NEEDS_NEW_DATABASE}"
         except sqlite3.DatabaseError as error:
             _raise_unless_corruption(error)
-            reason = f"the rows behind number {after} can't be read, nor skipped ({error}); {NEEDS_NEW_DATABASE}"
+            reason = f"the rows after rowid {after} cannot be read or skipped ({error}); {NEEDS_NEW_DATABASE}"
     else:
         return ScrubPage(0, [CorruptRow(-1, None, reason)], None)
     has_more = len(numbers) > count
@@ -135,7 +140,7 @@ async def _check_rows_one_by_one(fetch: Fetch, after: int, count: int) -> ScrubP
 
 
 async def _check_row(fetch: Fetch, number: int, key: bytes | None) -> CorruptRow | None:
-    """A row near damage; what is known of its key from elsewhere is given."""
+    """Check a single row, and return None if it is intact. `key` is the row's key according to the index, if known."""
     error: sqlite3.DatabaseError | None = None
     for sql in (schema.SCRUB_RECORD, schema.SCRUB_RECORD_WITHOUT_INDEXES):
         try:
@@ -145,14 +150,16 @@ async def _check_row(fetch: Fetch, number: int, key: bytes | None) -> CorruptRow
             error = failure
             continue
         if not rows and key is None:
-            return None  # deleted meanwhile
+            return None  # The row has been deleted since it was listed.
         checked_row = _CheckedRow.from_columns(rows[0]) if rows else None
         if checked_row is None or (
             key not in (None, checked_row.row[0])
             and find_row_corruption((key, *checked_row.row[1 : SIZE + 1])) is not None
         ):
             return CorruptRow(
-                -1, key, f"the record of key {format_key(key)} is not where its index leads; {NEEDS_NEW_DATABASE}"
+                -1,
+                key,
+                f"the record of key {format_key(key)} is not in the row that the index points to; {NEEDS_NEW_DATABASE}",
             )
         return (
             await _identify_corrupt_row(fetch, checked_row, checked_row.corruption)
@@ -161,7 +168,9 @@ async def _check_row(fetch: Fetch, number: int, key: bytes | None) -> CorruptRow
         )
     known = key if key is not None else await _key_in_index(fetch, number)
     return CorruptRow(
-        -1, known, f"the record of key {format_key(known)}, row {number}, can't be read ({error}); {NEEDS_NEW_DATABASE}"
+        -1,
+        known,
+        f"the record of key {format_key(known)} in row {number} cannot be read ({error}); {NEEDS_NEW_DATABASE}",
     )
 
 
@@ -174,15 +183,15 @@ async def _identify_corrupt_row(fetch: Fetch, checked_row: _CheckedRow, reason: 
     )
     if (
         find_row_corruption(checked_row.row[: SIZE + 1]) is not None and not is_confirmed
-    ):  # then its own key says nothing
+    ):  # The key stored in the row may be the corrupt part.
         key = await _key_in_index(fetch, checked_row.rowid)
         if find_row_corruption((key, *checked_row.row[1 : SIZE + 1])) is not None:
             key = None
-    return CorruptRow(checked_row.rowid, key, reason or "")
+    return CorruptRow(checked_row.rowid, key, reason or "", is_index_fault=find_row_corruption(checked_row.row) is None)
 
 
 async def _key_in_index(fetch: Fetch, number: int) -> bytes | None:
-    """The key under which the index has this row; goes through all of the index."""
+    """Return the key that the key index stores for a rowid, or None. This reads the whole index."""
     try:
         rows = await fetch(schema.KEY_IN_INDEX, (number,))
     except sqlite3.DatabaseError as error:
@@ -192,7 +201,7 @@ async def _key_in_index(fetch: Fetch, number: int) -> bytes | None:
 
 
 async def _find_lost_rows(fetch: Fetch) -> list[CorruptRow]:
-    """The other way round: rows that the index of keys leads to, and that are not where they should be."""
+    """Find the keys whose index entry points to a row that does not exist in the table."""
     corrupt: list[CorruptRow] = []
     after = b""
     while len(corrupt) < LOST_ROWS_MAX:
@@ -200,8 +209,8 @@ async def _find_lost_rows(fetch: Fetch) -> list[CorruptRow]:
             rows = await fetch(schema.KEYS_AND_THEIR_ROWS, (after, KEYS_PER_STEP))
         except sqlite3.DatabaseError as error:
             _raise_unless_corruption(error)
-            return corrupt  # a page can't be read: the sweep has met it on its way
-        lost = f"its index leads to where there is none; {NEEDS_NEW_DATABASE}"
+            return corrupt  # The row-by-row check has already reported the unreadable page.
+        lost = f"the index points to a row that does not exist; {NEEDS_NEW_DATABASE}"
         corrupt += [
             CorruptRow(-1, key, f"the record of key {format_key(key)} is lost: {lost}")
             for key, row in rows
@@ -214,12 +223,12 @@ async def _find_lost_rows(fetch: Fetch) -> list[CorruptRow]:
 
 
 async def _check_displaced_writes_and_hints(fetch: Fetch) -> ScrubPage:
-    """The records that are kept aside, and the hints."""
+    """Verify the checksums of all stored displaced writes and hints."""
     corrupt: list[CorruptRow] = []
     checked = 0
     read: Callable[[SqlRow], object]
     for subject, sql, read, key_column in (
-        ("a record that is kept aside", schema.SCRUB_DISPLACED, lambda row: state_of(row[1:]), 1),
+        ("a displaced write", schema.SCRUB_DISPLACED, lambda row: state_of(row[1:]), 1),
         ("a hint", schema.SELECT_HINTS, hint_of, 4),
     ):
         after = 0
@@ -228,11 +237,11 @@ async def _check_displaced_writes_and_hints(fetch: Fetch) -> ScrubPage:
                 rows = await fetch(sql, (after, ROWS_PER_STEP))
             except sqlite3.DatabaseError as error:
                 _raise_unless_corruption(error)
-                corrupt.append(CorruptRow(0, None, f"{subject}, behind row {after}, can't be read: {error}"))
+                corrupt.append(CorruptRow(0, None, f"{subject} after row {after} cannot be read: {error}"))
                 break
             found = [(row[key_column], read(row)) for row in rows]
             corrupt += [
-                CorruptRow(0, key, f"{subject} has rotted: {decoded.reason}")
+                CorruptRow(0, key, f"{subject} is unusable: {decoded.reason}")
                 for key, decoded in found
                 if isinstance(decoded, CorruptState)
             ]
@@ -245,17 +254,18 @@ async def _check_displaced_writes_and_hints(fetch: Fetch) -> ScrubPage:
 
 def _raise_unless_corruption(error: sqlite3.DatabaseError) -> None:
     if not is_corruption(error):
-        raise StorageError(f"looking for damage failed, and can be tried again: {error}") from error
+        raise StorageError(f"The background check for corruption failed and can be retried: {error}.") from error
 
 
 def repair_rows(
     connection: sqlite3.Connection, numbers: Sequence[int], count_commit: tuple[str, Sequence[Any]]
 ) -> bool:
-    """See Engine.mend; whether there was anything to mend. Plays one transaction, with the statement that counts it.
+    """Delete the given rows if they are still corrupt and rebuild the indexes. Return False if none were corrupt.
 
-    Raises RepairFailed, with the transaction undone; sqlite3.Error where it may or may not have been.
+    The repair is one transaction, which includes `count_commit`, the statement that advances the commit sequence.
+    Raises RepairFailed after a rollback, or sqlite3.Error if the transaction may still be open or committed.
     """
-    connection.execute(schema.DROP_PAGE_CACHE)  # it may have them from before they rotted, and find nothing to mend
+    connection.execute(schema.DROP_PAGE_CACHE)  # Cached copies of the pages could hide the corruption on disk.
     connection.execute("BEGIN IMMEDIATE")
     try:
         checked_rows = [
@@ -270,15 +280,16 @@ def repair_rows(
         if connection.in_transaction:
             connection.execute("ROLLBACK")
         raise RepairFailed(
-            f"damaged records can't be removed: {error}; nothing was changed. If the next scrub doesn't find more, "
-            "which would be in the way, then move this folder away and start with a new one"
+            f"Repair failed: corrupt records cannot be removed ({error}). Nothing was changed. Other corrupt rows may "
+            "be blocking the repair. If the next scrub finds none, move this data directory away and start with an "
+            "empty one."
         ) from error
     connection.execute("COMMIT")
     return bool(checked_rows)
 
 
 def _recheck_row(connection: sqlite3.Connection, number: int) -> list[_CheckedRow]:
-    """The row, unless it was written anew or has gone since it was found."""
+    """Return a list with the row if it is still corrupt, or an empty list if it has been rewritten or deleted."""
     try:
         rows = connection.execute(schema.SCRUB_RECORD, (number,)).fetchall()
     except sqlite3.DatabaseError as error:
@@ -289,9 +300,12 @@ def _recheck_row(connection: sqlite3.Connection, number: int) -> list[_CheckedRo
 
 
 def _delete_and_reindex(connection: sqlite3.Connection, checked_rows: Sequence[_CheckedRow]) -> None:
-    """Rows first, indexes then: made anew with a rotten row still there, an index may have one key twice."""
-    # A sound row that its indexes don't lead to is only lost, and is found again. But if it was written anew while it
-    # was lost, there is a later one of the same key, and it is out of date.
+    """Delete the corrupt rows, and then rebuild the indexes.
+
+    The order matters, because an index that is rebuilt over a corrupt row could contain a key twice.
+    """
+    # An intact row that is only missing from an index is kept. However, if its key was written again in the meantime, a
+    # newer row exists and the old one is deleted.
     lost = [
         checked_row
         for checked_row in checked_rows
@@ -317,14 +331,14 @@ def _delete_and_reindex(connection: sqlite3.Connection, checked_rows: Sequence[_
         not isinstance(checked_row.row[SIZE], int) or checked_row.row[SIZE] >= OVERFLOW_BYTES_MIN
         for checked_row in to_delete
     ):
-        # Where a row goes on may be what has rotted; then its deletion gave pages away that belong to others.
-        complaint = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
-        if complaint != "ok":
-            raise RepairFailed(f"their pages are damaged too ({complaint})")
+        # If a row's overflow pointer was corrupt, deleting the row has freed pages that belong to other rows.
+        result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
+        if result != "ok":
+            raise RepairFailed(f"their database pages are also corrupt: {result}")
 
 
 def _was_rewritten(connection: sqlite3.Connection, checked_row: _CheckedRow) -> bool:
-    """Whether its key leads to another row that bears it, too."""
+    """Return True if a lookup of this row's key finds a different row that has the same key."""
     if checked_row.rowid_in_key_index in (None, checked_row.rowid):
         return False
     rows = connection.execute(schema.SCRUB_RECORD_WITHOUT_INDEXES, (checked_row.rowid_in_key_index,)).fetchall()
@@ -337,9 +351,9 @@ def _has_correct_hash(checked_row: _CheckedRow) -> bool:
 
 @contextmanager
 def _ignore_missing_index_entries(connection: sqlite3.Connection) -> Iterator[None]:
-    """Lets rows be deleted that their indexes don't have: SQLite calls that corruption, and here it is known.
+    """Allow rows to be deleted although their index entries are missing, which SQLite normally rejects as corruption.
 
-    It takes it as harmless for whoever may write the schema. Nothing here does.
+    SQLite skips that check while `writable_schema` is on. The schema itself is not modified.
     """
     connection.execute("PRAGMA writable_schema = 1").fetchall()
     try:

@@ -1,4 +1,4 @@
-"""A thread that does one thing after another for an event loop: SQLite's calls block, and the loop must not."""
+"""A worker thread that runs blocking SQLite calls in order, so that they do not block the event loop."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ OnDone = Callable[[T | BaseException], None]
 
 
 class WorkerThread:
-    """One thread. A process that ends without ending it does not wait for it.
+    """A daemon thread that runs submitted functions one at a time. It never delays the exit of the process.
 
-    A ThreadPoolExecutor would do, and cost twice the processor time that a load takes.
+    A ThreadPoolExecutor would also work, but it uses much more CPU time per call.
     """
 
     def __init__(self, name: str) -> None:
@@ -26,21 +26,21 @@ class WorkerThread:
         Thread(target=self._run, name=name, daemon=True).start()
 
     def submit(self, work: Callable[[], T], on_done: OnDone[T] | None = None) -> asyncio.Future[T]:
-        """Does it after all that was given to it before; what it gives or raises.
+        """Queue `work` to run in the thread, and return a future for its result or exception.
 
-        `then` is told that first, on the loop, even if whoever awaits the future is cancelled meanwhile: the work is
-        done all the same.
+        `on_done` is called on the event loop with that result or exception, before the future completes. Both `work`
+        and `on_done` run even if the future is cancelled.
         """
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._jobs.put((future, work, on_done))
         return future
 
     def stop(self) -> None:
-        """Ends behind all that was given to it."""
+        """Make the thread exit after it has run all functions submitted so far."""
         self._jobs.put(None)
 
     def _run(self) -> None:
-        while self._run_next_job():  # a call each, so that no rows are held until the next
+        while self._run_next_job():  # One call per job frees the job's data before the thread waits for the next.
             pass
 
     def _run_next_job(self) -> bool:
@@ -52,7 +52,7 @@ class WorkerThread:
             outcome = work()
         except BaseException as error:
             outcome = error
-        with suppress(RuntimeError):  # the loop was closed meanwhile, and nobody waits
+        with suppress(RuntimeError):  # The event loop has been closed, so nothing waits for the result.
             future.get_loop().call_soon_threadsafe(_deliver, future, on_done, outcome)
         return True
 
@@ -60,7 +60,7 @@ class WorkerThread:
 def _deliver(future: asyncio.Future[T], on_done: OnDone[T] | None, outcome: T | BaseException) -> None:
     if on_done is not None:
         on_done(outcome)
-    if future.done():  # whoever asked was cancelled
+    if future.done():  # The caller was cancelled.
         return
     if isinstance(outcome, BaseException):
         future.set_exception(outcome)

@@ -127,7 +127,7 @@ class MemoryEngine:
         self.folder = folder if folder is not None else MemoryFolder()
         self._commit_delay = commit_delay
         self._last_write: asyncio.Task[None] | None = None
-        self._unusable: StorageError | None = StorageError("this engine is not open; nothing was read or written")
+        self._unusable: StorageError | None = StorageError("this engine is not open. Nothing was read or written.")
         self._failing: tuple[str, bool] | None = None
         self._leaves: dict[int, int] = {}
 
@@ -149,7 +149,7 @@ class MemoryEngine:
     async def open(self) -> None:
         """See Engine."""
         if self.folder.in_use:
-            raise DataDirectoryLocked("another engine uses this folder; nothing was touched. Close or crash it first")
+            raise DataDirectoryLocked("another engine uses this folder; Nothing was changed. Close or crash it first")
         if self.folder.condemned is not None:
             raise DataDirectoryCorrupt(
                 f"this folder was found to be damaged when it was last used: {self.folder.condemned}"
@@ -335,7 +335,7 @@ class MemoryEngine:
         """See Engine."""
         if self._last_write is not None:
             await asyncio.wait([self._last_write])
-        self._leave(StorageError("this engine is closed; nothing was read or written"))
+        self._leave(StorageError("this engine is closed. Nothing was read or written."))
 
     def crash(self) -> None:
         """The plug is pulled: a write under way is lost and its caller cancelled; this engine refuses everything.

@@ -1,4 +1,4 @@
-"""The files of a stopped node: what they tell by themselves, and how SQLite reads them without writing."""
+"""File-level checks of a stopped node's data directory, and a way to open its database without writing to it."""
 
 from __future__ import annotations
 
@@ -32,22 +32,22 @@ from kvstore.storage.sqlite.rows import decode_text
 LOG_NAME = f"{DATABASE_NAME}-wal"
 LOG_INDEX_NAME = f"{DATABASE_NAME}-shm"
 STATE_FILE_NAMES = (DATABASE_NAME, LOG_NAME, LOG_INDEX_NAME, LOG_TRUNCATED_MARKER, CORRUPT_MARKER)
-"""Without these files a folder is as good as new."""
+"""The files that hold a node's state. A data directory without them is treated as new."""
 CACHE_BYTES = 32 << 20
 
 HEADER_BYTES = 100
 _HEADER_PREFIX = b"SQLite format 3\0" + schema.PAGE_BYTES.to_bytes(2) + bytes((2, 2, 0, 64, 32, 32))
 _PAGE_COUNT = slice(28, 32)
-"""https://sqlite.org/fileformat2.html#the_database_header"""
+"""The position of the page count in a SQLite file (https://sqlite.org/fileformat2.html#the_database_header)."""
 
 
 def is_data_directory(directory: Path) -> bool:
-    """Whether a node has left anything in it."""
+    """Return True if the directory contains any file that a node creates."""
     return any((directory / name).is_file() for name in (*STATE_FILE_NAMES, LOCK_NAME, RESERVE_NAME))
 
 
 def read_file(path: Path, size: int = -1) -> bytes:
-    """So many bytes of a file, or all; none of what is no file. Raises OSError."""
+    """Return the first `size` bytes of a file (all by default), or empty bytes if it is missing. Raises OSError."""
     if not path.is_file():
         return b""
     with path.open("rb") as file:
@@ -56,7 +56,7 @@ def read_file(path: Path, size: int = -1) -> bytes:
 
 @contextmanager
 def lock_against_nodes(directory: Path) -> Iterator[None]:
-    """No node starts on it meanwhile. Raises DataDirectoryLocked where one runs."""
+    """Prevent a node from starting on the data directory. Raises DataDirectoryLocked if one is already running."""
     with ExitStack() as stack:
         if (directory / LOCK_NAME).is_file():
             lock = stack.enter_context((directory / LOCK_NAME).open(errors="replace"))
@@ -64,35 +64,40 @@ def lock_against_nodes(directory: Path) -> Iterator[None]:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise DataDirectoryLocked(
-                    f"a node is running on {directory} (process {lock.read(20).strip()})"
+                    f"Data directory locked: a node (process {lock.read(20).strip()}) is running on {directory}."
                 ) from None
         yield
 
 
 def check_files(directory: Path) -> Iterator[CorruptionFinding]:
-    """What shows without SQLite, which would pass over most of it. Raises OSError."""
+    """Yield the corruption that shows in the raw files, most of which SQLite would silently ignore. Raises OSError."""
     for name, part in ((CORRUPT_MARKER, StoragePart.FILE), (LOG_TRUNCATED_MARKER, StoragePart.LOG)):
         if (directory / name).exists():
             yield CorruptionFinding(
-                part, f"the node has noted damage in the file {name}: {decode_text(read_file(directory / name, 500))}"
+                part,
+                f"the node recorded corruption in the file {name}: {decode_text(read_file(directory / name, 500))}",
             )
     log = read_file(directory / LOG_NAME)
     if (reason := find_log_corruption(log)) is not None:
         yield CorruptionFinding(StoragePart.LOG, reason)
     elif missing := count_missing_frames(log, read_file(directory / LOG_INDEX_NAME, INDEX_HEADER.size)):
-        state = "cut short" if (directory / LOG_NAME).exists() else "missing"
+        state = "truncated" if (directory / LOG_NAME).exists() else "missing"
         yield CorruptionFinding(
-            StoragePart.LOG, f"the write-ahead log {LOG_NAME} is {state}: {missing:,} committed pages are gone"
+            StoragePart.LOG, f"the write-ahead log {LOG_NAME} is {state}: {missing:,} committed pages are lost"
         )
     yield from _check_database_file(directory / DATABASE_NAME, has_log=may_hold_commits(log))
 
 
 def check_reserve(directory: Path) -> Iterator[CorruptionFinding]:
-    """It holds no data, but is the largest file of a small folder, and tells of a disk that changes bits."""
+    """Yield a finding if the disk reserve file is no longer all zeros.
+
+    The file holds no data. But it is the largest file in a small data directory, so it can reveal a disk that flips
+    bits.
+    """
     content = read_file(directory / RESERVE_NAME, CACHE_BYTES)
     if changed := len(content) - content.count(0):
         yield CorruptionFinding(
-            StoragePart.RESERVE, f"the file {RESERVE_NAME} was all zeros; bytes that have changed: {changed:,}"
+            StoragePart.RESERVE, f"the file {RESERVE_NAME} should contain only zeros; non-zero bytes: {changed:,}"
         )
 
 
@@ -101,41 +106,43 @@ def _check_database_file(database: Path, *, has_log: bool) -> Iterator[Corruptio
     if not header:
         yield CorruptionFinding(StoragePart.FILE, f"{DATABASE_NAME} is {'empty' if database.is_file() else 'missing'}")
     elif not header.startswith(_HEADER_PREFIX):
-        yield CorruptionFinding(StoragePart.HEADER, f"{DATABASE_NAME} does not begin as a node's database does")
-    elif not has_log:  # which may hold the rest
+        yield CorruptionFinding(StoragePart.HEADER, f"{DATABASE_NAME} does not have the header of a node's database")
+    elif not has_log:  # If there is a write-ahead log, it may contain the missing pages.
         size = database.stat().st_size
         expected_size = int.from_bytes(header[_PAGE_COUNT]) * schema.PAGE_BYTES
         if size < expected_size:
             yield CorruptionFinding(
                 StoragePart.FILE,
-                f"{DATABASE_NAME} is truncated: it has {size:,} bytes, its header says {expected_size:,}",
+                f"{DATABASE_NAME} is truncated: it has {size:,} bytes, but its header says {expected_size:,}",
             )
 
 
 @contextmanager
 def open_read_only(directory: Path) -> Iterator[sqlite3.Connection]:
-    """The database with all that its log adds. Raises sqlite3.Error, OSError or DataDirectoryUnusable.
+    """Open a node's database, including the commits in its write-ahead log, without changing any file.
 
-    `mode=ro` alone would make a log where there is none, and write the log's index.
+    `mode=ro` alone is not enough, because SQLite would create a missing log and write to the log's index. Raises
+    sqlite3.Error, OSError or DataDirectoryUnusable.
     """
     database = directory / DATABASE_NAME
     with ExitStack() as stack:
-        with ExitStack() as until_open:  # a copy that has no name any more goes with the process
-            # SQLite deletes the log of a database that it takes for empty.
+        # A temporary copy is deleted as soon as it is open, so that it disappears even if the process is killed.
+        with ExitStack() as until_open:
+            # SQLite deletes the log of a database that it considers empty.
             if (
                 not may_hold_commits(read_file(directory / LOG_NAME, HEADER_BYTES))
                 or database.stat().st_size < HEADER_BYTES
             ):
                 options = "immutable=1"
             elif (directory / LOG_INDEX_NAME).is_file():
-                options = "readonly_shm=1"  # it makes an index in memory, but only beside one on disk
+                options = "readonly_shm=1"  # SQLite builds the index in memory, but only if the index file exists.
             else:
                 database = _copy_database(directory, until_open)
                 options = ""
             uri = f"{database.absolute().as_uri()}?mode=ro&{options}"
             connection = stack.enter_context(closing(sqlite3.connect(uri, uri=True, isolation_level=None)))
             connection.text_factory = decode_text
-            connection.execute("PRAGMA writable_schema = 1")  # reads on in a truncated file, and past a broken table
+            connection.execute("PRAGMA writable_schema = 1")  # Tolerate a truncated file or a corrupt schema.
             connection.execute("BEGIN")
             read_pragma(connection, "user_version")
         apply_settings(connection, (*schema.SHARED_SETTINGS, schema.cache_setting(CACHE_BYTES)))
@@ -149,7 +156,7 @@ def _copy_database(directory: Path, stack: ExitStack) -> Path:
             shutil.copyfile(directory / name, scratch / name)
     except OSError as error:
         raise DataDirectoryUnusable(
-            f"without {LOG_INDEX_NAME} only a copy of the database can be checked, and none could be made ({error}); "
-            "name a folder with room for it in TMPDIR"
+            f"Cannot copy the database: {error}. Because {LOG_INDEX_NAME} is missing, only a copy can be checked. "
+            "Set TMPDIR to a directory with enough free space."
         ) from error
     return scratch / DATABASE_NAME

@@ -1,4 +1,4 @@
-"""What a check finds."""
+"""The types that describe the corruption found by an offline check of a data directory."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class StoragePart(StrEnum):
-    """Of a folder."""
+    """The part of a data directory in which corruption was found. `kvstore check` prints these values."""
 
     FILE = "file"
     HEADER = "header"
@@ -16,7 +16,7 @@ class StoragePart(StrEnum):
     INDEX = "index"
     ROW = "row"
     HINT = "hint"
-    """A weak write that waits here: a hint, or a record that is kept aside."""
+    """A weak write that is stored for later delivery: a hint or a displaced write."""
     JOURNAL = "journal"
     METADATA = "facts"
     SUMS = "sums"
@@ -24,9 +24,9 @@ class StoragePart(StrEnum):
 
 
 class CorruptionFinding(NamedTuple):
-    """One damage."""
+    """One instance of corruption that was found in a data directory."""
 
     part: StoragePart
     description: str
     key: bytes | None = None
-    """None where it is no key's, or nothing tells whose."""
+    """The affected key, or None if the corruption is not in a key's row or the key cannot be determined."""

@@ -1,6 +1,6 @@
-"""Goes through all of a database: what a node verifies at its start, one sweep of its scrub, and SQLite's own check.
+"""The full offline check of a node's database: the startup checks, one scrub pass, and SQLite's integrity check.
 
-Each part is looked at by itself, so that one that can't be read hides no other.
+Each part is checked separately, so an unreadable part does not hide corruption in another.
 """
 
 from __future__ import annotations
@@ -32,25 +32,26 @@ from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.reading import read_slots, replay
 from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.rows import SqlRow, format_key
-from kvstore.storage.sqlite.scrub import scrub_step
+from kvstore.storage.sqlite.scrub import NEEDS_NEW_DATABASE, scrub_step
 from kvstore.storage.sqlite.startup import has_history_column
 
 FINDINGS_MAX = 1_000
-"""The sweep ends there: more would change no advice, and each may cost a way through a whole index."""
+"""The check stops after this many findings. More would not change the advice, and each may cost a full index scan."""
 INTEGRITY_ERRORS_MAX = 10
-"""Of SQLite's own check, where one bad page causes hundreds."""
+"""The most errors to report from SQLite's integrity check, in which one bad page can cause hundreds."""
 STEP_ROWS = 256
+"""The number of rows that are checked between two progress reports."""
 PROGRESS_INSTRUCTIONS = 100_000
-"""Instructions of SQLite between two signs of life: some milliseconds."""
+"""The number of SQLite instructions between two progress reports, which take a few milliseconds."""
 OTHER_VERSIONS = (1, *range(schema.MEMBERS_CHANGED_VERSION + 1, schema.MEMBERS_CHANGED_VERSION + 6))
-"""Of the schema, those that other releases may have written. Any other that is unknown is damage."""
+"""Schema versions that older or newer releases may have written. Any other unknown version counts as corruption."""
 
 OnProgress = Callable[[str, int, int | None], None]
-"""(what is looked at, how many are done, of how many if that is known)"""
+"""A progress callback. It receives the name of the current phase, the items done, and the total if that is known."""
 
 
 class Inspection:
-    """Of one folder; its attributes say what run() has found."""
+    """Checks one data directory for corruption. After run(), the attributes hold the results."""
 
     _connection: sqlite3.Connection
 
@@ -62,16 +63,16 @@ class Inspection:
         self._journalled_leaves: dict[int, bytes] = {}
         self.findings: list[CorruptionFinding] = []
         self.metadata: dict[str, bytes] = {}
-        """Those that are sound."""
+        """The node's metadata entries that passed their checksums."""
         self.leaves: dict[int, int] = {}
         self.rows = 0
-        """Looked at, in tables and in the journal."""
+        """The number of rows that were checked, in the tables and in the state journal."""
 
     @contextmanager
     def run(self) -> Iterator[None]:
-        """Looks at everything, and keeps the folder open for the body.
+        """Run all checks, and keep the database open and locked for the body of the `with` statement.
 
-        Raises FolderLocked, DataDirectoryUnusable or OSError where it can't be judged.
+        Raises DataDirectoryLocked, DataDirectoryUnusable or OSError if the directory cannot be checked.
         """
         with lock_against_nodes(self._directory), ExitStack() as stack:
             with self._report_unreadable(StoragePart.FILE, "a file"):
@@ -86,7 +87,7 @@ class Inspection:
             yield
 
     def versions(self) -> Iterator[tuple[bytes, int, int]]:
-        """Key, ballot and digest of the fences of each record. Only within run(), and of a database that is sound."""
+        """Yield the key, ballot and fencing token digest of each record. Requires run() and an intact database."""
         for key, ballot, fences in self._connection.execute("SELECT key, ballot, fences FROM records WHERE ballot > 0"):
             if key not in self._journalled:
                 yield key, ballot, packed_fences_digest(fences) if fences else 0
@@ -97,9 +98,9 @@ class Inspection:
     def _check_database(self) -> None:
         for part, description, check in (
             (StoragePart.HEADER, "the list of tables", self._check_header),
-            (StoragePart.METADATA, "what the node knows of itself", self._check_metadata),
+            (StoragePart.METADATA, "the node's metadata", self._check_metadata),
             (StoragePart.JOURNAL, "the journal of recent writes", self._check_journal),
-            (StoragePart.PAGES, "the sums of the rows", self._check_leaf_sums),
+            (StoragePart.PAGES, "the hash trees", self._check_leaf_sums),
             (StoragePart.PAGES, "the rows", lambda: asyncio.run(self._check_rows())),
             (StoragePart.PAGES, "some pages", self._check_pages),
         ):
@@ -108,7 +109,11 @@ class Inspection:
 
     @contextmanager
     def _report_unreadable(self, part: StoragePart, description: str) -> Iterator[None]:
-        """What can't be read is a finding. SQLite may quote rotten bytes, or run out of memory on a rotten size."""
+        """Turn a read error in the enclosed block into a corruption finding.
+
+        Corruption can also cause UnicodeDecodeError, if SQLite quotes invalid bytes, or MemoryError, if a stored size
+        is wrong.
+        """
         try:
             yield
         except DataDirectoryUnusable:
@@ -118,9 +123,9 @@ class Inspection:
                 raise
             if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_CANTOPEN):
                 raise DataDirectoryUnusable(
-                    f"{self._directory} can't be checked ({error}): does a program use it?"
+                    f"Cannot check {self._directory}: {error}. Make sure that no other program is using it."
                 ) from error
-            self._add_finding(part, f"{description} can't be read: {error.__cause__ or error}")
+            self._add_finding(part, f"{description} cannot be read: {error.__cause__ or error}")
 
     def _add_finding(self, part: StoragePart, description: str) -> None:
         self.findings.append(CorruptionFinding(part, description))
@@ -134,29 +139,31 @@ class Inspection:
         changed = [sql.split()[2] for sql in wanted if sql.split() not in defined]
         if read_pragma(self._connection, "application_id") != schema.APPLICATION_ID:
             if defined and len(changed) == len(wanted) and not (self._directory / LOCK_NAME).exists():
-                raise DataDirectoryUnusable(f"{database} is another program's database, not a node's")
-            self._add_finding(StoragePart.HEADER, "the mark of a node's database is gone")
+                raise DataDirectoryUnusable(f"Invalid data directory: {database} is another program's database.")
+            self._add_finding(StoragePart.HEADER, "the application id in the database header is wrong")
         elif version in OTHER_VERSIONS:
             raise DataDirectoryUnusable(
-                f"{database} has schema version {version}: check it with the release that wrote it. If that is this "
-                "one, its header is damaged, and the node needs an empty folder"
+                f"Unsupported schema: {database} has schema version {version}. Check it with the release that wrote "
+                "it. If this release wrote it, its header is corrupt and the node needs an empty data directory."
             )
         elif schema.OLDEST_VERSION <= version <= schema.MEMBERS_CHANGED_VERSION:
             self._version = version
         else:
-            self._add_finding(StoragePart.HEADER, f"it says schema version {version}, which no release has")
+            self._add_finding(StoragePart.HEADER, f"the header has schema version {version}, which no release uses")
         if changed:
-            self._add_finding(StoragePart.HEADER, f"the definition of {', '.join(changed)} has changed on disk")
+            self._add_finding(StoragePart.HEADER, f"the schema definition of {', '.join(changed)} is corrupt")
 
     def _check_metadata(self) -> None:
         for row in self._connection.execute(schema.SELECT_METADATA):
             if matches_checksum(metadata_checksum, row):
                 self.metadata[row[0]] = row[1]
             else:
-                self._add_finding(StoragePart.METADATA, f"the fact {row[0]!r:.64} does not match its checksum")
+                self._add_finding(
+                    StoragePart.METADATA, f"the metadata entry {row[0]!r:.64} does not match its checksum"
+                )
         if not matches_checksum(directory_checksum, self._connection.execute(schema.SELECT_DIRECTORY).fetchone()):
             self._add_finding(
-                StoragePart.METADATA, "the folder's id or its count of commits does not match its checksum"
+                StoragePart.METADATA, "the data directory's id or commit count does not match its checksum"
             )
 
     def _check_journal(self) -> None:
@@ -183,7 +190,7 @@ class Inspection:
         self.leaves = sums.current()
         if sums.are_corrupt:
             self._add_finding(
-                StoragePart.SUMS, "the sums by which replicas are compared have changed on disk; they hold no data"
+                StoragePart.SUMS, "the hash trees that are used to compare replicas are corrupt; they hold no user data"
             )
 
     async def _check_rows(self) -> None:
@@ -209,7 +216,7 @@ class Inspection:
         self._connection.set_progress_handler(
             lambda: self._on_progress("pages and indexes", 0, None), PROGRESS_INSTRUCTIONS
         )
-        self._connection.execute("PRAGMA writable_schema = RESET")  # as strict as a node is
+        self._connection.execute("PRAGMA writable_schema = RESET")  # Check as strictly as a running node does.
         for (errors,) in self._connection.execute(f"PRAGMA integrity_check({INTEGRITY_ERRORS_MAX})"):
             for line in errors.splitlines():
                 if line != "ok" and not line.startswith("***"):
@@ -218,11 +225,9 @@ class Inspection:
 
 
 def _finding_of(corrupt_row: CorruptRow) -> CorruptionFinding:
-    """In the scrub's words, without the key, which stands beside them, and without its advice."""
+    """Convert a corrupt row from the scrub into a finding. The key and the advice are removed from the text."""
     key = corrupt_row.key if isinstance(corrupt_row.key, bytes) else None
-    description = corrupt_row.reason.replace(f" of key {format_key(key)}", "").partition("; nothing mends")[0]
+    description = corrupt_row.reason.replace(f" of key {format_key(key)}", "").removesuffix(f"; {NEEDS_NEW_DATABASE}")
     if corrupt_row.row <= 0:
         return CorruptionFinding(StoragePart.PAGES if corrupt_row.row else StoragePart.HINT, description, key)
-    return CorruptionFinding(
-        StoragePart.INDEX if description.endswith("an index has changed on disk") else StoragePart.ROW, description, key
-    )
+    return CorruptionFinding(StoragePart.INDEX if corrupt_row.is_index_fault else StoragePart.ROW, description, key)

@@ -1,1 +1,5 @@
-"""What a transaction appends in place of the rows that it changed: states, and the sums of the hash trees' leaves."""
+"""Journals that let a transaction append one entry instead of updating many rows.
+
+Start with state_journal.py, which defers the writing of record rows. journal_slots.py stores its entries in reusable
+rows, and reading.py replays them at startup. leaf_sums.py is a similar journal for the hash tree leaves.
+"""

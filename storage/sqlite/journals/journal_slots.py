@@ -1,14 +1,13 @@
-"""JournalSlots: rows that are written over, one entry of the journal of states after the other.
+"""The storage format of the state journal: each entry overwrites a reusable database row, called a slot.
 
-An entry that is inserted, and deleted later, takes pages from the file and gives them back. That changes the file's
-first page, its list of free pages and its map of pages as well: three pages of the log beside the entry's own two.
-SQLite writes a value over another one of the same size in place, and then the log gets the entry's pages alone. So a
-row stays when its entry is no longer needed, until another entry takes its place, and entries are filled up with zeros
-to whole pages.
+Inserting an entry and deleting it later would allocate and free pages. That also changes the database's first page, its
+free list and its pointer map, which adds three pages to the write-ahead log on top of the entry's own two. If a value
+is replaced by one of the same size, SQLite overwrites it in place and logs only those pages. Slots are therefore kept
+for reuse, and entries are padded with zeros to whole pages.
 
-What is no longer needed is told by a number in the slot OBSOLETE_MARKER_SLOT: entries up to it are as good as
-gone. Where
-nobody writes for some seconds none is needed, and all slots go: what lies there can rot, and is copied with the folder.
+The slot OBSOLETE_MARKER_SLOT holds an entry number, and all entries up to that number are obsolete. After a few seconds
+without writes every entry is obsolete, and all slots are deleted, because stale data could still become corrupt and
+would be copied with the data directory.
 """
 
 from __future__ import annotations
@@ -24,38 +23,39 @@ import msgspec
 from kvstore.storage.sqlite.integrity import blob_checksum
 
 OBSOLETE_MARKER_SLOT = 0
-"""The slot of an empty entry whose number says that all entries up to it are no longer needed."""
+"""The journal slot that holds an empty marker entry. All entries up to the marker's number are obsolete."""
 FIRST_PAGE_BYTES = 4_056
+"""The number of bytes of a journal entry that SQLite stores in the row's own page."""
 PAGE_BYTES = 4_092
-"""What SQLite puts of a row into its page, beside what leads there, and into each page that goes on with it."""
+"""The number of bytes of a journal entry that SQLite stores in each overflow page."""
 
 _HEADER = Struct(">QLL")
-"""Number, length and checksum; big-endian, so that entries compare by their numbers in SQL, too."""
+"""A journal entry's header: number, length and checksum. It is big-endian, so SQL orders entries by their numbers."""
 _HEADER_CHECKSUM = Struct(">L")
-"""It has one of its own: what has rotted in an entry that is no longer needed does no harm."""
+"""The entry header has its own checksum, so that an obsolete entry can be skipped even if its content is corrupt."""
 _CONTENT_OFFSET = _HEADER.size + _HEADER_CHECKSUM.size
 
 
 class JournalSlot(msgspec.Struct, frozen=True, gc=False):
-    """Where an entry stands."""
+    """A reusable database row that stores one entry of the state journal."""
 
     row: int
     size: int
-    """In bytes, with the zeros behind the entry."""
+    """The size of the slot in bytes, including the zero padding after the entry."""
 
 
 class CorruptJournalEntry(Exception):
-    """An entry does not match its checksum, or what tells its number does not."""
+    """The header or the content of a state journal entry does not match its checksum."""
 
 
 def pack_entry(number: int, content: bytes) -> bytes:
-    """What stands in the slot, without the zeros behind it."""
+    """Encode a journal entry with its header and checksums, but without padding."""
     header = _HEADER.pack(number, len(content), blob_checksum(number, content))
     return b"".join((header, _HEADER_CHECKSUM.pack(crc32(header)), content))
 
 
 def entry_number(packed: bytes) -> int:
-    """The number of what stands in a slot. Raises CorruptJournalEntry."""
+    """Verify the header of a stored journal entry and return the entry's number. Raises CorruptJournalEntry."""
     header = packed[: _HEADER.size]
     if len(packed) < _CONTENT_OFFSET or _HEADER_CHECKSUM.unpack_from(packed, _HEADER.size)[0] != crc32(header):
         raise CorruptJournalEntry
@@ -63,7 +63,7 @@ def entry_number(packed: bytes) -> int:
 
 
 def entry_content(packed: bytes) -> bytes:
-    """What number_of() vouched for. Raises CorruptJournalEntry."""
+    """Verify and return the content of a journal entry whose header has been verified. Raises CorruptJournalEntry."""
     number, length, checksum = _HEADER.unpack_from(packed)
     content = packed[_CONTENT_OFFSET : _CONTENT_OFFSET + length]
     if len(content) != length or blob_checksum(number, content) != checksum:
@@ -72,22 +72,20 @@ def entry_content(packed: bytes) -> bytes:
 
 
 class JournalSlots:
-    """Which slots there are, and which of them may be written over.
-
-    needed: by the numbers of their entries, and in order of them, those that may not.
-    """
+    """Tracks which rows (slots) of the state journal hold live entries and which may be overwritten."""
 
     def __init__(self, stored: Iterable[tuple[int, JournalSlot]] = (), obsolete_up_to: int = 0) -> None:
-        """found: by the numbers of their entries, what stands on disk."""
+        """Start from `stored`, the (entry number, slot) pairs on disk. Entries up to `obsolete_up_to` are obsolete."""
         self._free: dict[int, list[JournalSlot]] = {}
         self.live: deque[tuple[int, JournalSlot]] = deque(sorted(stored, key=itemgetter(0)))
+        """The (entry number, slot) pairs of entries that must not be overwritten, in order of entry number."""
         self._next = max((slot.row for _, slot in self.live), default=OBSOLETE_MARKER_SLOT) + 1
         self.release_up_to(obsolete_up_to)
 
     def allocate(self, length: int) -> JournalSlot:
-        """The slot for an entry of so many bytes: one of that size, else another one that is free, else a new one.
+        """Return a slot for an entry of `length` bytes: a free slot of that size, any other free slot, or a new one.
 
-        It is the caller's until written() or give_back().
+        The caller must pass the slot to mark_written() or release() afterwards.
         """
         overflow_pages = max(0, -(-(_CONTENT_OFFSET + length - FIRST_PAGE_BYTES) // PAGE_BYTES))
         size = FIRST_PAGE_BYTES + overflow_pages * PAGE_BYTES
@@ -98,14 +96,14 @@ class JournalSlots:
         return JournalSlot(self._next - 1, size)
 
     def mark_written(self, number: int, slot: JournalSlot) -> None:
-        """The entry of this number, higher than all before, stands there."""
+        """Record that `slot` now holds the entry with this number, which must be higher than all earlier numbers."""
         self.live.append((number, slot))
 
     def release(self, slot: JournalSlot) -> None:
-        """What stands there is not needed, or was not written."""
+        """Make a slot available for reuse, because its entry is obsolete or was never written."""
         self._free.setdefault(slot.size, []).append(slot)
 
     def release_up_to(self, number: int) -> None:
-        """Entries up to this number are no longer needed."""
+        """Free the slots of all journal entries up to and including this entry number."""
         while self.live and self.live[0][0] <= number:
             self.release(self.live.popleft()[1])

@@ -1,11 +1,11 @@
-"""LeafSums: the sums of the hash trees' leaves on disk, so that neither a commit nor a start pays much for them.
+"""Storage for the sums of the hash tree leaves, designed to keep both commits and startup cheap.
 
-A commit appends what changed to a journal: one row, whatever the number of leaves; where it adds to that of states
-(state_journal.py), to its entry there. After FLUSH_AFTER_COMMITS commits, and before an entry goes, the chunks
-that changed are
-written whole and the journal is emptied, in a transaction that is written anyway; a start reads the chunks and journals
-of bounded length. What is in memory here is always what is committed, so a transaction that is
-undone leaves nothing to undo.
+Each commit appends its changed leaves to the leaf journal as a single row. If the commit writes an entry to the state
+journal (state_journal.py), the changes go into that entry instead. After FLUSH_AFTER_COMMITS commits, and before state
+journal entries become obsolete, an ordinary transaction also rewrites the changed chunks of leaves and clears the leaf
+journal. Startup therefore reads only the chunks and two journals of bounded length.
+
+The state in memory contains only committed data, so a rollback needs no cleanup.
 """
 
 from __future__ import annotations
@@ -19,29 +19,33 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.integrity import blob_checksum
 
 FLUSH_AFTER_COMMITS = 512
-"""Commits between two foldings: at 48 changed leaves each, a journal of 400 KB at most, read within milliseconds."""
+"""The leaf journal is flushed after this many commits.
+
+At 48 changed leaves per commit, the journal stays below 400 KB, which takes milliseconds to read at startup.
+"""
 LEAVES_PER_CHUNK = 128
-"""A chunk is 1 KiB, three to a page."""
+"""The number of hash tree leaves stored in one row. A row is then 1 KiB, and three fit into a page."""
 _CHUNK = struct.Struct(f"<{LEAVES_PER_CHUNK}Q")
 _PUTS = schema.sql_by_size(schema.put_trees)
 _EMPTY = array("Q", bytes(_CHUNK.size))
 
 
 class LeafSums:
-    """The committed sums. Lives in the writer's thread."""
+    """Tracks the committed hash tree leaf sums and generates the SQL that stores them. Used by the writer thread."""
 
     def __init__(self) -> None:
         self.are_corrupt = False
-        """Whether what is on disk is damaged. Then nothing of it is used, and nothing written until all is."""
+        """True if the stored leaf sums are corrupt. They are then ignored until a commit replaces all of them."""
         self._chunks: dict[int, array[int]] = {}
         self._changed: dict[int, int] = {}
-        """What is on disk beyond the chunks, in this journal and in that of states."""
+        """Committed leaf sums that are stored in the leaf journal or the state journal, but not yet in the chunks."""
         self._journal_length = 0
 
     def read(self, connection: sqlite3.Connection, state_journal_changes: Mapping[int, bytes]) -> None:
-        """Reads what is on disk. Rows whose checksum does not match make all of it lost; raises sqlite3.Error.
+        """Load the leaf sums from the database. One checksum mismatch marks all of them as corrupt.
 
-        elsewhere: what changed() gave, by commit, of those that stand in the journal of states.
+        `state_journal_changes` has the encoded leaf changes that are stored in the state journal, by commit sequence.
+        Raises sqlite3.Error.
         """
         changes = dict(state_journal_changes)
         flushed_up_to = 0
@@ -63,7 +67,7 @@ class LeafSums:
             self._changed.clear()
 
     def current(self) -> dict[int, int]:
-        """The sums by leaf number, without those that are 0."""
+        """Return the committed sum of each non-empty hash tree leaf, by leaf number."""
         sums = {
             chunk * LEAVES_PER_CHUNK + offset: total
             for chunk, totals in self._chunks.items()
@@ -74,10 +78,14 @@ class LeafSums:
     def statements(
         self, sequence: int, changes: Mapping[int, int], *, replaces_all: bool, in_state_journal: bool, flush: bool
     ) -> Iterator[schema.Statement]:
-        """What the commit of this sequence writes for these leaves.
+        """Yield the SQL statements that store the leaf changes of one commit.
 
-        are_all: of any other, nothing is to be left. are_elsewhere: they stand in the journal of states already.
-        fold: what stands there of earlier commits goes.
+        Args:
+            sequence: The commit's sequence number.
+            changes: The new sums, by leaf number.
+            replaces_all: True if `changes` replaces all stored leaves.
+            in_state_journal: True if the commit's state journal entry already contains the changes.
+            flush: True if the commit makes older state journal entries obsolete, so their changes must be saved.
         """
         if replaces_all:
             yield schema.CLEAR_TREES, ()
@@ -87,7 +95,7 @@ class LeafSums:
             needs_journal_row = bool(changes) and not in_state_journal
             if flush or (needs_journal_row and self._journal_length >= FLUSH_AFTER_COMMITS):
                 chunks = _apply_changes(self._chunks, self._changed)
-                self._chunks.update(chunks)  # all of that is committed
+                self._chunks.update(chunks)  # Safe even after a rollback: these changes are already committed.
                 yield from _put_chunks(chunks)
                 yield from _reset_journal(sequence - 1)
             if needs_journal_row:
@@ -97,7 +105,7 @@ class LeafSums:
     def on_committed(
         self, changes: Mapping[int, int], *, replaces_all: bool, in_state_journal: bool, flush: bool
     ) -> None:
-        """The transaction of the last statements() is on disk."""
+        """Update the leaf sums in memory after the transaction from the last statements() call has committed."""
         if replaces_all:
             self._chunks = _apply_changes({}, changes)
             self._changed.clear()
@@ -113,18 +121,21 @@ class LeafSums:
 
 
 def pack_leaf_changes(changes: Mapping[int, int]) -> bytes:
-    """Leaves and their sums, as they stand in a journal."""
+    """Encode changed leaf numbers and their sums for a journal entry."""
     return struct.pack(f"<{2 * len(changes)}Q", *changes.keys(), *changes.values())
 
 
 def _reset_journal(sequence: int) -> Iterator[schema.Statement]:
-    """The chunks have all up to this commit: empties the journal, and says so in it, for what stands elsewhere."""
+    """Yield statements that clear the leaf journal and record that the chunks include all commits up to `sequence`.
+
+    The recorded sequence tells startup which leaf changes in the state journal to skip.
+    """
     yield schema.CLEAR_TREE_JOURNAL, ()
     yield schema.ADD_TO_TREE_JOURNAL, (sequence, b"", blob_checksum(sequence, b""))
 
 
 class _ChecksumMismatch(Exception):
-    """A row does not match its checksum."""
+    """A stored row of hash tree leaf sums does not match its checksum."""
 
 
 def _verify(number: int, content: bytes, checksum: int) -> bytes:
@@ -143,7 +154,7 @@ def _unpack_leaf_changes(changes: bytes) -> Iterator[tuple[int, int]]:
 
 
 def _apply_changes(chunks: Mapping[int, array[int]], changes: Mapping[int, int]) -> dict[int, array[int]]:
-    """The chunks that the changes are in, as they are after them."""
+    """Return updated copies of the chunks of leaf sums that `changes` affects."""
     merged: dict[int, array[int]] = {}
     for leaf, total in changes.items():
         number, offset = divmod(leaf, LEAVES_PER_CHUNK)

@@ -1,4 +1,4 @@
-"""Reads the journal of states from a database. Both functions raise RottenEntry, TypeError or sqlite3.Error."""
+"""Functions that read and replay the state journal. They raise CorruptJournalEntry, TypeError or sqlite3.Error."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from kvstore.storage.sqlite.journals.state_journal import decode_entry
 
 
 def read_slots(connection: sqlite3.Connection) -> tuple[JournalSlots, Iterator[tuple[int, bytes]]]:
-    """The slots; and number and content of the entries that are still needed, in order."""
+    """Return the state journal's slots, and an iterator over the (number, content) of its live entries in order."""
     found: list[tuple[int, JournalSlot]] = []
     obsolete_up_to = 0
     for row, entry in connection.execute(schema.SELECT_STATE_JOURNAL):
-        if row == OBSOLETE_MARKER_SLOT:  # the first
+        if row == OBSOLETE_MARKER_SLOT:  # The marker is always the first row.
             obsolete_up_to = entry_number(entry)
         else:
             found.append((entry_number(entry), JournalSlot(row, len(entry))))
@@ -34,7 +34,7 @@ def read_slots(connection: sqlite3.Connection) -> tuple[JournalSlots, Iterator[t
 
 
 def replay(entries: Iterable[tuple[int, bytes]]) -> tuple[dict[bytes, ReplicaState], dict[int, bytes]]:
-    """The states that the entries come to; and what each says of the leaves, by its number."""
+    """Apply journal entries in order. Return the resulting state of each key, and each entry's encoded leaf changes."""
     journalled: dict[bytes, ReplicaState] = {}
     leaves: dict[int, bytes] = {}
     for number, content in entries:

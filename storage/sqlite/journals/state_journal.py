@@ -1,17 +1,21 @@
-"""StateJournal: states that are on disk as the batches they came in, and whose rows are still to be written.
+"""The state journal, which stores a batch of small key states as one entry and writes their table rows later.
 
-To write a row costs a page of the log for it alone, and its way through a B-tree. Under load a transaction has many
-small rows, all over the table. So it writes them as one entry of a journal instead; the rows follow later, in order of
-their places and a few at a time, in transactions that are written anyway. Of a key that is written again before that,
-only the last state is. (O'Neil et al., "The Log-Structured Merge-Tree", 1996, with SQLite's tables as its last level.)
+Updating a row costs a B-tree search and a whole page in the write-ahead log. Under load, a transaction has many small
+rows spread over the table, so it stores them as a single journal entry instead. The rows are flushed later, a few at a
+time in key hash order, as part of ordinary transactions. If a key is written again before the flush, only its last
+state reaches the table. This is a log-structured merge tree (O'Neil et al., 1996) with SQLite's table as the last
+level.
 
-    newest      journalled since the last folding began
-    folding     journalled before that. Their rows are being written; their entries stay until all of them are
+Journalled states are also kept in memory, in two dictionaries:
 
-What is in either is the truth, and the row is not. So whatever writes a row of such a key past the journal says so
-there (None), and a key of which an entry is on disk is not written past it in silence: a start goes by the entries.
+    active      states journalled since the last flush began
+    flushing    older states whose rows are being written; their entries stay until the flush is complete
 
-Lives on the event loop; what it plans is on disk when done() is called, or was undone.
+A journalled state takes precedence over the key's row, and startup replays the entries. A transaction that writes or
+deletes the row of a journalled key directly must therefore also journal None for that key.
+
+The journal runs on the event loop. Each plan() is followed by on_committed(), or by on_rolled_back() if the transaction
+may be retried.
 """
 
 from __future__ import annotations
@@ -29,67 +33,80 @@ from kvstore.storage.sqlite.journals.journal_slots import JournalSlot, JournalSl
 from kvstore.storage.sqlite.journals.leaf_sums import pack_leaf_changes
 
 ROWS_MIN = 8
-"""Fewer in a transaction are written as rows at once: an entry would cost as much, and the row would come on top."""
+"""A transaction with fewer states than this writes rows directly, because a journal entry would cost as much."""
 SMALL_COMMITS_MAX = 64
-"""After this many small transactions in a row, they are journalled too: an entry takes one statement where a row takes
-five, which lowers the latency of a client that sends one write at a time. The count starts again when the table is
-read, so a workload that alternates writes and listings does not pay for a fold before each listing."""
+"""After this many small transactions, small transactions are journalled too.
+
+A journal entry takes one statement where a row takes five, which lowers the latency for a client that sends one write
+at a time. The count restarts when the table is read, so a workload that alternates writes and listings does not pay for
+a flush before each listing.
+"""
 VALUE_BYTES_MAX = 2_048
-"""A larger value is written once, into its row: its bytes cost more than its place."""
+"""A value larger than this bypasses the journal, because writing it twice would cost more than updating its row."""
 ENTRY_BYTES_MAX = 1024 * 1024
-"""A batch with more is a bulk load, and its rows are written at once."""
+"""A batch that would need a larger journal entry than this is a bulk load, and its rows are written directly."""
 FLUSH_ROWS = 16_384
+"""The journal is flushed when it holds this many states. This bounds its memory use."""
 FLUSH_BYTES = 16 * 1024 * 1024
-"""So many states, or entries of so many bytes, and the rows are written. The states are in memory meanwhile."""
+"""The journal is flushed when its entries reach this many bytes. This bounds its memory use."""
 FLUSH_STEP = 384
-"""Rows that one transaction writes of those at most: two milliseconds or so, which many who wait for it share."""
+"""The most journalled rows that one transaction flushes. This adds about 2 ms, shared by all writes in the batch."""
 FLUSH_STEP_MIN = 16
+"""The number of journalled rows that even the smallest transaction flushes, so that a flush always makes progress."""
 FLUSH_ROWS_PER_STATE = 8
-"""Where few wait, it writes fewer: so many, or so many times the states that it is there for."""
+"""A transaction flushes at most this many journalled rows per state in its batch, which keeps small commits fast."""
 FLUSH_AFTER_S = 4.0
-"""Where nothing is journalled for so long, the rows are written: a start has little to read, and the table is up to
-date. On a busy node that would only write them more often than is needed."""
+"""The journal is flushed after this long without a new entry, so that a restart has little to replay.
+
+A busy node does not flush on a timer, because that would write rows more often than necessary.
+"""
 
 JournalEntry = list[tuple[bytes, ReplicaState | None]]
-"""What changed, by key, as it stands on disk. None: from here on the row is true, or there is none."""
+"""The (key, state) pairs in one journal entry. A state of None means that the table is up to date for that key."""
 _encode = msgspec.msgpack.Encoder().encode
 _promise_of = attrgetter("promised")
 decode_entry = msgspec.msgpack.Decoder(tuple[JournalEntry, bytes]).decode
-"""An entry, and what leaf_sums.packed_changes gave of the leaves that its commit changed."""
+"""Decodes a stored journal entry into its (key, state) pairs and the encoded hash tree leaf changes of its commit."""
 
 
 class CommitPlan(msgspec.Struct, gc=False):
-    """What one transaction writes of states, in this order: folded, direct, dropped, entry."""
+    """Says which key states one transaction writes to the records table and which to the state journal.
+
+    The transaction writes the flushed rows first, then the direct rows, the deletions and the journal entry.
+    """
 
     number: int
-    """Of the entry: its commit's."""
+    """The number of the journal entry, which is the sequence number of its commit."""
     journalled: Mapping[bytes, ReplicaState]
-    """The states in its entry."""
+    """The states that are written to the journal entry."""
     superseded: list[bytes]
-    """Keys of which the entry says that from here on their rows are true."""
+    """Journalled keys whose rows this transaction writes or deletes directly. The entry cancels their older states."""
     encoded: bytes
-    """The entry; empty where there is none."""
+    """The encoded journal entry, or empty bytes if the transaction writes no entry."""
     direct: list[tuple[bytes, ReplicaState]]
+    """The states of the batch that bypass the journal and are written to the records table."""
     flushed: list[tuple[bytes, ReplicaState]]
+    """Older journalled states that this transaction writes to the records table."""
     flush_progress: int
-    """How many keys of the folding are done with it."""
+    """The number of keys by which this transaction advances the current flush."""
     obsolete_up_to: int
-    """Entries up to this number go; 0 for none."""
+    """If this transaction completes a flush, the number of the last journal entry that becomes obsolete. Otherwise 0.
+    """
     clears_journal: bool
-    """Whether none is left then."""
+    """True if the journal has no live entries after this transaction, so all its rows can be deleted."""
     slot: JournalSlot | None
-    """Where the entry is written."""
+    """The journal row in which the entry is stored, or None if there is no entry."""
 
 
 class StateJournal:
-    """Decides which states are written as rows, and when."""
+    """Holds the journalled key states in memory, and decides when states are written to the records table."""
 
     def __init__(
         self, states: Mapping[bytes, ReplicaState], last: int, slots: JournalSlots, jitter: float = 1.0
     ) -> None:
-        """What the entries on disk come to, the number of the last one, and where they stand.
+        """Start from the states that were replayed from disk, the number of the last entry, and the journal's slots.
 
-        pace: of the usual number of states and bytes, so many are gathered before their rows are written.
+        `jitter` scales the row and byte thresholds that start a flush.
         """
         self._rows_max = FLUSH_ROWS * jitter
         self._bytes_max = FLUSH_BYTES * jitter
@@ -97,50 +114,54 @@ class StateJournal:
         self._active = dict(states)
         self._flushing: dict[bytes, ReplicaState] = {}
         self._flush_keys: list[bytes] = []
-        """Of the folding, in order; the first `_done` have their rows."""
+        """The keys of the current flush in hash order. Those before `_flush_position` have been written to the table.
+        """
         self._flush_position = 0
         self.last = last
-        """The number of the last entry."""
+        """The number of the most recent journal entry."""
         self._bytes = 0
-        """Of the entries since the folding began."""
+        """The total size of the journal entries that were written since the last flush began."""
         self._flush_boundary = 0
-        """The entries of the folding end here."""
+        """The number of the last journal entry that the current flush covers, or 0 if no flush is in progress."""
         self._active_promise_min = min((state.promised for state in states.values()), default=BALLOT_MAX)
+        """A lower bound for the promised ballots of the active states."""
         self._flushing_promise_min = BALLOT_MAX
-        """No promise among the newest, or the folding, is below that."""
+        """A lower bound for the promised ballots of the states that are being flushed."""
         self._obsolete_up_to = 0
         self._small_commits = 0
         self.is_write_blocked = False
-        """Whether there was no room for the last transaction: then no rows are written on top of it."""
+        """True if the last transaction was rolled back, usually on a full disk. Flushing pauses until a commit
+        succeeds.
+        """
 
     def __len__(self) -> int:
         return len(self._active) + len(self._flushing)
 
     @property
     def is_empty(self) -> bool:
-        """Whether the table has all there is, and the journal on disk nothing."""
+        """True if the records table is up to date and the journal has no live entries on disk."""
         return not self._active and not self._flushing and self._obsolete_up_to == self.last
 
     @property
     def is_flushing(self) -> bool:
-        """Whether rows are being written."""
+        """True while journalled states are being written to the records table."""
         return bool(self._flush_boundary)
 
     def get(self, key: bytes) -> ReplicaState | None:
-        """What is true of the key, whatever its row says; None where the row is true."""
+        """Return a key's journalled state, which overrides its row, or None if the key is not in the journal."""
         state = self._active.get(key)
         return state if state is not None else self._flushing.get(key)
 
     def all(self) -> Mapping[bytes, ReplicaState]:
-        """What get() gives, of every key."""
+        """Return the latest journalled state of every key in the journal."""
         return self._flushing | self._active
 
     def may_promise_up_to(self, ballot: int) -> bool:
-        """Whether a journalled state may have a promise as low as this."""
+        """Return True if some journalled state may have a promised ballot of at most `ballot`."""
         return min(self._active_promise_min, self._flushing_promise_min) <= ballot
 
     def request_flush(self) -> None:
-        """From now on the rows of what is journalled are written, unless that is under way."""
+        """Start flushing the journalled states to the records table, unless a flush is already in progress."""
         self._small_commits = 0
         self._start_flush()
 
@@ -157,7 +178,7 @@ class StateJournal:
         self._active_promise_min = BALLOT_MAX
 
     def plan(self, batch: StorageBatch, sequence: int) -> CommitPlan:
-        """What the next transaction, the commit of this sequence, writes, if it is to write this batch."""
+        """Decide how the commit with this sequence number stores `batch`, and which journalled rows it also flushes."""
         if len(self._active) >= self._rows_max or self._bytes >= self._bytes_max:
             self._start_flush()
         self._small_commits += 0 < len(batch.states) < ROWS_MIN and not self.is_write_blocked
@@ -187,14 +208,14 @@ class StateJournal:
         return plan
 
     def on_rolled_back(self, plan: CommitPlan) -> None:
-        """There was no room for the transaction, and nothing of it is on disk."""
+        """Free the plan's journal slot and pause flushing, after the plan's transaction was rolled back."""
         self.is_write_blocked = True
         self._small_commits = 0  # A deletion frees space only if it replaces its row.
         if plan.slot is not None:
             self._slots.release(plan.slot)
 
     def on_committed(self, plan: CommitPlan) -> None:
-        """The transaction is on disk."""
+        """Update the journalled states in memory after the plan's transaction has committed."""
         self.is_write_blocked = False
         if plan.slot is not None:
             self._slots.mark_written(plan.number, plan.slot)
@@ -226,7 +247,7 @@ class StateJournal:
 def _split_states(
     states: Mapping[bytes, ReplicaState], is_journalled: Callable[[bytes], bool], *, prefers_journal: bool
 ) -> tuple[Mapping[bytes, ReplicaState], Mapping[bytes, ReplicaState]]:
-    """What is journalled, and what is written as rows at once."""
+    """Split a batch's states into those that go to the journal and those that are written directly as rows."""
     if prefers_journal and _are_small(states.values()):
         return states, {}
     journalled = {
@@ -244,12 +265,12 @@ def _are_small(states: Iterable[ReplicaState]) -> bool:
 
 
 def _encode_entry(journalled: Mapping[bytes, ReplicaState], superseded: Iterable[bytes], leaves: bytes) -> bytes | None:
-    """The entry's bytes, empty for an empty one; None for what is better written as rows."""
+    """Encode a journal entry. Return empty bytes if it has no keys, or None if the states must be written as rows."""
     entry: JournalEntry = [*journalled.items(), *((key, None) for key in superseded)]
     if not entry:
         return b""
     try:
         encoded = _encode((entry, leaves))
-    except UnicodeEncodeError:  # a stray byte in a header: rows take it
+    except UnicodeEncodeError:  # The content type is not valid UTF-8, which only a row can store.
         return None
     return None if journalled and len(encoded) > ENTRY_BYTES_MAX else encoded

@@ -193,7 +193,7 @@ async def test_closing_finishes_the_write_under_way(folders: Folders) -> None:
 
 async def test_a_folder_serves_one_engine_at_a_time(folders: Folders) -> None:
     engine = await folders.opened()
-    with pytest.raises(DataDirectoryLocked, match="nothing was touched"):
+    with pytest.raises(DataDirectoryLocked, match="Nothing was changed"):
         await folders.engine().open()
     await engine.write(StorageBatch({b"k": value(5)}))
     await engine.close()
@@ -204,7 +204,7 @@ async def test_an_engine_that_is_not_open_refuses_everything(folders: Folders) -
     async def refuses_everything(engine: StorageEngine) -> None:
         scan = engine.scan(b"", None, 1, False, 0)
         for refused in (engine.write(StorageBatch()), engine.load([b"k"]), scan, engine.displaced_writes()):
-            with pytest.raises(StorageError, match="nothing was read or written"):
+            with pytest.raises(StorageError, match="Nothing was read or written"):
                 await refused
 
     engine = folders.engine()

@@ -117,7 +117,7 @@ async def test_a_full_disk_undoes_the_transaction_and_the_same_one_may_come_agai
     )
     await set_room(engine, 1)
     for _ in range(3):
-        with pytest.raises(OutOfDiskSpace, match="nothing"):
+        with pytest.raises(OutOfDiskSpace, match="Nothing was written"):
             await engine.write(batch)
     assert (engine.commit_sequence, dict(engine.metadata)) == (1, {"f": b"1"})
     assert await engine.load([*batch.states, *before]) == {**before, b"large": ReplicaState()}

@@ -258,7 +258,7 @@ async def test_an_engine_that_is_not_open_lists_nothing(folders: Folders) -> Non
         engine.hints(0, 1, 1),
         engine.reclaim(1),
     ):
-        with pytest.raises(StorageError, match="nothing was read or written"):
+        with pytest.raises(StorageError, match="Nothing was read or written"):
             await refused
 
 

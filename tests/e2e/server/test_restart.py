@@ -99,8 +99,8 @@ def test_a_folder_of_another_cluster_is_refused(n3_ended: ClusterHarness) -> Non
 def test_a_second_process_on_one_folder_is_refused(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     code, words = serve(cluster3, "n2")
     assert code == 1
-    assert f"process {cluster3.pid('n2')} uses the data folder" in words
-    assert "nothing was touched" in words
+    assert f"process {cluster3.pid('n2')} is using" in words
+    assert "Nothing was changed" in words
     assert "Traceback" not in words
     assert clients["n2"].put("still", b"there").status == 200
 

@@ -93,10 +93,10 @@ async def test_a_second_process_is_refused_and_told_who_holds_the_folder(
 ) -> None:
     holder = child("hold", tmp_path / "data")
     assert next_line(holder) == f"open {holder.pid}"
-    with pytest.raises(DataDirectoryLocked, match=rf"process {holder.pid} uses the data folder .*nothing was touched"):
+    with pytest.raises(DataDirectoryLocked, match=rf"process {holder.pid} is using .*Nothing was changed"):
         await SqliteEngine(tmp_path / "data").open()
     refused = child("hold", tmp_path / "data")
-    assert next_line(refused).startswith(f"FolderLocked: process {holder.pid} ")
+    assert next_line(refused).startswith(f"DataDirectoryLocked: Data directory locked: process {holder.pid} ")
 
 
 async def test_a_killed_holder_leaves_no_lock_behind(child: Callable[..., Child], tmp_path: Path) -> None:
@@ -206,7 +206,7 @@ async def test_nothing_is_written_behind_a_commit_that_failed(tmp_path: Path) ->
     first, second = (asyncio.ensure_future(engine.write(batch_number(number))) for number in (1, 2))
     with pytest.raises(CommitFailed, match="may or may not be on disk"):
         await first
-    with pytest.raises(CommitFailed, match="refuses everything since a commit failed"):
+    with pytest.raises(CommitFailed, match="an earlier commit failed"):
         await second
     await engine.close()
 

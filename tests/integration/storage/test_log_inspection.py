@@ -169,7 +169,7 @@ def test_every_bit_of_the_header(log: Log) -> None:
         for bit in range(8):
             said = log.check(log.flipped(byte, bit))
             assert said is not None
-            assert f"its header has changed on disk, and with it at least {BATCHES} transactions" in said
+            assert f"at least {BATCHES} transactions that had been committed: its header is invalid" in said
 
 
 @pytest.mark.parametrize("where", ["first frame", "middle", "commit", "begin of the last", "last"])
@@ -205,7 +205,7 @@ def test_a_size_field_that_lost_its_only_bit_no_longer_marks_a_commit_and_is_und
     assert log.check(of_a_power.content) is None
     said = log.check(of_a_power.overwritten(field, bytes(4)))
     assert said is not None
-    assert "one bit of its size of the database" in said
+    assert "a flipped bit in its database size" in said
 
 
 # More than a bit.
@@ -534,9 +534,7 @@ async def test_a_database_that_no_longer_fits_what_is_left_of_its_log_is_refused
     log = await left_by_a_crash(folder, checkpointed=True)
     (folder / LOG).write_bytes(log.flipped(log.at(log.commits[4] + 1, 100)))
     for _ in range(2):
-        with pytest.raises(
-            DataDirectoryUnusable, match=r"(?s)was cut short.*does not fit the database.*start with a new one"
-        ):
+        with pytest.raises(DataDirectoryUnusable, match=r"(?s)log is corrupt.*inconsistent.*start with an empty one"):
             await SqliteEngine(folder).open()
 
 

@@ -211,7 +211,7 @@ async def test_a_folder_of_the_first_schema_is_refused_and_it_says_what_to_do(tm
     ):
         ask(database, statement)
     before = database.read_bytes()
-    with pytest.raises(DataDirectoryUnusable, match=r"schema version 1.*nothing was touched. Export .* import"):
+    with pytest.raises(DataDirectoryUnusable, match=r"schema version 1.*Nothing was changed. Export .* import"):
         await opened(tmp_path)
     assert before == database.read_bytes()
 

@@ -215,8 +215,8 @@ async def test_an_empty_folder(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("marker", "kind", "reason"),
     [
-        (b"the value of number %04d" % VICTIM, TABLE_LEAF, "the value has changed on disk"),
-        (b"text/x-%04d" % VICTIM, TABLE_LEAF, "ballots, type, expiry or fences have changed"),
+        (b"the value of number %04d" % VICTIM, TABLE_LEAF, "its value does not match its checksum"),
+        (b"text/x-%04d" % VICTIM, TABLE_LEAF, "is corrupt: its header"),
         (KEY, TABLE_LEAF, "does not match its checksum"),
     ],
     ids=["value", "header", "key"],
@@ -259,7 +259,7 @@ async def test_a_key_that_rotted_in_the_index_is_found_again_with_its_record(dat
     assert await engine.load([KEY]) == {KEY: ReplicaState()}, "a load can't notice"
     rotten = await scrubbed(engine)
     assert [(rot.row, rot.key) for rot in rotten] == [(ROW, KEY)]
-    assert "not found by its key" in rotten[0].reason
+    assert "cannot be found by its key because" in rotten[0].reason
     await expect_mended(engine, database, rotten, dict(STATES))
 
 
@@ -320,7 +320,7 @@ async def test_a_row_that_is_not_found_by_its_place(tmp_path: Path, rotten: tupl
     engine = await opened(tmp_path)
     found = await scrubbed(engine)
     assert [(rot.row, rot.key) for rot in found] == [(ROW, KEY)]
-    assert "not found by its place" in found[0].reason
+    assert "cannot be found by its key hash" in found[0].reason
     await expect_mended(engine, database, found, dict(states))
 
 
@@ -355,7 +355,7 @@ async def test_what_is_in_the_way_of_mending_changes_nothing_and_ends_nothing(da
     engine = await opened(database.parent)
     rotten = await scrubbed(engine)
     sequence = engine.commit_sequence
-    with pytest.raises(RepairFailed, match="nothing was changed"):
+    with pytest.raises(RepairFailed, match="Nothing was changed"):
         await engine.repair_rows([ROWS[key_of(12)]])
     assert engine.commit_sequence == sequence
     assert await scrubbed(engine) == rotten
@@ -406,7 +406,7 @@ async def test_a_value_that_goes_on_on_anothers_pages_does_not_take_them_along(t
     engine = await opened(tmp_path)
     rotten = await scrubbed(engine)
     assert [rot.key for rot in rotten] == [b"ours"]
-    with pytest.raises(RepairFailed, match="nothing was changed"):
+    with pytest.raises(RepairFailed, match="Nothing was changed"):
         await engine.repair_rows([rotten[0].row])
     assert await engine.load([b"other"]) == {b"other": large(b"o")}
     await engine.write(StorageBatch({b"new": large(b"n")}))
@@ -425,9 +425,7 @@ async def test_a_page_of_rows_that_cant_be_read(database: Path) -> None:
     assert [rot.key for rot in rotten if rot.row > 0] == [key_of(299)], "the sweep went on behind it"
     unreadable = [rot for rot in rotten if rot.row == -1]
     assert len(unreadable) == len(rotten) - 1
-    assert all(
-        "can't be read" in rot.reason and "nothing mends that but a new database" in rot.reason for rot in unreadable
-    )
+    assert all("cannot be read" in rot.reason and "must be replaced" in rot.reason for rot in unreadable)
     await engine.repair_rows([rot.row for rot in unreadable])
     assert {rot.key for rot in await scrubbed(engine)} == damaged
     await engine.close()
@@ -473,7 +471,7 @@ async def test_a_page_of_the_index_that_cant_be_read(database: Path) -> None:
     rotten = await scrubbed(engine)
     assert {KEY, key_of(299)} <= {rot.key for rot in rotten}
     assert len(rotten) < KEYS
-    with pytest.raises(RepairFailed, match="start with a new one"):
+    with pytest.raises(RepairFailed, match="start with an empty one"):
         await engine.repair_rows([rot.row for rot in rotten])
     await engine.write(StorageBatch(metadata={"still": b"alive"}))
     await engine.close()
@@ -491,7 +489,7 @@ async def test_roots_that_cant_be_read_end_the_sweep_with_that_finding(database:
     engine = await opened(database.parent)
     (rot,) = await scrubbed(engine)
     assert (rot.row, rot.key) == (-1, None)
-    assert "can't be read, nor skipped" in rot.reason
+    assert "cannot be read or skipped" in rot.reason
     await engine.close()
 
 
@@ -504,7 +502,7 @@ async def test_what_is_kept_aside_and_hints_are_looked_at_too(tmp_path: Path) ->
     engine = await opened(tmp_path)
     rotten = await scrubbed(engine)
     assert [(rot.row, rot.key) for rot in rotten] == [(0, b"kept 20"), (0, b"hint 30")]
-    assert "kept aside" in rotten[0].reason
+    assert "displaced write" in rotten[0].reason
     assert "hint" in rotten[1].reason
     await engine.repair_rows([rot.row for rot in rotten])
     assert await scrubbed(engine) == rotten
@@ -569,7 +567,7 @@ async def test_an_error_that_is_no_damage_is_not_taken_for_damage(
 
     assert engine._reader is not None
     monkeypatch.setattr(engine._reader, "fetch_uncached", busy)
-    with pytest.raises(StorageError, match="can be tried again"):
+    with pytest.raises(StorageError, match="can be retried"):
         await engine.scrub(0, 10)
 
 

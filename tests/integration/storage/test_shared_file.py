@@ -67,7 +67,7 @@ def everything_in(folder: Path) -> dict[str, tuple[bytes, int]]:
 
 def refused(path: Path) -> str:
     before = everything_in(path.parent)
-    with pytest.raises(FileUnusable, match="nothing was touched") as refusal:
+    with pytest.raises(FileUnusable, match="Nothing was changed") as refusal:
         SharedFile(path).write(putting(b"a", b"1"))
     assert everything_in(path.parent) == before
     return str(refusal.value)
@@ -77,7 +77,7 @@ async def test_a_nodes_database_is_refused_untouched(tmp_path: Path) -> None:
     engine = SqliteEngine(tmp_path)
     await engine.open()
     await engine.close()
-    assert "a node's" in refused(tmp_path / "kvstore.db")
+    assert "node's database" in refused(tmp_path / "kvstore.db")
 
 
 def test_another_programs_database_is_refused_untouched_even_with_a_log(path: Path) -> None:
@@ -93,7 +93,7 @@ def test_another_programs_database_is_refused_untouched_even_with_a_log(path: Pa
 @pytest.mark.parametrize("content", [b"a letter to a friend", b"\0" * 5_000])
 def test_a_file_that_is_no_database_is_refused_untouched(path: Path, content: bytes) -> None:
     path.write_bytes(content)
-    assert "no database of this program's" in refused(path)
+    assert "not a kvstore database" in refused(path)
 
 
 def test_a_newer_schema_is_refused_untouched(file: SharedFile, path: Path) -> None:
@@ -102,7 +102,7 @@ def test_a_newer_schema_is_refused_untouched(file: SharedFile, path: Path) -> No
     newer = sqlite3.connect(path)
     newer.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION + 1}")
     newer.close()
-    assert "newer program" in refused(path)
+    assert "newer release" in refused(path)
 
 
 def test_a_place_in_no_folder_is_refused(tmp_path: Path) -> None:
@@ -191,7 +191,7 @@ def test_who_comes_while_another_writes_is_told_busy_and_changes_nothing(file: S
     file.write(putting(b"a", b"1"))
     other = sqlite3.connect(path, isolation_level=None)
     other.execute("BEGIN IMMEDIATE")
-    with pytest.raises(FileBusy, match="nothing was read or written"):
+    with pytest.raises(FileBusy, match="Nothing was read or written"):
         file.write(putting(b"a", b"2"))
     assert value_at(file, b"a") == b"1", "reading goes on until the other commits"
     other.execute("ROLLBACK")
@@ -204,7 +204,7 @@ def test_a_commit_that_readers_hold_up_is_undone(file: SharedFile, path: Path) -
     reader = sqlite3.connect(path, isolation_level=None)
     reader.execute("BEGIN")
     reader.execute("SELECT count(*) FROM entries").fetchone()
-    with pytest.raises(FileBusy, match=r"until they are done.* nothing was written"):
+    with pytest.raises(FileBusy, match=r"blocks all writes.* Nothing was written"):
         file.write(putting(b"a", b"2"))
     reader.execute("ROLLBACK")
     assert value_at(file, b"a") == b"1"
@@ -234,7 +234,7 @@ def test_a_full_disk_is_told_and_leaves_nothing(file: SharedFile) -> None:
     assert connection is not None
     pages = connection.execute("PRAGMA page_count").fetchone()[0]
     connection.execute(f"PRAGMA max_page_count = {pages + 2}")
-    with pytest.raises(OutOfDiskSpace, match="nothing was written"):
+    with pytest.raises(OutOfDiskSpace, match="Nothing was written"):
         file.write(putting(b"large", b"." * 100_000))
     assert value_at(file, b"a") == b"1"
     assert value_at(file, b"large") is None
@@ -279,7 +279,7 @@ def test_a_rotten_value_is_an_error_for_who_reads_it_and_may_be_written_over(fil
     file.write(putting(b"a", b"1", fences={"lock": 3}))
     file.write(putting(b"b", b"2"))
     meddle(path, "UPDATE entries SET value = x'39' WHERE key = x'61'")
-    with pytest.raises(EntryCorrupt, match="b'a' does not match its value's checksum"):
+    with pytest.raises(EntryCorrupt, match="b'a' is corrupt: its value does not match"):
         value_at(file, b"a")
     with pytest.raises(EntryCorrupt):
         file.read(lambda reading: reading.scan(b"", None, 10, True, 1 << 20))
@@ -297,9 +297,9 @@ def test_a_rotten_value_is_an_error_for_who_reads_it_and_may_be_written_over(fil
 def test_a_rotten_header_is_never_an_absence(file: SharedFile, path: Path, column: str) -> None:
     file.write(putting(b"a", b"1"))
     meddle(path, f"UPDATE entries SET {column}")
-    with pytest.raises(EntryCorrupt, match="changed on disk"):
+    with pytest.raises(EntryCorrupt, match="is corrupt"):
         value_at(file, b"a")
-    with pytest.raises(EntryCorrupt, match="changed on disk"):
+    with pytest.raises(EntryCorrupt, match="is corrupt"):
         file.read(lambda reading: reading.header(b"a"))
 
 
@@ -308,14 +308,14 @@ def test_a_rotten_register_is_never_a_free_lock(file: SharedFile, path: Path, co
     file.write(lambda writing: writing.put_register(b"a", RegisterRow(b"1", b"2")))
     assert file.read(lambda reading: reading.register(b"a")) == RegisterRow(b"1", b"2")
     meddle(path, f"UPDATE registers SET {column}")
-    with pytest.raises(EntryCorrupt, match="changed on disk"):
+    with pytest.raises(EntryCorrupt, match="is corrupt"):
         file.read(lambda reading: reading.registers(b"a", b"c", 10))
 
 
 def test_without_the_highest_version_none_is_given(file: SharedFile, path: Path) -> None:
     file.write(putting(b"a", b"1"))
     meddle(path, "UPDATE file SET last_version = last_version - 1")
-    with pytest.raises(EntryCorrupt, match="No version can be given"):
+    with pytest.raises(EntryCorrupt, match="version counter"):
         file.write(putting(b"a", b"2"))
     assert value_at(file, b"a") == b"1"
 
@@ -328,7 +328,7 @@ def test_a_page_that_sqlite_cant_read_is_told(file: SharedFile, path: Path) -> N
     content[8 * 4096 : 12 * 4096] = b"\xff" * (4 * 4096)
     path.write_bytes(content)
     damaged = SharedFile(path)
-    with pytest.raises(EntryCorrupt, match=r"can't make sense|changed on disk"):
+    with pytest.raises(EntryCorrupt, match=r"Corrupt file|is corrupt"):
         damaged.read(lambda reading: reading.scan(b"", None, 1_000, True, 1 << 30))
     damaged.close()
 
@@ -481,7 +481,9 @@ def test_a_disk_that_fails_leaves_every_acknowledged_write(path: Path) -> None:
     limited = "import resource; resource.setrlimit(resource.RLIMIT_FSIZE, (60_000, 60_000))"
     command = [sys.executable, "-c", limited + WRITER, str(path), "a"]
     failed = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False, timeout=60)
-    assert re.search(r"(CommitFailed: .*may or may not be there|FileFailed: .*nothing was written)", failed.stderr)
+    assert re.search(
+        r"(CommitFailed: .*may or may not have been applied|FileFailed: .*Nothing was written)", failed.stderr
+    )
     last = max(int(line.split()[1]) for line in failed.stdout.splitlines())
     file = SharedFile(path)
     found = value_at(file, b"a/x")

@@ -6,6 +6,7 @@ import asyncio
 import os
 import sqlite3
 import stat
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -61,9 +62,9 @@ MARKER = b"seven wise masters"
 @pytest.mark.parametrize(
     ("state", "reason"),
     [
-        (value(5, b"." * 50 + MARKER), "the value has changed on disk"),
-        (value(5, b"." * 50_000 + MARKER + b"." * 50_000), "the value has changed on disk"),
-        (value(5, b"v", MARKER.decode()), "ballots, type, expiry or fences have changed"),
+        (value(5, b"." * 50 + MARKER), "its value does not match its checksum"),
+        (value(5, b"." * 50_000 + MARKER + b"." * 50_000), "its value does not match its checksum"),
+        (value(5, b"v", MARKER.decode()), "is corrupt: its header"),
     ],
     ids=["value", "value on overflow pages", "header"],
 )
@@ -126,7 +127,7 @@ async def test_a_key_that_rotted_in_one_of_its_two_places(tmp_path: Path, copy: 
     if copy == "table":  # keys are read from the index
         assert found[LONG_KEY] == value(5, b"v")
     else:  # it can't be found any more: whoever goes through all rows is told
-        with pytest.raises(StorageError, match="changed on disk"):
+        with pytest.raises(StorageError, match="is corrupt"):
             await engine.scan(b"", None, 10, False, 0)
     await engine.close()
 
@@ -171,7 +172,7 @@ async def test_a_bad_page_costs_the_keys_on_it_and_no_others(tmp_path: Path) -> 
     assert b"0250" in damaged
     assert len(damaged) < 50
     assert all(found[key] == states[key] for key in states.keys() - damaged)
-    with pytest.raises(StorageError, match="can't be listed"):
+    with pytest.raises(StorageError, match="Listing failed"):
         await engine.scan(b"", None, 1000, True, 1 << 20)
     await engine.close()
 
@@ -188,14 +189,14 @@ async def test_a_rotten_record_that_was_kept_aside_is_an_error(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("statement", "complaint"),
     [
-        (f"PRAGMA user_version = {schema.MEMBERS_CHANGED_VERSION + 1}", "newer program"),
+        (f"PRAGMA user_version = {schema.MEMBERS_CHANGED_VERSION + 1}", "newer release"),
         ("PRAGMA application_id = 7", "another program's database"),
-        ("UPDATE folder SET commit_sequence = 1000", "commit sequence .* has changed on disk"),
-        ("UPDATE folder SET incarnation = 'other'", "incarnation .* has changed on disk"),
-        ("DELETE FROM folder", "has changed on disk"),
-        ("UPDATE facts SET value = x'00'", "the fact 'cluster' .* has changed on disk"),
-        ("UPDATE facts SET checksum = 'text'", "the fact 'cluster' .* has changed on disk"),
-        ("DROP TABLE facts", "can't be used"),
+        ("UPDATE folder SET commit_sequence = 1000", "commit sequence .* does not match its checksum"),
+        ("UPDATE folder SET incarnation = 'other'", "incarnation .* does not match its checksum"),
+        ("DELETE FROM folder", "does not match its checksum"),
+        ("UPDATE facts SET value = x'00'", "the metadata entry 'cluster' .* does not match its checksum"),
+        ("UPDATE facts SET checksum = 'text'", "the metadata entry 'cluster' .* does not match its checksum"),
+        ("DROP TABLE facts", "Cannot use"),
     ],
 )
 async def test_a_folder_that_cant_be_trusted_is_refused_untouched(
@@ -225,7 +226,7 @@ async def test_a_file_that_is_not_ours_is_refused_untouched(tmp_path: Path, fore
 
 async def test_a_folder_that_cant_be_made_is_unusable(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(DataDirectoryUnusable, match="can't be used"):
+    with pytest.raises(DataDirectoryUnusable, match="Cannot use"):
         await opened(tmp_path / "file" / "data")
 
 
@@ -265,7 +266,7 @@ async def test_the_settings_that_safety_rests_on_are_taken(tmp_path: Path) -> No
 
 def test_a_setting_that_did_not_take_is_refused() -> None:
     without_log = sqlite3.connect(":memory:")
-    with pytest.raises(DataDirectoryUnusable, match=r"journal_mode = wal \(it reads memory\)"):
+    with pytest.raises(DataDirectoryUnusable, match=r"journal_mode = wal \(the value is memory\)"):
         apply_settings(without_log, schema.WRITER_SETTINGS)
     unknown = schema.PragmaSetting("no_such_setting", 1, "it does not exist")
     with pytest.raises(DataDirectoryUnusable, match="it does not exist"):
@@ -373,3 +374,17 @@ async def test_listings_of_large_values_are_read_in_steps(tmp_path: Path, monkey
     assert (len(page.entries), page.complete) == (20, False)
     assert fetched == [21]
     await engine.close()
+
+
+async def test_closing_the_engine_stops_its_threads(tmp_path: Path) -> None:
+    before = set(threading.enumerate())
+    engine = await opened(tmp_path)
+    threads = set(threading.enumerate()) - before
+    assert [thread.daemon for thread in threads] == [True] * 4
+    cancelled = asyncio.ensure_future(engine.load([b"key"]))
+    await asyncio.sleep(0)
+    cancelled.cancel()
+    await engine.close()
+    for thread in threads:
+        thread.join(20)
+        assert not thread.is_alive()

@@ -358,7 +358,7 @@ async def test_a_rotten_entry_is_never_passed_over(tmp_path: Path, rotten: str) 
     with sqlite3.connect(killed / "kvstore.db") as database:
         database.execute(f"UPDATE state_journal SET entry = {rotten}")
     database.close()
-    with pytest.raises(DataDirectoryCorrupt, match="journal of states"):
+    with pytest.raises(DataDirectoryCorrupt, match="state journal"):
         await opened(killed)
 
 

@@ -80,7 +80,7 @@ async def test_a_rotten_value_is_an_error_and_never_an_absence(db: AsyncClient, 
     meddler.execute("UPDATE entries SET value = x'39' WHERE key = x'61'")
     meddler.commit()
     meddler.close()
-    with pytest.raises(kvstore.ReadFailed, match="changed on disk") as failure:
+    with pytest.raises(kvstore.ReadFailed, match="is corrupt") as failure:
         await db.get("a")
     assert failure.value.code == "damaged"
     results = await db.batch([Get("a"), Get("b")])
@@ -98,7 +98,7 @@ async def test_a_file_that_others_hold_is_waited_for_until_the_deadline(db: Asyn
     await db.put("a", "1")
     other = sqlite3.connect(path, isolation_level=None)
     other.execute("BEGIN EXCLUSIVE")
-    with pytest.raises(kvstore.Overloaded, match="nothing was read or written") as refusal:
+    with pytest.raises(kvstore.Overloaded, match="Nothing was read or written") as refusal:
         await db.put("a", "2", timeout=0.1)
     assert refusal.value.outcome == "not-applied"
     with pytest.raises(kvstore.ReadTimedOut):
@@ -145,7 +145,7 @@ async def test_a_cancelled_call_on_a_busy_file_logs_nothing(
 
 def test_a_strangers_file_is_refused_with_words(path: Path) -> None:
     path.write_text("dear friend")
-    with kvstore.open(path) as db, pytest.raises(kvstore.BadRequest, match="nothing was touched") as refusal:
+    with kvstore.open(path) as db, pytest.raises(kvstore.BadRequest, match="Nothing was changed") as refusal:
         db.get("a")
     assert refusal.value.code == "bad-file"
     assert path.read_text() == "dear friend"
