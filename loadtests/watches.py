@@ -17,7 +17,7 @@ import psutil
 
 import kvstore
 from kvstore.cluster.runtime.tasks import poll_until
-from kvstore.server.http.server import raise_open_file_limit
+from kvstore.server.http.file_limits import raise_open_file_limit
 from kvstore.tools.local.cluster import HOST
 from loadtests.cluster import LoadCluster, fresh_cluster
 

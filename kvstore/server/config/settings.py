@@ -174,6 +174,9 @@ class NodeConfig:
     body_bytes_in_flight_max: int = _setting("BYTES", "128MiB", "request bodies in memory at once",
                                              size(VALUE_BYTES_CEILING, 1 << 40))
     """The next is told to come back."""
+    disable_http_fast_path: bool = _setting(
+        "", "false", "let aiohttp parse and handle every HTTP request; slower, but useful to rule out the fast path",
+        switch)
     disk_reserve_bytes: int = _setting("BYTES", "64MiB", "room that is left on the disk when writes are refused",
                                        size(0, 1 << 40))
     """Of a small disk a twentieth at most."""

@@ -1,40 +1,11 @@
-"""What is served: where each method of a path leads, what it needs of who asks, and among which requests it counts."""
+"""The route table of the HTTP API: for each method and path, the handler, the permission and the kind of request."""
 
 from __future__ import annotations
 
 from functools import partial
 
+from kvstore.api import paths
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
-from kvstore.api.paths import (
-    ABORT,
-    ACCEPT_PARTIAL,
-    APPEND,
-    BATCH,
-    CALLS,
-    CLUSTER,
-    COMMIT,
-    COUNT,
-    ELECTIONS,
-    GETSET,
-    HELD_LOCKS,
-    INCR,
-    KEYS,
-    LISTING,
-    LOCKS,
-    PLAN,
-    PROGRESS,
-    RECOVER,
-    REPLICAS,
-    RESTORE,
-    SNAPSHOTS,
-    STATS,
-    TOKENS,
-    TOUCH,
-    TXN,
-    VOTES,
-    WATCH,
-    WHOAMI,
-)
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.access.authorization import Requirement, Scope
 from kvstore.server.http.admission.overload import NODE, VITAL
@@ -60,161 +31,51 @@ from kvstore.server.http.handlers.txn import post_txn
 from kvstore.server.http.handlers.watch import WatchStreams
 from kvstore.server.http.idempotency.recorded_responses import idempotent
 from kvstore.server.http.idempotency.replays import replaying
-from kvstore.server.http.parsing.bodies import (
-    VOTE_BODY_BYTES_MAX,
-    Headers,
-    reject_content_encoding,
-    require_acceptable,
-    require_json,
-)
 from kvstore.server.http.parsing.conditions import reject_fence
-from kvstore.server.http.parsing.parameters import QueryParser, decode_key, decode_name
-from kvstore.server.http.pipeline.context import HeaderCheck, HttpService, RequestContext, Route, RouteTable
+from kvstore.server.http.parsing.key_path import decode_key, decode_name
+from kvstore.server.http.parsing.lock_bodies import VOTE_BODY_BYTES_MAX
+from kvstore.server.http.parsing.media_types import reject_content_encoding, require_acceptable, require_json
+from kvstore.server.http.pipeline.context import HeaderCheck, RequestContext, Route
+from kvstore.server.http.pipeline.route_table import RoutesByMethod, RouteTable
+from kvstore.server.http.pipeline.service import HttpService
+from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.response import Response
 
-OF_KEYS = (KEYS, INCR, APPEND, TOUCH, GETSET)
-READ, WRITE, LOCK = (Requirement(right, Scope.NAME) for right in (Right.READ, Right.WRITE, Right.LOCK))
-READ_SOME, LOCK_SOME, ADMIN_SOME = (Requirement(right, Scope.PREFIX) for right in (Right.READ, Right.LOCK, Right.ADMIN))
+KEY_PREFIXES = (paths.KEYS, paths.INCR, paths.APPEND, paths.TOUCH, paths.GETSET)
+"""The path prefixes that are followed by a key. The other prefixes are followed by a name, such as a lock name."""
+
+READ = Requirement(Right.READ, Scope.NAME)
+WRITE = Requirement(Right.WRITE, Scope.NAME)
+READ_WRITE = Requirement(Right.WRITE, Scope.NAME, Right.READ)
+LOCK = Requirement(Right.LOCK, Scope.NAME)
 READ_KEY = Requirement(Right.READ, Scope.KEY)
-ADMIN = Requirement(Right.ADMIN, Scope.EVERYTHING)
+READ_SOME = Requirement(Right.READ, Scope.PREFIX)
+LOCK_SOME = Requirement(Right.LOCK, Scope.PREFIX)
+ADMIN_SOME = Requirement(Right.ADMIN, Scope.PREFIX)
+READ_WRITE_PREFIX = Requirement(Right.WRITE, Scope.WHOLE_PREFIX, Right.READ)
 READ_ALL = Requirement(Right.READ, Scope.EVERYTHING)
-READ_WRITE, READ_WRITE_ALL = (Requirement(Right.WRITE, scope, Right.READ) for scope in (Scope.NAME, Scope.WHOLE_PREFIX))
-EACH, TOKEN, HEALTH, METRICS = (
-    Requirement(None, scope) for scope in (Scope.EACH, Scope.NOTHING, Scope.HEALTH, Scope.METRICS)
-)
-OPEN = Requirement(None, Scope.ANYBODY)
+ADMIN = Requirement(Right.ADMIN, Scope.EVERYTHING)
+PER_OPERATION = Requirement(None, Scope.EACH)
+ANY_TOKEN = Requirement(None, Scope.NOTHING)
+HEALTH = Requirement(None, Scope.HEALTH)
+METRICS = Requirement(None, Scope.METRICS)
+PUBLIC = Requirement(None, Scope.ANYBODY)
+
+RouteGroup = dict[str, RoutesByMethod]
+"""Routes by path or path prefix, and then by HTTP method."""
 
 
-def routes(service: HttpService, streams: WatchStreams) -> RouteTable:
-    """All that is served."""
-    known = service.query_parsers
-    metrics = service.metrics
-    kv = KeyHandlers(service)
+def build_route_table(service: HttpService, streams: WatchStreams) -> RouteTable:
+    """Return the table of all routes that a node serves."""
     reference = ReferenceHandlers(service, lambda: _methods_by_path(table))
-    nothing = known["none"]
-
-    def of_name(
-        operation: str, serve: Handler, parameters: QueryParser, check: HeaderCheck = answerable, kind: str = "lock"
-    ) -> Route:
-        serve = idempotent(serve, VOTE_BODY_BYTES_MAX)
-        return Route(
-            with_metrics(metrics, operation, serve), LOCK, kind, parameters, decode_name, check, replay=replaying(serve)
-        )
-
-    def of_edit(serve: Handler, needs: Requirement, parameters: QueryParser) -> dict[str, Route]:
-        return {"POST": Route(serve, needs, "write", parameters, decode_key, accepts_json, replay=replaying(serve))}
-
-    def of_members(serve: Handler) -> Route:
-        return Route(serve, ADMIN, NODE, nothing, check_headers=unencoded)
-
-    list_held = with_metrics(metrics, "list", locks.LOCKS.list_held)
-    batch = idempotent(post_batch, BATCH_BODY_BYTES_MAX)
-    delete_all = idempotent(prefixes.delete, 0)
-    table = RouteTable(
-        by_prefix={
-            KEYS: {
-                **readable(Route(kv.get, READ, "read", known["read"], decode_key, serve_fast=kv.begin_get)),
-                "PUT": Route(
-                    kv.put,
-                    WRITE,
-                    "write",
-                    known["put"],
-                    decode_key,
-                    serve_fast=kv.begin_put,
-                    replay=replaying(atomic_operations.put),
-                ),
-                "DELETE": Route(
-                    kv.delete, WRITE, "write", known["delete"], decode_key, replay=replaying(atomic_operations.delete)
-                ),
-            },
-            INCR: of_edit(atomic_operations.incr, READ_WRITE, known["incr"]),
-            APPEND: of_edit(atomic_operations.append, WRITE, known["append"]),
-            TOUCH: of_edit(atomic_operations.touch, WRITE, known["touch"]),
-            GETSET: of_edit(atomic_operations.getset, READ_WRITE, known["getset"]),
-            LOCKS: {
-                **readable(of_name("show", locks.LOCKS.show, known["lock"])),
-                "POST": of_name("acquire", locks.LOCKS.acquire, known["lock"], sendable),
-                "PUT": of_name("renew", locks.LOCKS.renew, known["lock"], sendable, VITAL),
-                "DELETE": of_name("release", locks.LOCKS.release, known["lock"], kind=VITAL),
-            },
-            VOTES: {
-                **readable(of_name("decision", locks.show_vote, known["vote"])),
-                "POST": of_name("propose", locks.propose_in_vote, known["vote"], sendable),
-            },
-            ELECTIONS: {
-                **readable(of_name("leader", locks.ELECTIONS.show, known["election"])),
-                "POST": of_name("campaign", locks.ELECTIONS.acquire, known["election"], sendable),
-                "PUT": of_name("renew-term", locks.ELECTIONS.renew, known["election"], sendable, VITAL),
-                "DELETE": of_name("resign", locks.ELECTIONS.release, known["election"], kind=VITAL),
-            },
-            f"{SNAPSHOTS}/": {
-                "POST": Route(snapshots.read, READ_ALL, NODE, nothing, decode_name, sendable),
-                "DELETE": Route(snapshots.drop, READ_ALL, VITAL, known["snapshot"], decode_name, answerable),
-            },
-            f"{TOKENS}/": {"DELETE": Route(tokens.revoke, ADMIN_SOME, VITAL, known["token"], decode_name, answerable)},
-        },
-        by_path={
-            LISTING: {
-                **readable(Route(list_keys, READ_SOME, "page", known["listing"], check_headers=answerable)),
-                "DELETE": Route(
-                    delete_all,
-                    READ_WRITE_ALL,
-                    "batch",
-                    known["sweep"],
-                    check_headers=answerable,
-                    replay=replaying(delete_all),
-                ),
-            },
-            COUNT: readable(Route(prefixes.count, READ_SOME, "page", known["count"], check_headers=answerable)),
-            REPLICAS: readable(
-                Route(replicas.list_compared, READ_SOME, "page", known["replicas"], check_headers=answerable)
-            ),
-            f"{REPLICAS}/values": readable(
-                Route(replicas.show_values, READ_KEY, "page", known["values"], check_headers=answerable)
-            ),
-            WATCH: readable(Route(streams.serve, READ_SOME, "watch", known["watch"], check_headers=reject_fence)),
-            CALLS: {"POST": Route(post_calls, TOKEN, VITAL, nothing, check_headers=sendable, serve_fast=begin_calls)},
-            TXN: {
-                "POST": Route(post_txn, EACH, "batch", known["txn"], check_headers=sendable, replay=replaying(post_txn))
-            },
-            HELD_LOCKS: readable(Route(list_held, LOCK_SOME, "lock", known["locks"], check_headers=answerable)),
-            BATCH: {
-                "POST": Route(batch, EACH, "batch", known["batch"], check_headers=sendable, replay=replaying(batch))
-            },
-            "/v1/repair": {"POST": Route(status.repair, ADMIN, NODE, known["repair"], check_headers=accepts_json)},
-            CLUSTER: readable(Route(status.overview, TOKEN, NODE, nothing, check_headers=accepts_json)),
-            f"{CLUSTER}/homes": readable(
-                Route(status.preference_lists, TOKEN, NODE, nothing, check_headers=accepts_json)
-            ),
-            f"{CLUSTER}/partitions": readable(
-                Route(status.placement, READ_KEY, NODE, known["placement"], check_headers=accepts_json)
-            ),
-            **{
-                f"{CLUSTER}/{name}": {"POST": of_members(partial(membership.stage, kind))}
-                for name, kind in membership.STEPS.items()
-            },
-            STATS: readable(Route(status.stats, TOKEN, NODE, nothing, check_headers=accepts_json)),
-            PLAN: readable(of_members(membership.plan)),
-            COMMIT: {"POST": of_members(membership.commit)},
-            PROGRESS: readable(of_members(membership.progress)),
-            ABORT: {"POST": of_members(membership.abort)},
-            RECOVER: {"POST": of_members(membership.recover)},
-            SNAPSHOTS: {"POST": Route(snapshots.take, READ_ALL, NODE, nothing, check_headers=unencoded)},
-            RESTORE: {"POST": Route(snapshots.restore, ADMIN, NODE, nothing, check_headers=sendable)},
-            ACCEPT_PARTIAL: {"POST": Route(snapshots.accept_partial, ADMIN, NODE, nothing, check_headers=unencoded)},
-            TOKENS: {
-                **readable(Route(tokens.list_all, ADMIN_SOME, NODE, known["token"], check_headers=answerable)),
-                "POST": Route(tokens.create, ADMIN_SOME, NODE, known["token"], check_headers=sendable),
-            },
-            WHOAMI: readable(Route(tokens.whoami, TOKEN, NODE, nothing, check_headers=answerable)),
-            "/livez": readable(Route(status.live, HEALTH, VITAL, nothing)),
-            "/readyz": readable(Route(status.ready, HEALTH, VITAL, nothing)),
-            "/metrics": readable(Route(status.metrics, METRICS, VITAL, nothing)),
-            "/": readable(Route(reference.home, TOKEN, NODE, nothing)),
-            "/openapi.json": readable(Route(reference.openapi, TOKEN, NODE, nothing)),
-            **{path: readable(Route(serve, OPEN, VITAL, nothing)) for path, serve in console.pages().items()},
-            "*": {"OPTIONS": Route(_options, TOKEN, NODE, nothing)},
-        },
+    table: RouteTable = RouteTable(
+        by_prefix=_key_routes(service) | _lock_routes(service) | _named_admin_routes(service),
+        by_path=(
+            _multi_key_routes(service, streams)
+            | _cluster_routes(service)
+            | _snapshot_and_token_routes(service)
+            | _node_routes(service, reference)
+        ),
     )
     return table
 
@@ -222,40 +83,192 @@ def routes(service: HttpService, streams: WatchStreams) -> RouteTable:
 def _methods_by_path(table: RouteTable) -> MethodsByPath:
     """Return the methods of each route, with its path written as in the OpenAPI document."""
     variable = {
-        prefix + ("{key}" if prefix in OF_KEYS else "{name}"): methods for prefix, methods in table.by_prefix.items()
+        prefix + ("{key}" if prefix in KEY_PREFIXES else "{name}"): methods
+        for prefix, methods in table.by_prefix.items()
     }
     return {**variable, **table.by_path}
 
 
-def readable(route: Route) -> dict[str, Route]:
-    """What HEAD gives as GET does."""
+def _key_routes(service: HttpService) -> RouteGroup:
+    """Return the routes that read or write the single key in their path."""
+    parsers = service.query_parsers
+    kv = KeyHandlers(service)
+
+    def atomic(serve: Handler, requires: Requirement, parser: str) -> RoutesByMethod:
+        replay = replaying(serve)
+        return {"POST": Route(serve, requires, "write", parsers[parser], decode_key, _accepts_json, replay=replay)}
+
+    replay_put = replaying(atomic_operations.put)
+    replay_delete = replaying(atomic_operations.delete)
+    get = Route(kv.get, READ, "read", parsers["read"], decode_key, serve_fast=kv.begin_get)
+    put = Route(kv.put, WRITE, "write", parsers["put"], decode_key, serve_fast=kv.begin_put, replay=replay_put)
+    delete = Route(kv.delete, WRITE, "write", parsers["delete"], decode_key, replay=replay_delete)
+    return {
+        paths.KEYS: {**_get_and_head(get), "PUT": put, "DELETE": delete},
+        paths.INCR: atomic(atomic_operations.incr, READ_WRITE, "incr"),
+        paths.APPEND: atomic(atomic_operations.append, WRITE, "append"),
+        paths.TOUCH: atomic(atomic_operations.touch, WRITE, "touch"),
+        paths.GETSET: atomic(atomic_operations.getset, READ_WRITE, "getset"),
+    }
+
+
+def _lock_routes(service: HttpService) -> RouteGroup:
+    """Return the routes for one lock, vote or election."""
+
+    def route(operation: str, serve: Handler, parser: str, check: HeaderCheck = _no_body, kind: str = "lock") -> Route:
+        serve = idempotent(serve, VOTE_BODY_BYTES_MAX)
+        counted_serve = with_metrics(service.metrics, operation, serve)
+        query_parser = service.query_parsers[parser]
+        return Route(counted_serve, LOCK, kind, query_parser, decode_name, check, replay=replaying(serve))
+
+    return {
+        paths.LOCKS: {
+            **_get_and_head(route("show", locks.LOCKS.show, "lock")),
+            "POST": route("acquire", locks.LOCKS.acquire, "lock", _json_body),
+            "PUT": route("renew", locks.LOCKS.renew, "lock", _json_body, VITAL),
+            "DELETE": route("release", locks.LOCKS.release, "lock", kind=VITAL),
+        },
+        paths.VOTES: {
+            **_get_and_head(route("decision", locks.show_vote, "vote")),
+            "POST": route("propose", locks.propose_in_vote, "vote", _json_body),
+        },
+        paths.ELECTIONS: {
+            **_get_and_head(route("leader", locks.ELECTIONS.show, "election")),
+            "POST": route("campaign", locks.ELECTIONS.acquire, "election", _json_body),
+            "PUT": route("renew-term", locks.ELECTIONS.renew, "election", _json_body, VITAL),
+            "DELETE": route("resign", locks.ELECTIONS.release, "election", kind=VITAL),
+        },
+    }
+
+
+def _named_admin_routes(service: HttpService) -> RouteGroup:
+    """Return the routes for the single snapshot or token that is named in their path."""
+    parsers = service.query_parsers
+    return {
+        f"{paths.SNAPSHOTS}/": {
+            "POST": Route(snapshots.read, READ_ALL, NODE, parsers["none"], decode_name, _json_body),
+            "DELETE": Route(snapshots.drop, READ_ALL, VITAL, parsers["snapshot"], decode_name, _no_body),
+        },
+        f"{paths.TOKENS}/": {
+            "DELETE": Route(tokens.revoke, ADMIN_SOME, VITAL, parsers["token"], decode_name, _no_body)
+        },
+    }
+
+
+def _multi_key_routes(service: HttpService, streams: WatchStreams) -> RouteGroup:
+    """Return the routes that work on many keys or locks: listings, watches, batches and transactions."""
+    parsers = service.query_parsers
+
+    def get(serve: Handler, requires: Requirement, parser: str, kind: str = "page") -> RoutesByMethod:
+        return _get_and_head(Route(serve, requires, kind, parsers[parser], check_headers=_no_body))
+
+    def write(serve: Handler, requires: Requirement, parser: str, check: HeaderCheck) -> Route:
+        return Route(serve, requires, "batch", parsers[parser], check_headers=check, replay=replaying(serve))
+
+    watch = Route(streams.serve, READ_SOME, "watch", parsers["watch"], check_headers=reject_fence)
+    calls = Route(post_calls, ANY_TOKEN, VITAL, parsers["none"], check_headers=_json_body, serve_fast=begin_calls)
+    delete_prefix = write(idempotent(prefixes.delete, 0), READ_WRITE_PREFIX, "sweep", _no_body)
+    return {
+        paths.LISTING: {**get(list_keys, READ_SOME, "listing"), "DELETE": delete_prefix},
+        paths.COUNT: get(prefixes.count, READ_SOME, "count"),
+        paths.REPLICAS: get(replicas.list_compared, READ_SOME, "replicas"),
+        f"{paths.REPLICAS}/values": get(replicas.show_values, READ_KEY, "values"),
+        paths.WATCH: _get_and_head(watch),
+        paths.CALLS: {"POST": calls},
+        paths.TXN: {"POST": write(post_txn, PER_OPERATION, "txn", _json_body)},
+        paths.HELD_LOCKS: get(with_metrics(service.metrics, "list", locks.LOCKS.list_held), LOCK_SOME, "locks", "lock"),
+        paths.BATCH: {"POST": write(idempotent(post_batch, BATCH_BODY_BYTES_MAX), PER_OPERATION, "batch", _json_body)},
+    }
+
+
+def _cluster_routes(service: HttpService) -> RouteGroup:
+    """Return the routes that show the state of the cluster, repair it or change its membership."""
+    parsers = service.query_parsers
+
+    def get(serve: Handler, requires: Requirement = ANY_TOKEN, parser: str = "none") -> RoutesByMethod:
+        return _get_and_head(Route(serve, requires, NODE, parsers[parser], check_headers=_accepts_json))
+
+    def admin(serve: Handler) -> Route:
+        return Route(serve, ADMIN, NODE, parsers["none"], check_headers=_optional_body)
+
+    return {
+        "/v1/repair": {"POST": Route(status.repair, ADMIN, NODE, parsers["repair"], check_headers=_accepts_json)},
+        paths.CLUSTER: get(status.overview),
+        f"{paths.CLUSTER}/homes": get(status.preference_lists),
+        f"{paths.CLUSTER}/partitions": get(status.placement, READ_KEY, "placement"),
+        **{
+            f"{paths.CLUSTER}/{name}": {"POST": admin(partial(membership.stage, kind))}
+            for name, kind in membership.STEPS.items()
+        },
+        paths.STATS: get(status.stats),
+        paths.PLAN: _get_and_head(admin(membership.plan)),
+        paths.COMMIT: {"POST": admin(membership.commit)},
+        paths.PROGRESS: _get_and_head(admin(membership.progress)),
+        paths.ABORT: {"POST": admin(membership.abort)},
+        paths.RECOVER: {"POST": admin(membership.recover)},
+    }
+
+
+def _snapshot_and_token_routes(service: HttpService) -> RouteGroup:
+    """Return the routes that take and restore snapshots, and that list and create tokens."""
+
+    def route(serve: Handler, requires: Requirement, check: HeaderCheck, parser: str = "none") -> Route:
+        return Route(serve, requires, NODE, service.query_parsers[parser], check_headers=check)
+
+    return {
+        paths.SNAPSHOTS: {"POST": route(snapshots.take, READ_ALL, _optional_body)},
+        paths.RESTORE: {"POST": route(snapshots.restore, ADMIN, _json_body)},
+        paths.ACCEPT_PARTIAL: {"POST": route(snapshots.accept_partial, ADMIN, _optional_body)},
+        paths.TOKENS: {
+            **_get_and_head(route(tokens.list_all, ADMIN_SOME, _no_body, "token")),
+            "POST": route(tokens.create, ADMIN_SOME, _json_body, "token"),
+        },
+        paths.WHOAMI: _get_and_head(route(tokens.whoami, ANY_TOKEN, _no_body)),
+    }
+
+
+def _node_routes(service: HttpService, reference: ReferenceHandlers) -> RouteGroup:
+    """Return the routes for health checks, metrics, the API reference and the web console."""
+    no_query = service.query_parsers["none"]
+    return {
+        "/livez": _get_and_head(Route(status.live, HEALTH, VITAL, no_query)),
+        "/readyz": _get_and_head(Route(status.ready, HEALTH, VITAL, no_query)),
+        "/metrics": _get_and_head(Route(status.metrics, METRICS, VITAL, no_query)),
+        "/": _get_and_head(Route(reference.home, ANY_TOKEN, NODE, no_query)),
+        "/openapi.json": _get_and_head(Route(reference.openapi, ANY_TOKEN, NODE, no_query)),
+        **{path: _get_and_head(Route(serve, PUBLIC, VITAL, no_query)) for path, serve in console.pages().items()},
+        "*": {"OPTIONS": Route(_options, ANY_TOKEN, NODE, no_query)},
+    }
+
+
+def _get_and_head(route: Route) -> RoutesByMethod:
     return {"GET": route, "HEAD": route}
 
 
-def accepts_json(headers: Headers) -> None:
-    """Of all that is answered in JSON."""
+def _accepts_json(headers: Headers) -> None:
+    """Check that the client accepts a JSON response."""
     require_acceptable(headers, "application/json")
 
 
-def answerable(headers: Headers) -> None:
-    """Of that, where no fence is checked."""
+def _no_body(headers: Headers) -> None:
+    """Check the headers for a route that takes no body and no fencing token, and that responds with JSON."""
     reject_fence(headers)
-    accepts_json(headers)
+    _accepts_json(headers)
 
 
-def sendable(headers: Headers) -> None:
-    """Of that, where JSON is sent, too."""
-    answerable(headers)
+def _json_body(headers: Headers) -> None:
+    """Check the headers for a route that takes a JSON body but no fencing token, and that responds with JSON."""
+    _no_body(headers)
     require_json(headers)
     reject_content_encoding(headers)
 
 
-def unencoded(headers: Headers) -> None:
-    """Of that, where JSON may be sent, or nothing."""
-    answerable(headers)
+def _optional_body(headers: Headers) -> None:
+    """Check the headers for a route that may take a body but no fencing token, and that responds with JSON."""
+    _no_body(headers)
     reject_content_encoding(headers)
 
 
-async def _options(visit: RequestContext) -> Response:
-    """OPTIONS of the whole server."""
+async def _options(context: RequestContext) -> Response:
+    """Serve `OPTIONS *`, which lists the methods that the server supports."""
     return Response(200, "Allow: GET, HEAD, PUT, DELETE, POST, OPTIONS\r\n", b"")

@@ -1,5 +1,8 @@
-"""Which requests have their story told: those that were slow, in the log; those that ask for it, in their answer; and
-those that OpenTelemetry samples. All others pay for one comparison."""
+"""Traces requests, to show where they spent their time.
+
+A slow request is traced to the log, a request with the KV-Trace header is traced in its response, and a request that
+OpenTelemetry samples is traced to the collector. For any other request, tracing costs one comparison.
+"""
 
 from __future__ import annotations
 
@@ -28,201 +31,224 @@ from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.errors import KvstoreError
 from kvstore.server.config.node_config import ConfigError, NodeConfig
 from kvstore.server.http.parsing.conditions import fence_from_headers
-from kvstore.server.http.pipeline.context import ClientInfo, RequestContext, loggable_path
+from kvstore.server.http.pipeline.context import ClientInfo, RequestContext
+from kvstore.server.http.pipeline.errors import loggable_path
 from kvstore.server.http.responses.response import JSON_NO_STORE_HEADERS, Response
 from kvstore.server.tracing.request_trace import HEADER, Story, in_words
 
 if TYPE_CHECKING:
     from kvstore.server.tracing.otlp import Exported, Exporter
 
-LINES_PER_S = 1
-LINES_AT_ONCE = 10
-"""When all is slow, a few lines say why as well as thousands."""
-STORIES_PER_S = 20
-STORIES_AT_ONCE = 100
-"""For OpenTelemetry: a story costs several times what its request did. Beyond this a request is a single span."""
-NOTICED_S = 0.01
-"""Timers, and the times that the kernel keeps of a socket, are not much more exact."""
-STALL_MATTERS_S = 1.0
-"""For so long after a stall, a request that ends may be one that it has kept waiting."""
-SHARE_MIN = 0.05
-"""A smaller part of the time is left out of a line."""
+LOG_LINES_PER_S = 1
+"""The rate limit for slow request log lines. When every request is slow, a few lines are enough to show why."""
+LOG_LINES_BURST = 10
+"""How many slow requests may be logged at once before the rate limit applies."""
+EXPORTED_TRACES_PER_S = 20
+"""The rate limit for detailed OpenTelemetry traces. Each costs several times as much as its request.
+
+A sampled request above this rate is exported as a single span.
+"""
+EXPORTED_TRACES_BURST = 100
+"""How many detailed traces may be exported at once before the rate limit applies."""
+RESOLUTION_S = 0.01
+"""Shorter waits are ignored, because timers and the kernel's socket timestamps are not much more precise."""
+STALL_EFFECT_S = 1.0
+"""A request that starts or ends within this time after an event loop stall may have been delayed by the stall."""
+LOGGED_SHARE_MIN = 0.05
+"""A log line omits each cause of delay that took less than this share of the time of the largest cause."""
 _LAST_DATA_MS = struct.Struct("52xI")
-"""tcpi_last_data_recv in Linux's struct tcp_info."""
+"""Extracts the field tcpi_last_data_recv from Linux's struct tcp_info."""
 _TRACE_ID = re.compile(r"[0-9a-f]{2}-([0-9a-f]{32})-")
+
 log = structlog.get_logger()
 
 
-class _Ended(NamedTuple):
-    """A request that is answered, with when it reached this machine and when it was over."""
+class _FinishedRequest(NamedTuple):
+    """A request that has its response, with the times at which it reached this machine and at which it ended."""
 
-    visit: RequestContext
+    context: RequestContext
     status: int
-    from_s: float
-    to_s: float
+    arrived_s: float
+    ended_s: float
 
 
 class RequestTracer:
-    """One node's: the Onlooker of its dispatcher."""
+    """Logs slow requests, adds traces to responses and exports OpenTelemetry spans. It implements RequestObserver."""
 
     def __init__(self, config: NodeConfig, tracer: Tracer) -> None:
-        """Raises ConfigError for what OpenTelemetry can't use."""
+        """Create the request tracer of a node. Raises ConfigError if an OpenTelemetry setting is invalid."""
         self._node = config.name
         self._slow_s = config.slow_request_s
         self._tracer = tracer
-        self._exporter = _exporter(config)
-        self._lines = _Ration(LINES_PER_S, LINES_AT_ONCE)
-        self._stories = _Ration(STORIES_PER_S, STORIES_AT_ONCE)
+        self._exporter = _create_exporter(config)
+        self._log_limit = _TokenBucket(LOG_LINES_PER_S, LOG_LINES_BURST)
+        self._export_limit = _TokenBucket(EXPORTED_TRACES_PER_S, EXPORTED_TRACES_BURST)
         self._stall_s = 0.0
-        self._stall_matters_until_s = -inf
-        self.from_s = 0.0
-        self.slow = self._logged_up_to = 0
-        """Requests that were slow, and how many that had been at the last line."""
+        self._stall_effect_until_s = -inf
+        self.threshold_s = 0.0
+        self.slow_count = 0
+        """The number of slow requests since the node started."""
+        self._slow_count_at_last_log = 0
 
-    def loop_was_late(self, late_s: float) -> None:
-        """To be told several times a second. What came meanwhile has waited unseen, so it is slow that much sooner."""
-        if monotonic() > self._stall_matters_until_s:
+    def record_loop_lag(self, late_s: float) -> None:
+        """Record a sample of event loop lag. The LoopLagMonitor calls this method several times a second.
+
+        A request that arrives during a stall waits unseen in its socket, so a stall lowers `threshold_s` for a while.
+        """
+        if monotonic() > self._stall_effect_until_s:
             self._stall_s = 0.0
-        if late_s >= NOTICED_S:
+        if late_s >= RESOLUTION_S:
             self._tracer.record_stall(late_s)
             if late_s >= self._stall_s:
-                self._stall_s, self._stall_matters_until_s = late_s, monotonic() + STALL_MATTERS_S
-        self.from_s = 0.0 if self._exporter is not None else self._slow_s - self._stall_s
+                self._stall_s = late_s
+                self._stall_effect_until_s = monotonic() + STALL_EFFECT_S
+        self.threshold_s = 0.0 if self._exporter is not None else self._slow_s - self._stall_s
 
-    def over(self, visit: RequestContext, answer: Response) -> None:
-        """See Onlooker."""
-        if visit.admission is None and not (visit.route and visit.request.raw_path.startswith((LOCKS, ELECTIONS))):
-            return  # it was turned away, or is no work on data: a watch, a probe, a change of members
-        ended = self._ended(visit, answer)
-        exported = self._export(ended)
-        if visit.has_waited:
+    def request_finished(self, context: RequestContext, response: Response) -> None:
+        """Export a finished request to OpenTelemetry if it is sampled, and log the request if it was slow."""
+        path = context.request.raw_path
+        if context.admission is None and not (context.route and path.startswith((LOCKS, ELECTIONS))):
+            return  # The request was rejected, or is a watch, a health check or an administrative request.
+        finished = self._with_timing(context, response)
+        exported = self._export(finished)
+        if context.has_waited:
             return
-        left_out = None
-        if ended.to_s - ended.from_s >= self._slow_s:
-            self.slow += 1
-            if self._lines.take():
-                left_out = self.slow - self._logged_up_to - 1
-                self._logged_up_to = self.slow
-        if left_out is not None or (exported is not None and self._stories.take()):
-            visit.service.tasks.spawn(self._tell(ended, exported, left_out), "find out where a request's time went")
+        unlogged_count = None
+        if finished.ended_s - finished.arrived_s >= self._slow_s:
+            self.slow_count += 1
+            if self._log_limit.take():
+                unlogged_count = self.slow_count - self._slow_count_at_last_log - 1
+                self._slow_count_at_last_log = self.slow_count
+        if unlogged_count is not None or (exported is not None and self._export_limit.take()):
+            context.service.tasks.spawn(self._report(finished, exported, unlogged_count), "trace a request")
 
-    async def traced(self, visit: RequestContext, answer: Response) -> Response:
-        """See Onlooker. The story takes the place of a value, and joins the members of a receipt or a problem."""
-        head = visit.request
-        is_asked = head.headers[HEADER] == "true" and head.raw_path.startswith(KEYS) and head.method != "HEAD"
-        if not is_asked or visit.admission is None or answer.status in (304, 400):
-            return answer
-        story = await self._story(self._ended(visit, answer))
-        if head.method == "GET" and answer.status == 200:
-            answer.headers = JSON_NO_STORE_HEADERS + answer.headers[answer.headers.rindex("KV-Receipt:") :]
-            answer.body = b"{}"
-        answer.body = msgspec.json.encode(msgspec.json.decode(answer.body) | {"trace": story})
-        answer.headers += f"{HEADER}: true\r\n"
-        return answer
+    async def add_trace(self, context: RequestContext, response: Response) -> Response:
+        """Add a `trace` field to the JSON body of the response. For a successful GET, the trace replaces the value."""
+        request = context.request
+        wants_trace = (
+            request.headers[HEADER] == "true" and request.raw_path.startswith(KEYS) and request.method != "HEAD"
+        )
+        if not wants_trace or context.admission is None or response.status in (304, 400):
+            return response
+        trace = await self._build_trace(self._with_timing(context, response))
+        if request.method == "GET" and response.status == 200:
+            response.headers = JSON_NO_STORE_HEADERS + response.headers[response.headers.rindex("KV-Receipt:") :]
+            response.body = b"{}"
+        response.body = msgspec.json.encode(msgspec.json.decode(response.body) | {"trace": trace})
+        response.headers += f"{HEADER}: true\r\n"
+        return response
 
     async def close(self) -> None:
-        """Sends the last spans."""
+        """Send the remaining spans to the OpenTelemetry collector."""
         if self._exporter is not None:
             await self._exporter.close()
 
-    def _ended(self, visit: RequestContext, answer: Response) -> _Ended:
-        may_have_lain = visit.started_s < self._stall_matters_until_s
-        from_s = monotonic() - _quiet_s(visit.client) if may_have_lain else inf
-        return _Ended(
-            visit, answer.status, from_s if from_s < visit.started_s - NOTICED_S else visit.started_s, visit.over_s
-        )
+    def _with_timing(self, context: RequestContext, response: Response) -> _FinishedRequest:
+        """Determine when a request arrived. After an event loop stall, that can be well before the node read it."""
+        may_have_waited = context.started_s < self._stall_effect_until_s
+        last_data_s = monotonic() - _seconds_since_last_data(context.client) if may_have_waited else inf
+        arrived_s = last_data_s if last_data_s < context.started_s - RESOLUTION_S else context.started_s
+        return _FinishedRequest(context, response.status, arrived_s, context.ended_s)
 
-    def _export(self, ended: _Ended) -> Exported | None:
+    def _export(self, finished: _FinishedRequest) -> Exported | None:
         if self._exporter is None:
             return None
-        visit = ended.visit
-        head = ended.visit.request
-        path = loggable_path(head)
-        route = re.sub(r"^(/v1/\w+/).+", r"\1{key}" if _key_of(visit) else r"\1{name}", path)
+        context = finished.context
+        request = context.request
+        path = loggable_path(request)
+        route = re.sub(r"^(/v1/\w+/).+", r"\1{key}" if _key_in_path(context) else r"\1{name}", path)
         attributes = {
-            "http.request.method": head.method,
+            "http.request.method": request.method,
             "http.route": route,
             "url.path": path,
-            "url.scheme": visit.service.scheme,
+            "url.scheme": context.service.scheme,
             "kvstore.node": self._node,
-            "kvstore.consistency": str(visit.level),
-            "kvstore.request_id": visit.request_id,
+            "kvstore.consistency": str(context.level),
+            "kvstore.request_id": context.request_id,
         }
-        took_s = ended.to_s - ended.from_s
-        return self._exporter.served(f"{head.method} {route}", head.headers, ended.status, took_s, attributes)
+        took_s = finished.ended_s - finished.arrived_s
+        return self._exporter.served(f"{request.method} {route}", request.headers, finished.status, took_s, attributes)
 
-    async def _tell(self, ended: _Ended, exported: Exported | None, left_out: int | None) -> None:
-        """left_out: slow requests since the last line; None where this one gets none either."""
-        story = await self._story(ended)
+    async def _report(self, finished: _FinishedRequest, exported: Exported | None, unlogged_count: int | None) -> None:
+        """Build the trace of a request, then export it, log it, or both.
+
+        `unlogged_count` is the number of slow requests skipped since the last log line, or None to write no log line.
+        """
+        trace = await self._build_trace(finished)
         if exported is not None:
-            exported.add(story.span.spans)
-        if left_out is not None:
-            _log(ended.visit, story, left_out)
+            exported.add(trace.span.spans)
+        if unlogged_count is not None:
+            _log_slow_request(finished.context, trace, unlogged_count)
 
-    async def _story(self, ended: _Ended) -> Story:
-        (visit, status, from_s, to_s) = ended
-        head = ended.visit.request
-        began_s = min(to_s, visit.started_s + visit.at_door_s) if visit.at_door_s >= NOTICED_S else visit.started_s
-        door = {"unread in the socket": (from_s, visit.started_s), "body or token awaited": (visit.started_s, began_s)}
+    async def _build_trace(self, finished: _FinishedRequest) -> Story:
+        context, status, arrived_s, ended_s = finished
+        started_s = context.started_s
+        wait_s = context.admission_wait_s
+        admitted_s = min(ended_s, started_s + wait_s) if wait_s >= RESOLUTION_S else started_s
+        waits = {"unread in the socket": (arrived_s, started_s), "body or token awaited": (started_s, admitted_s)}
         spans = (
             *(
-                TraceSpan(what, self._node, DelayCause.DOOR, 1000 * a, 1000 * b)
-                for what, (a, b) in door.items()
-                if a < b
+                TraceSpan(name, self._node, DelayCause.DOOR, 1000 * start_s, 1000 * end_s)
+                for name, (start_s, end_s) in waits.items()
+                if start_s < end_s
             ),
-            *await self._tracer.spans(_keys_of(visit), began_s, to_s),
+            *await self._tracer.spans(_keys_used(context), admitted_s, ended_s),
         )
-        whole = TraceSpan(head.method, self._node, _role(visit, spans), 1000 * from_s, 1000 * to_s, spans=spans)
-        whole = shift_span(whole, -whole.start_ms)
-        return Story(visit.request_id, str(visit.level), status, whole.end_ms, time_shares(whole), whole)
+        role = _node_role(context, spans)
+        root = TraceSpan(context.request.method, self._node, role, 1000 * arrived_s, 1000 * ended_s, spans=spans)
+        root = shift_span(root, -root.start_ms)
+        return Story(context.request_id, str(context.level), status, root.end_ms, time_shares(root), root)
 
 
-class _Ration:
-    """A token bucket."""
+class _TokenBucket:
+    """A rate limiter that allows `per_s` events per second on average, and up to `burst` events at once."""
 
-    def __init__(self, per_s: float, at_once: float) -> None:
+    def __init__(self, per_s: float, burst: float) -> None:
         self._per_s = per_s
-        self._at_once = at_once
-        self._left = at_once
-        self._counted_s = monotonic()
+        self._burst = burst
+        self._tokens = burst
+        self._refilled_s = monotonic()
 
     def take(self) -> bool:
         now_s = monotonic()
-        left = min(self._at_once, self._left + (now_s - self._counted_s) * self._per_s)
-        self._left = left - 1 if left >= 1 else left
-        self._counted_s = now_s
-        return left >= 1
+        tokens = min(self._burst, self._tokens + (now_s - self._refilled_s) * self._per_s)
+        self._tokens = tokens - 1 if tokens >= 1 else tokens
+        self._refilled_s = now_s
+        return tokens >= 1
 
 
-def _log(visit: RequestContext, story: Story, left_out: int) -> None:
-    shares = [share for share in story.spent if share.ms >= SHARE_MIN * story.spent[0].ms]
-    trace_id = _TRACE_ID.match(visit.request.headers.get("traceparent", ""))
+def _log_slow_request(context: RequestContext, trace: Story, unlogged_count: int) -> None:
+    shares = [share for share in trace.spent if share.ms >= LOGGED_SHARE_MIN * trace.spent[0].ms]
+    trace_id = _TRACE_ID.match(context.request.headers.get("traceparent", ""))
     log.warning(
         "slow request",
-        method=visit.request.method,
-        path=loggable_path(visit.request),
-        consistency=story.consistency,
-        status=story.status,
-        took_ms=round(story.took_ms, 1),
+        method=context.request.method,
+        path=loggable_path(context.request),
+        consistency=trace.consistency,
+        status=trace.status,
+        took_ms=round(trace.took_ms, 1),
         cause=shares[0].cause.value,
-        at=slowest_node(shares, story.span.node),
+        at=slowest_node(shares, trace.span.node),
         spent="; ".join(f"{share.ms:.1f} ms {in_words(share)}" for share in shares),
-        request_id=story.request_id,
-        left_out=left_out,
+        request_id=trace.request_id,
+        left_out=unlogged_count,
         **({"trace_id": trace_id[1]} if trace_id else {}),
     )
 
 
-def _key_of(visit: RequestContext) -> bytes | None:
-    name = getattr(visit, "name", None)
+def _key_in_path(context: RequestContext) -> bytes | None:
+    name = getattr(context, "name", None)
     return name if isinstance(name, bytes) else None
 
 
-def _keys_of(visit: RequestContext) -> TracedKeys:
-    """All that it has worked on, with the registers of its locks, its transactions and its Idempotency-Key."""
-    name = getattr(visit, "name", None)
-    path = visit.request.raw_path
-    keys = set(visit.traced_keys)
+def _keys_used(context: RequestContext) -> TracedKeys:
+    """Return the keys that a request used, including internal keys for locks, transactions and idempotency records.
+
+    Return None if the keys are unknown, as for a listing. The trace then considers the work on all keys.
+    """
+    name = getattr(context, "name", None)
+    path = context.request.raw_path
+    keys = set(context.traced_keys)
     if path.startswith((LISTING, COUNT)) and name is None:
         return None
     if isinstance(name, str):
@@ -230,35 +256,38 @@ def _keys_of(visit: RequestContext) -> TracedKeys:
     elif name is not None:
         keys.add(name)
     with suppress(KvstoreError):
-        if fence := fence_from_headers(visit.request.headers, Level.STRONG, is_read=False):
+        if fence := fence_from_headers(context.request.headers, Level.STRONG, is_read=False):
             keys |= {lock_key(fence.lock), RESTORE_KEY}
-    visit.traced_keys = keys  # they may have been made as they were read, and a request may be told of twice
+    context.traced_keys = keys  # The attribute may have been a generator, and a request can be traced twice.
     return frozenset(keys) or None
 
 
-def _role(visit: RequestContext, spans: tuple[TraceSpan, ...]) -> DelayCause:
-    is_strong_write = _key_of(visit) and visit.level == Level.STRONG and visit.request.method not in ("GET", "HEAD")
+def _node_role(context: RequestContext, spans: tuple[TraceSpan, ...]) -> DelayCause:
+    """Return whether this node acted as the key's primary for a request, or only as its coordinator."""
+    is_write = context.request.method not in ("GET", "HEAD")
+    is_strong_write = _key_in_path(context) and context.level == Level.STRONG and is_write
     is_forwarded = any(span.what.startswith(FORWARD) for span in spans)
     return DelayCause.PRIMARY if is_strong_write and not is_forwarded else DelayCause.COORDINATOR
 
 
-def _quiet_s(client: ClientInfo) -> float:
-    """How long ago the client's last bytes reached this machine, read or not; 0 where the system does not say."""
-    if sys.platform == "linux" and client.transport is not None and (peer := client.transport.get_extra_info("socket")):
-        with suppress(OSError, ValueError, struct.error):  # it is closed
-            (ago_ms,) = _LAST_DATA_MS.unpack(peer.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_MS.size))
+def _seconds_since_last_data(client: ClientInfo) -> float:
+    """Return how long ago the kernel last received bytes from the client, or 0 if the system does not report that."""
+    transport = client.transport
+    if sys.platform == "linux" and transport is not None and (sock := transport.get_extra_info("socket")):
+        with suppress(OSError, ValueError, struct.error):  # The socket may be closed already.
+            (ago_ms,) = _LAST_DATA_MS.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_MS.size))
             return int(ago_ms) / 1000
     return 0.0
 
 
-def _exporter(config: NodeConfig) -> Exporter | None:
-    said = os.environ.get
-    endpoint = config.otlp_endpoint or said("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or said("OTEL_EXPORTER_OTLP_ENDPOINT")
-    if not endpoint or said("OTEL_SDK_DISABLED", "").lower() == "true" or said("OTEL_TRACES_EXPORTER") == "none":
+def _create_exporter(config: NodeConfig) -> Exporter | None:
+    env = os.environ.get
+    endpoint = config.otlp_endpoint or env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or env("OTEL_EXPORTER_OTLP_ENDPOINT")
+    if not endpoint or env("OTEL_SDK_DISABLED", "").lower() == "true" or env("OTEL_TRACES_EXPORTER") == "none":
         return None
     try:
-        from kvstore.server.tracing.otlp import Exporter  # noqa: PLC0415 - only who sends spans pays for it
+        from kvstore.server.tracing.otlp import Exporter  # noqa: PLC0415 - OpenTelemetry is slow to import
 
         return Exporter(config.otlp_endpoint, config.name)
-    except ValueError as fault:
-        raise ConfigError([f"an OTEL_ variable can't be used: {fault}"]) from None
+    except ValueError as error:
+        raise ConfigError([f"Invalid OTEL_ environment variable: {error}"]) from None

@@ -54,7 +54,8 @@ from kvstore.cluster.watching.events import Blind, Watcher
 from kvstore.cluster.watching.service import Watch
 from kvstore.server.config.node_config import ConfigError, NodeConfig
 from kvstore.server.http.backend import Unreachable
-from kvstore.server.http.server import HttpServer, raise_open_file_limit
+from kvstore.server.http.file_limits import raise_open_file_limit
+from kvstore.server.http.server import HttpServer
 from kvstore.server.http.slow_requests import RequestTracer
 from kvstore.server.logs import configure
 from kvstore.server.metrics import Metrics
@@ -166,9 +167,16 @@ class Node:
         self._commits.start()
         await self._cluster.load()
         self._view = NodeView(config, standing, self._cluster, self._transport, lambda: self._is_draining)
-        self._http = HttpServer(config, self, self._cluster.locks, self._view, self.metrics, self._clock.wall_ms)
+        self._http = HttpServer(
+            config,
+            self,
+            self._cluster.locks,
+            self._view,
+            self.metrics,
+            self._clock.wall_ms,
+            tracer=RequestTracer(config, self._cluster.tracer),
+        )
         self._measure()
-        self._http.tell_stories(RequestTracer(config, self._cluster.tracer))
         register_tls(self.metrics, tls)
         listen = config.peer_listen or config.peer
         await self._transport.start(self._addresses.peer, listen.port, self.node_id)

@@ -45,7 +45,7 @@ from kvstore.server.http.handlers import batch_run
 from kvstore.server.http.handlers.batch_parsing import parse_batch
 from kvstore.server.http.handlers.batch_run import BatchRun
 from kvstore.server.http.parsing.parameters import QueryParams
-from kvstore.server.http.pipeline.context import HttpService
+from kvstore.server.http.pipeline.service import HttpService
 from tests.integration.kvstore.server.http.honest_backend import ThreeNodes
 from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, Told, form_cluster
 from tests.support.message_recorder import Said, watch
@@ -338,7 +338,7 @@ async def test_nor_does_it_make_the_primary_seem_slow() -> None:
     assert admission.can_finish_within(0.5)
 
 
-ROOM = SimpleNamespace(reads=None, writes=None, is_in_time=lambda *_: True)
+ROOM = SimpleNamespace(reads=None, writes=None, can_meet_deadline=lambda *_: True)
 """An Overload (kvstore/server/http/admission/overload.py) that lets all in."""
 
 

@@ -20,7 +20,7 @@ from kvstore.cli.common.options import DURATION, option
 from kvstore.cli.main import COMMANDS
 from kvstore.errors import NoNodeReachable, OutcomeUnknown
 from kvstore.server.config.settings import SETTINGS
-from kvstore.server.http.responses.response import CODES
+from kvstore.server.http.responses.problems import CODES
 from kvstore.tools.local.cluster import Layout
 from tests.support.cli_runner import Cli
 from tests.support.repository import ROOT

@@ -13,7 +13,7 @@ import pytest
 
 import kvstore
 from kvstore import errors, values
-from kvstore.server.http.responses.response import CODES
+from kvstore.server.http.responses.problems import CODES
 from kvstore.values import LockLease, Receipt
 
 NOT_REFUSALS = {"not-found", "not-held", "internal"}

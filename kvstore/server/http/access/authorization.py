@@ -1,15 +1,16 @@
-"""The one place that decides who may do what. What each route needs stands in routes.py; `Access.check` asks it.
+"""Authenticates the token of a request and checks that the token has the permissions that the route requires.
 
-Nothing here looks at data, so no refusal tells whether a key exists.
+`routes.py` states the requirement of each route, and `AccessControl.check` enforces it. The checks never read user
+data, so a rejection does not reveal whether a key exists.
 """
 
 from __future__ import annotations
 
 import asyncio
 from base64 import b64decode
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from aiohttp import hdrs
 
@@ -21,248 +22,297 @@ from kvstore.server.auth.keyring import ROOT, Caller, Keyring
 from kvstore.server.auth.rights import Grant, Right, Span
 from kvstore.server.auth.tokens import SECRET
 from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.http.backend import ClusterView
 from kvstore.server.http.parsing.conditions import KV_FENCE, fence_from_headers
-from kvstore.server.http.responses.response import Problem
+from kvstore.server.http.parsing.parameters import QueryParser
+from kvstore.server.http.request_types import AnyRequest
+from kvstore.server.http.responses.problems import Problem
 
-if TYPE_CHECKING:
-    from kvstore.server.http.pipeline.context import RequestContext, Route
-
-HEADERS_MET_MAX = 10_000
-BEARER, BASIC = (f'WWW-Authenticate: {scheme} realm="kvstore"\r\n' for scheme in ("Bearer", "Basic"))
-INVALID_TOKEN, INSUFFICIENT_SCOPE = (
-    f'WWW-Authenticate: Bearer realm="kvstore", error="{error}"\r\n'
-    for error in ("invalid_token", "insufficient_scope")
+CACHED_HEADERS_MAX = 10_000
+"""How many valid Authorization headers are cached with their callers. The limit bounds the memory of the cache."""
+BEARER = 'WWW-Authenticate: Bearer realm="kvstore"\r\n'
+BASIC = 'WWW-Authenticate: Basic realm="kvstore"\r\n'
+INVALID_TOKEN = 'WWW-Authenticate: Bearer realm="kvstore", error="invalid_token"\r\n'
+"""The challenge of RFC 6750, section 3.1. OAuth libraries read the error code to decide whether to renew a token."""
+INSUFFICIENT_SCOPE = 'WWW-Authenticate: Bearer realm="kvstore", error="insufficient_scope"\r\n'
+HOW_TO_AUTHENTICATE = (
+    "Send `Authorization: Bearer TOKEN`, or use Basic authentication with the token as the password. "
+    "Create a token with `kvstore token create`."
 )
-"""The challenges of RFC 6750, section 3.1. OAuth libraries read the error code to decide whether to renew a token."""
-HOW = "Send `Authorization: Bearer TOKEN`, or Basic with the token as the password; `kvstore token create` makes one."
-TOKENS_UNCONFIRMED = (
-    "this node can't reach a majority of those that keep the tokens, and does not guess which are valid"
-)
-ELSEWHERE = "Ask another node, or use the root token, which needs no majority."
+TOKENS_UNCONFIRMED = "this node cannot verify tokens, because it cannot reach a majority of the nodes that store them"
 
-T = TypeVar("T")
-_Known = tuple[Caller, tuple[str, ...], int, float, int]
-"""What was found of some headers, for reads or for writes on the quick lane: who asks, how paths may begin, by which
-reading of the tokens, and until when on both clocks. To find it anew for each costs a get 5 %."""
+_CachedAuthorization = tuple[Caller, tuple[str, ...], int, float, int]
+"""The cached result of authorizing fast path reads or writes that have the same headers.
+
+The fields are the caller, the permitted key prefixes, the number of times that the keyring had loaded the tokens, and
+the expiry time on the monotonic clock and on the wall clock. Without this cache a GET is 5 % slower.
+"""
 
 
 class Scope(Enum):
-    """What a route needs its right for."""
+    """Says which keys or names a route needs its permission for, or that the route needs no permission."""
 
     NAME = auto()
-    """The key or name in the path."""
+    """The permission is needed for the key or name in the path."""
     KEY = auto()
-    """The parameter `key`."""
+    """The permission is needed for the key in the query parameter `key`."""
     PREFIX = auto()
-    """Something below the parameter `prefix`; no more than that is shown."""
+    """The permission is needed for some keys under the query parameter `prefix`. The response shows only those keys."""
     WHOLE_PREFIX = auto()
-    """All below the parameter `prefix`."""
+    """The permission is needed for all keys under the query parameter `prefix`."""
     EVERYTHING = auto()
+    """The permission is needed for all keys."""
     EACH = auto()
-    """Whatever the body names: demand() is asked of each."""
+    """The handler calls AccessControl.require() for each key in the request body."""
     NOTHING = auto()
-    """Any valid token will do."""
+    """Any valid token is enough."""
     HEALTH = auto()
+    """Any valid token is enough, and no token is needed if `--health-access` is `open`."""
     METRICS = auto()
-    """The same for these two, or none, as the node is set."""
+    """Any valid token is enough, and no token is needed if `--metrics-access` is `open`."""
     ANYBODY = auto()
     """No token is needed."""
 
 
 class Requirement(NamedTuple):
-    """What a route needs."""
+    """The permission that a route requires from the caller's token."""
 
-    right: Right | None
+    permission: Right | None
     scope: Scope
-    also: Right | None = None
-    """A second right for the same."""
+    second_permission: Right | None = None
+    """Another permission that is required for the same scope."""
+
+
+class ProtectedRoute(Protocol):
+    """The attributes of a Route that access control reads."""
+
+    @property
+    def requires(self) -> Requirement:
+        """The permission that the route requires."""
+
+    @property
+    def kind(self) -> str:
+        """The admission control class of the route, such as "read" or "write"."""
+
+    @property
+    def query_parser(self) -> QueryParser:
+        """The parser for the route's query parameters."""
+
+    @property
+    def parse_name(self) -> Callable[[str], Any] | None:
+        """The function that decodes the key or name in the path, if the route has one."""
+
+
+class AuthContext(Protocol):
+    """The attributes of a RequestContext that access control reads and sets."""
+
+    request: AnyRequest
+    query: str
+    caller: Caller
+    parse_cache: dict[Any, Any]
+    started_s: float
+    token_refresh_succeeded: bool | None
+
+    @property
+    def route(self) -> ProtectedRoute | None:
+        """The route of the request, or None if the request has not been admitted yet."""
 
 
 class TokenRefreshNeeded(Exception):
-    """The token may be newer than what this node knows, or that is too old. Raised once for a visit."""
+    """Tells the dispatcher to wait until the node has reloaded the cluster's tokens, and then check the request again.
 
-    def __init__(self, reading: asyncio.Future[bool]) -> None:
-        self.reading = reading
+    Either the request's token may be newer than the node's copy of the tokens, or that copy is too old to trust. This
+    exception is raised at most once for each request.
+    """
+
+    def __init__(self, refresh: asyncio.Future[bool]) -> None:
+        self.refresh = refresh
 
 
 class InvalidToken(Problem):
-    """A failed attempt, whose answer is slowed down."""
+    """The problem for an unknown, revoked or expired token. Repeated failures are delayed to slow down guessing."""
 
-    def one_too_many(self) -> Problem:
-        """In its place, where too many wait for theirs."""
-        detail = f"Too many wrong tokens come from this address. {self.detail}"
+    def too_many_attempts(self) -> Problem:
+        """Return the problem to send at once if too many responses to invalid tokens are already being delayed."""
+        detail = f"Too many invalid tokens have been sent from this address. {self.detail}"
         return Problem("too-many-attempts", detail, headers="Retry-After: 1\r\n", close=True)
 
 
 class AccessControl:
-    """Of a node with authentication."""
+    """Authenticates and authorizes requests. A node has an instance only if authentication is turned on."""
 
-    def __init__(self, config: NodeConfig, keyring: Keyring, wall_ms: Callable[[], int]) -> None:
+    def __init__(self, config: NodeConfig, keyring: Keyring, view: ClusterView, wall_ms: Callable[[], int]) -> None:
         self.keyring = keyring
+        self._view = view
         self._wall_ms = wall_ms
-        by_setting = {Scope.HEALTH: config.health_access, Scope.METRICS: config.metrics_access}
-        self._open = [Scope.ANYBODY, *(scope for scope, setting in by_setting.items() if setting == "open")]
+        settings = {Scope.HEALTH: config.health_access, Scope.METRICS: config.metrics_access}
+        self._open_scopes = [Scope.ANYBODY, *(scope for scope, setting in settings.items() if setting == "open")]
         self.failures = dict.fromkeys(("missing", "wrong", "expired", "unconfirmed", "forbidden"), 0)
+        """The number of rejected requests for each `reason` label of the metric kvstore_auth_failures."""
 
-    def check(self, visit: RequestContext, route: Route, rest_of_path: str) -> None:
-        """Finds out who asks, and whether he may. Raises KvstoreError or TokenRefreshNeeded."""
-        # Requests for other routes can have the same headers and the same kind, but need other rights.
-        is_key_route = visit.request.raw_path.startswith(KEYS)
-        known: _Known | None = visit.parse_cache.get(route.kind) if is_key_route else None
-        is_valid = False
-        if known is not None:
-            caller, starts, reading, until_s, until_ms = known
-            is_valid = reading == self.keyring.readings and visit.started_s < until_s and self._wall_ms() < until_ms
-            if is_valid and rest_of_path.startswith(starts):
-                visit.caller = caller
+    def check(self, context: AuthContext, route: ProtectedRoute, rest_of_path: str) -> None:
+        """Set `context.caller`, and check that the caller may use the route.
+
+        Raises KvstoreError if the request is rejected, or TokenRefreshNeeded if the check must be repeated later.
+        """
+        # Only /v1/kv/{key} uses the cache. Other routes can have the same headers and kind but need other permissions.
+        is_key_route = context.request.raw_path.startswith(KEYS)
+        cached: _CachedAuthorization | None = context.parse_cache.get(route.kind) if is_key_route else None
+        is_cache_valid = False
+        if cached is not None:
+            caller, prefixes, loads, until_s, until_ms = cached
+            is_cache_valid = (
+                loads == self.keyring.readings and context.started_s < until_s and self._wall_ms() < until_ms
+            )
+            if is_cache_valid and rest_of_path.startswith(prefixes):
+                context.caller = caller
                 return
-        right, scope, also = route.requires
-        if scope in self._open:
+        permission, scope, second_permission = route.requires
+        if scope in self._open_scopes:
             return
-        visit.caller = self.authenticate(visit)
-        if right is not None:
-            self._check(visit, route, right, rest_of_path)
-        if also is not None:
-            self._check(visit, route, also, rest_of_path)
-        elif is_key_route and right is not None and visit.parse_cache and not is_valid:  # These headers came before.
-            visit.parse_cache[route.kind] = self._known(visit.caller, right)
+        context.caller = self.authenticate(context)
+        if permission is not None:
+            self._check_permission(context, route, permission, rest_of_path)
+        if second_permission is not None:
+            self._check_permission(context, route, second_permission, rest_of_path)
+        elif is_key_route and permission is not None and context.parse_cache and not is_cache_valid:
+            # The parse cache is not empty, so these headers have been seen before and are worth caching a result for.
+            context.parse_cache[route.kind] = self._cache_entry(context.caller, permission)
 
-    def _known(self, caller: Caller, right: Right) -> _Known:
-        starts = (span.start.decode() for span in caller.rights.within(right, b"") if not span.is_single)
+    def _cache_entry(self, caller: Caller, permission: Right) -> _CachedAuthorization:
+        prefixes = (span.start.decode() for span in caller.rights.within(permission, b"") if not span.is_single)
         keyring = self.keyring
-        unescaped = tuple(start for start in starts if "%" not in start)
+        # The cached prefixes are compared with a path that is still percent-encoded, where '%' has another meaning.
+        literal_prefixes = tuple(prefix for prefix in prefixes if "%" not in prefix)
         return (
             caller,
-            unescaped,
+            literal_prefixes,
             keyring.readings,
             keyring.until_s,
             min(keyring.until_ms, caller.expires_ms or keyring.until_ms),
         )
 
-    def _check(self, visit: RequestContext, route: Route, right: Right, rest_of_path: str) -> None:
-        caller = visit.caller
+    def _check_permission(
+        self, context: AuthContext, route: ProtectedRoute, permission: Right, rest_of_path: str
+    ) -> None:
+        caller = context.caller
         scope = route.requires.scope
         if route.parse_name is not None and scope is Scope.NAME:
             name = route.parse_name(rest_of_path)
-            headers = visit.request.headers
+            headers = context.request.headers
             fence = None
             if KV_FENCE in headers:
-                fence = fence_from_headers(headers, Level.STRONG, is_read=right is Right.READ)
-            self.require(caller, right, name if type(name) is bytes else name.encode(), fence)
+                fence = fence_from_headers(headers, Level.STRONG, is_read=permission is Right.READ)
+            self.require(caller, permission, name if type(name) is bytes else name.encode(), fence)
             return
         if scope is Scope.EVERYTHING:
-            self.require(caller, right, b"")
+            self.require(caller, permission, b"")
             return
-        choice = route.query_parser.parse(visit.query, visit.service.view.topology.n)
-        spans = caller.rights.within(right, choice.prefix.encode())
+        params = route.query_parser.parse(context.query, self._view.topology.n)
+        spans = caller.rights.within(permission, params.prefix.encode())
         if scope is Scope.KEY:
-            self.require(caller, right, choice.key)
-        elif not spans or (scope is Scope.WHOLE_PREFIX and spans != [Span(choice.prefix.encode())]):
-            refusal = self.permission_denied(caller, Grant(right, choice.prefix))
+            self.require(caller, permission, params.key)
+        elif not spans or (scope is Scope.WHOLE_PREFIX and spans != [Span(params.prefix.encode())]):
+            problem = self.permission_denied(caller, Grant(permission, params.prefix))
             if spans:
-                refusal.detail = (
-                    f"The token {caller.name} has the right `{right}` for only some of the keys that begin so, and "
-                    f"nothing was done. Give a longer prefix, such as {spans[-1].start.decode()!r}."
+                problem.detail = (
+                    f"Permission denied: the token {caller.name} has the permission `{permission}` for only some of "
+                    "the keys with this prefix. Nothing was done. "
+                    f"Use a longer prefix, such as {spans[-1].start.decode()!r}."
                 )
-            raise refusal
+            raise problem
 
-    def require(self, caller: Caller, right: Right, name: bytes, fence: FencingToken | None = None) -> None:
-        """Raises Problem unless he may do that with the key or name. A fence shuts others out, as its lock does."""
-        if not caller.rights.allow(right, name):
-            raise self.permission_denied(caller, Grant(right, name.decode()))
+    def require(self, caller: Caller, permission: Right, name: bytes, fence: FencingToken | None = None) -> None:
+        """Raise Problem forbidden unless the caller has the permission for a key or lock name.
+
+        A request with a fencing token can shut out other writers, so it also needs the `lock` permission for that lock.
+        """
+        if not caller.rights.allow(permission, name):
+            raise self.permission_denied(caller, Grant(permission, name.decode()))
         if fence is not None:
             self.require(caller, Right.LOCK, fence.lock.encode())
 
     def permission_denied(self, caller: Caller, grant: Grant) -> Problem:
-        """What he is told who has not been granted that."""
+        """Count an authorization failure, and return the 403 problem for a caller whose token lacks `grant`."""
         self.failures["forbidden"] += 1
-        what = repr(grant.prefix) if grant.prefix else "everything"
+        target = repr(grant.prefix) if grant.prefix else "everything"
         detail = (
-            f"The token {caller.name} lacks the right `{grant.right}` for {what}, and nothing was done. Use one that "
-            f"was made with `--allow {grant}`; `kvstore token whoami` shows what this one may."
+            f"Permission denied: the token {caller.name} lacks the permission `{grant.right}` for {target}. "
+            f"Nothing was done. Use a token that was created with `--allow {grant}`. "
+            "`kvstore token whoami` shows the permissions of your token."
         )
         return Problem("forbidden", detail, headers=INSUFFICIENT_SCOPE, needs=str(grant))
 
-    def authenticate(self, visit: RequestContext) -> Caller:
-        """Whose token the request bears, if that is valid now. Raises Problem or TokenRefreshNeeded."""
-        header = visit.request.headers.get(hdrs.AUTHORIZATION, "")
-        caller = self.keyring.met.get(header) or self._meet(visit, header)
+    def authenticate(self, context: AuthContext) -> Caller:
+        """Return the caller that the request's token identifies, if the token is valid now.
+
+        Raises Problem if the token is missing or invalid, or TokenRefreshNeeded if the check must be repeated later.
+        """
+        header = context.request.headers.get(hdrs.AUTHORIZATION, "")
+        caller = self.keyring.met.get(header) or self._look_up_caller(context, header)
         if caller is not ROOT:
             now_ms = self._wall_ms()
             if not self.keyring.is_fresh(now_ms):
-                raise self._unconfirmed(visit)
+                raise self._cannot_verify(context)
             if caller.expires_ms is not None and caller.expires_ms <= now_ms:
-                raise self._wrong(visit, "expired", f"The token {caller.name} expired at {rfc3339(caller.expires_ms)}")
+                explanation = f"the token {caller.name} expired at {rfc3339(caller.expires_ms)}"
+                raise self._invalid_token(context, "expired", explanation)
         return caller
 
-    def _meet(self, visit: RequestContext, header: str) -> Caller:
+    def _look_up_caller(self, context: AuthContext, header: str) -> Caller:
         if not header:
-            self.failures["missing"] += visit.request.raw_path != LIVE  # to clients any answer is a sign of life
-            raise Problem(
-                "unauthenticated", f"A token is needed here, and nothing was done. {HOW}", headers=_challenge(visit)
-            )
+            # Clients probe /livez without a token and accept any response, so such a probe is not counted as a failure.
+            self.failures["missing"] += context.request.raw_path != LIVE
+            detail = f"Authentication required: the request has no token. Nothing was done. {HOW_TO_AUTHENTICATE}"
+            raise Problem("unauthenticated", detail, headers=_challenge(context))
         secret = secret_from_authorization(header)
         caller = self.keyring.find(secret)
         if caller is None:
-            if SECRET.fullmatch(secret) and not visit.has_read_tokens and visit.caller.name is None:
-                raise self._unconfirmed(visit)
-            raise self._wrong(visit, "wrong", "The token is none of this cluster's, or was revoked")
-        if len(self.keyring.met) < HEADERS_MET_MAX:
+            if SECRET.fullmatch(secret) and not context.token_refresh_succeeded and context.caller.name is None:
+                raise self._cannot_verify(context)
+            raise self._invalid_token(context, "wrong", "the token is unknown to this cluster, or was revoked")
+        if len(self.keyring.met) < CACHED_HEADERS_MAX:
             self.keyring.met[header] = caller
         return caller
 
-    def _unconfirmed(self, visit: RequestContext) -> Exception:
-        if visit.has_read_tokens is None and visit.route is None:
+    def _cannot_verify(self, context: AuthContext) -> Exception:
+        """Return TokenRefreshNeeded if the request can still wait for the tokens to be reloaded, or else a 503."""
+        if context.token_refresh_succeeded is None and context.route is None:
             return TokenRefreshNeeded(self.keyring.next_reading())
         self.failures["unconfirmed"] += 1
-        return Problem("quorum-unavailable", f"Nothing was done: {TOKENS_UNCONFIRMED}. {ELSEWHERE}")
+        return Problem(
+            "quorum-unavailable",
+            f"Quorum unavailable: {TOKENS_UNCONFIRMED}. Nothing was done. Try another node, or use the root token, "
+            "which works without a majority.",
+        )
 
-    def _wrong(self, visit: RequestContext, reason: str, what: str) -> InvalidToken:
-        self.failures[reason] += 1
-        return InvalidToken("unauthenticated", f"{what}, and nothing was done. {HOW}", headers=_challenge(visit))
+    def _invalid_token(self, context: AuthContext, metric_reason: str, explanation: str) -> InvalidToken:
+        self.failures[metric_reason] += 1
+        detail = f"Authentication failed: {explanation}. Nothing was done. {HOW_TO_AUTHENTICATE}"
+        return InvalidToken("unauthenticated", detail, headers=_challenge(context))
 
 
-def _challenge(visit: RequestContext) -> str:
+def _challenge(context: AuthContext) -> str:
     """Return the WWW-Authenticate lines of a 401 response.
 
-    Only a request that carried a token gets an error code. Basic is not offered to a script in a page, because the
+    Only a request that carried a token gets an error code. Basic is not offered to a script in a web page, because the
     browser would open its own password dialog on top of the page's form.
     """
-    headers = visit.request.headers
+    headers = context.request.headers
     bearer = INVALID_TOKEN if secret_from_authorization(headers.get(hdrs.AUTHORIZATION, "")) else BEARER
     return bearer if "X-Requested-With" in headers else bearer + BASIC
 
 
 def secret_from_authorization(header: str) -> str:
-    """Empty where there is none. Of Basic it is the password; the user's name where that stands alone."""
-    scheme, _, text = header.partition(" ")
+    """Return the token in an Authorization header, or an empty string if there is none.
+
+    With Basic authentication the token is the password, or the user name if the password is empty.
+    """
+    scheme, _, credentials = header.partition(" ")
     if scheme.lower() != "basic":
-        return text.strip() if scheme.lower() == "bearer" else ""
+        return credentials.strip() if scheme.lower() == "bearer" else ""
     try:
-        user, _, password = b64decode(text).decode().partition(":")
+        user, _, password = b64decode(credentials).decode().partition(":")
     except ValueError:
         return ""
     return password.strip() or user
-
-
-Page = tuple[list[tuple[bytes, T]], bytes | None]
-"""Things by their names, in order, and behind which name the next page begins, if there is one."""
-
-
-async def fetch_permitted_page(
-    spans: Sequence[Span], after: bytes, limit: int, fetch: Callable[[bytes, int], Awaitable[Page[T]]]
-) -> Page[T]:
-    """One page of what lies in these spans. fetch(prefix, limit) gives one of all that is behind `after`.
-
-    Nothing else is walked over, so not even where the next page begins tells of a name that may not be seen.
-    """
-    found: list[tuple[bytes, T]] = []
-    ahead = [span for span in spans if after < span.start or span.contains(Span(after, is_single=True))]
-    for span in ahead or spans[-1:]:
-        if len(found) == limit:
-            return found, found[-1][0]
-        some, following = await fetch(span.start, 1 if span.is_single else limit - len(found))
-        found += [one for one in some if not span.is_single or one[0] == span.start]
-        if following is not None and not span.is_single:
-            return found, following
-    return found, None

@@ -12,9 +12,9 @@ value, which spares them the lookup.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from time import monotonic
-from typing import TYPE_CHECKING, cast
+from typing import Protocol, cast
 
 from kvstore.api import limits
 from kvstore.api.size_limits import bytes_sent, check_transaction
@@ -24,12 +24,10 @@ from kvstore.cluster.model.operations import AtomicOperation, GetAction, Operati
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
 from kvstore.cluster.transactions.outcomes import Once
-from kvstore.server.http.backend import NodeBackend, await_outcome
-from kvstore.server.http.responses.response import Problem, overloaded
+from kvstore.server.http.backend import ClusterView, NodeBackend, await_outcome
+from kvstore.server.http.parsing.parameters import QueryParams
+from kvstore.server.http.responses.problems import Problem, overloaded
 from kvstore.storage.record import is_intent
-
-if TYPE_CHECKING:
-    from kvstore.server.http.pipeline.context import RequestContext
 
 BUDGET_BYTES = 16 << 20
 """A node needs several times this much memory for the copies in messages, transactions and commits, and it also serves
@@ -51,23 +49,36 @@ Sizes = dict[bytes, int]
 Edits = Sequence[tuple[bytes, AtomicOperation]]
 
 
+class BudgetedRequest(Protocol):
+    """The part of a RequestContext that the value budget uses."""
+
+    params: QueryParams
+
+    def hold_reservation(self, reservation: Reservation | None) -> None:
+        """Keep a reservation until the request ends, and release the request's previous one."""
+
+
 class ValueBudget:
     """The budget of one node. A reservation is released when its request ends, or makes another reservation."""
 
-    def __init__(self, backend: NodeBackend, value_bytes_max: int) -> None:
+    def __init__(
+        self, backend: NodeBackend, view: ClusterView, value_bytes_max: int, wall_ms: Callable[[], int]
+    ) -> None:
+        self._view = view
+        self._wall_ms = wall_ms
         self._backend = backend
         self._value_bytes_max = value_bytes_max
         self._pool = BytePool(BUDGET_BYTES)
         self._assumed = BytePool(ASSUMED_BYTES)
 
-    def try_reserve(self, visit: RequestContext, key: bytes, sent: int = 0) -> bool:
+    def try_reserve(self, context: BudgetedRequest, key: bytes, sent: int = 0) -> bool:
         """Reserve for a request on one key if that needs no wait. Return whether the request may start."""
         stored = self._backend.known_size(key)
         if stored is None:
-            return self._try(visit, sent, unknown_keys=1)
-        return stored + sent <= SMALL_BYTES or self._try(visit, stored + sent, unknown_keys=0)
+            return self._try(context, sent, unknown_keys=1)
+        return stored + sent <= SMALL_BYTES or self._try(context, stored + sent, unknown_keys=0)
 
-    def _try(self, visit: RequestContext, size: int, unknown_keys: int) -> bool:
+    def _try(self, context: BudgetedRequest, size: int, unknown_keys: int) -> bool:
         if not unknown_keys:
             reservation = self._pool.try_reserve(size)
         elif size <= SMALL_BYTES and (unknown_keys == 1 or unknown_keys * self._value_bytes_max <= ASSUMED_BYTES):
@@ -75,24 +86,26 @@ class ValueBudget:
         else:
             return False
         if reservation is not None:
-            visit.hold_reservation(reservation)
+            context.hold_reservation(reservation)
         return reservation is not None
 
-    async def reserve_key(self, visit: RequestContext, key: bytes, sent: int = 0) -> float:
+    async def reserve_key(self, context: BudgetedRequest, key: bytes, sent: int = 0) -> float:
         """Reserve for a request on one key. Return the seconds that are left of its timeout. Raises Problem."""
-        if self.try_reserve(visit, key, sent):
-            return visit.params.timeout_s
+        if self.try_reserve(context, key, sent):
+            return context.params.timeout_s
         began_s = monotonic()
-        return await self.reserve(visit, sent + (await self._sizes(visit, (key,)))[key], began_s)
+        return await self.reserve(context, sent + (await self._sizes(context, (key,)))[key], began_s)
 
-    async def reserve_batch(self, visit: RequestContext, keys: Sequence[bytes], sent: int) -> tuple[Sizes, float]:
+    async def reserve_batch(self, context: BudgetedRequest, keys: Sequence[bytes], sent: int) -> tuple[Sizes, float]:
         """Reserve for operations on these keys. Return the sizes of their values, and the seconds that are left."""
         began_s = monotonic()
-        sizes = await self._sizes(visit, keys, quorum=self._value_bytes_max > limits.VALUE_BYTES_MAX and len(keys) > 1)
-        return sizes, await self.reserve(visit, sent + sum(map(sizes.__getitem__, keys)), began_s)
+        sizes = await self._sizes(
+            context, keys, quorum=self._value_bytes_max > limits.VALUE_BYTES_MAX and len(keys) > 1
+        )
+        return sizes, await self.reserve(context, sent + sum(map(sizes.__getitem__, keys)), began_s)
 
     async def reserve_transaction(
-        self, visit: RequestContext, edits: Edits, once: Once | None
+        self, context: BudgetedRequest, edits: Edits, once: Once | None
     ) -> tuple[OperationFailed | None, float]:
         """Reserve for a transaction. Return the edit that exceeds a size limit, if any, and the seconds left."""
         began_s = monotonic()
@@ -101,40 +114,40 @@ class ValueBudget:
             edit.action == GetAction() or getattr(edit.action, "returns_old", 0) for _, edit in edits
         ):
             # A retry loads the values that were recorded with the first response, even if the keys are gone by now.
-            record = once.register(min(key for key, _ in edits), visit.service.view.topology.partitions)
-            sent += (await self._sizes(visit, (record,)))[record]
+            record = once.register(min(key for key, _ in edits), self._view.topology.partitions)
+            sent += (await self._sizes(context, (record,)))[record]
         if len(edits) == 1:
-            return None, await self.reserve_key(visit, edits[0][0], sent)
+            return None, await self.reserve_key(context, edits[0][0], sent)
         known = {key: self._backend.known_size(key) for key, _ in edits}
         may_exceed = isinstance(check_transaction(edits, lambda _: self._value_bytes_max), OperationFailed)
         unknown = list(known.values()).count(None)
-        if unknown and not may_exceed and self._try(visit, sent + sum(filter(None, known.values())), unknown):
-            return None, visit.params.timeout_s
-        sizes = await self._sizes(visit, known, quorum=may_exceed)
+        if unknown and not may_exceed and self._try(context, sent + sum(filter(None, known.values())), unknown):
+            return None, context.params.timeout_s
+        sizes = await self._sizes(context, known, quorum=may_exceed)
         read = check_transaction(edits, sizes.__getitem__)
         if isinstance(read, OperationFailed):
-            sizes = await self._live_sizes(visit, known, began_s)
+            sizes = await self._live_sizes(context, known, began_s)
             read = check_transaction(edits, sizes.__getitem__)
         if isinstance(read, OperationFailed):
-            return read, _left_s(visit, began_s)
-        return None, await self.reserve(visit, sent + max(read, sum(sizes.values())), began_s)
+            return read, _left_s(context, began_s)
+        return None, await self.reserve(context, sent + max(read, sum(sizes.values())), began_s)
 
-    async def reserve(self, visit: RequestContext, size: int, began_s: float | None = None) -> float:
+    async def reserve(self, context: BudgetedRequest, size: int, began_s: float | None = None) -> float:
         """Wait for so many bytes. Return the seconds that are left of the timeout, counted from began_s or from now.
 
         Raises Problem overloaded.
         """
-        visit.hold_reservation(None)
+        context.hold_reservation(None)
         began_s = monotonic() if began_s is None else began_s
-        if size > SMALL_BYTES and not self._try(visit, size, unknown_keys=0):
+        if size > SMALL_BYTES and not self._try(context, size, unknown_keys=0):
             try:
-                async with asyncio.timeout(began_s + WAIT_SHARE * visit.params.timeout_s - monotonic()):
-                    visit.hold_reservation(await self._pool.reserve(size))
+                async with asyncio.timeout(began_s + WAIT_SHARE * context.params.timeout_s - monotonic()):
+                    context.hold_reservation(await self._pool.reserve(size))
             except TimeoutError:
                 raise _busy() from None
-        return _left_s(visit, began_s)
+        return _left_s(context, began_s)
 
-    async def _sizes(self, visit: RequestContext, keys: Iterable[bytes], *, quorum: bool = False) -> Sizes:
+    async def _sizes(self, context: BudgetedRequest, keys: Iterable[bytes], *, quorum: bool = False) -> Sizes:
         """Return the bytes that replicas load for each key. For `quorum`, see ValueSizes.look_up."""
         known_size = self._backend.known_size
         sizes = {}
@@ -144,30 +157,29 @@ class ValueBudget:
             if size is None:
                 unknown.append(key)
         if unknown:
-            found = await self._look_up(visit, set(unknown), quorum=quorum)
+            found = await self._look_up(context, set(unknown), quorum=quorum)
             sizes |= {key: found[key].size if key in found else 0 for key in unknown}
         return cast(Sizes, sizes)
 
-    async def _live_sizes(self, visit: RequestContext, keys: Collection[bytes], began_s: float) -> Sizes:
+    async def _live_sizes(self, context: BudgetedRequest, keys: Collection[bytes], began_s: float) -> Sizes:
         """Return the sizes that a refusal may rest on: a majority confirms them, and expired values do not count."""
         sizes = dict.fromkeys(keys, 0)
-        service = visit.service
-        for key, entry in (await self._look_up(visit, keys, quorum=True)).items():
-            if not (is_intent(entry.record) or entry.record.is_expired(service.wall_ms())):
+        for key, entry in (await self._look_up(context, keys, quorum=True)).items():
+            if not (is_intent(entry.record) or entry.record.is_expired(self._wall_ms())):
                 sizes[key] = entry.size
             elif entry.size > SMALL_BYTES:
                 # A strong read waits for another transaction's intent, and replaces an expired value by a tombstone.
-                if monotonic() > began_s + WAIT_SHARE * visit.params.timeout_s:
+                if monotonic() > began_s + WAIT_SHARE * context.params.timeout_s:
                     raise _busy()
-                left_s = await self.reserve(visit, entry.size, began_s)
-                read = ReadRequest(key, Level.STRONG, service.view.topology.majority, left_s)
+                left_s = await self.reserve(context, entry.size, began_s)
+                read = ReadRequest(key, Level.STRONG, self._view.topology.majority, left_s)
                 if not isinstance(found := await await_outcome(self._backend.begin_read, read), ReadOk):
                     raise _busy()
                 sizes[key] = 0 if found.record is None else len(found.record.value or b"")
         return sizes
 
-    async def _look_up(self, visit: RequestContext, keys: Collection[bytes], *, quorum: bool) -> SizeEntries:
-        return await self._backend.look_up_sizes(keys, LOOKUP_SHARE * visit.params.timeout_s, quorum=quorum)
+    async def _look_up(self, context: BudgetedRequest, keys: Collection[bytes], *, quorum: bool) -> SizeEntries:
+        return await self._backend.look_up_sizes(keys, LOOKUP_SHARE * context.params.timeout_s, quorum=quorum)
 
 
 def release_when_sent(
@@ -187,8 +199,8 @@ def release_when_sent(
     asyncio.get_running_loop().call_later(SEND_CHECK_S, check)
 
 
-def _left_s(visit: RequestContext, began_s: float) -> float:
-    timeout_s = visit.params.timeout_s
+def _left_s(context: BudgetedRequest, began_s: float) -> float:
+    timeout_s = context.params.timeout_s
     waited_s = monotonic() - began_s
     return timeout_s if waited_s < NO_WAIT_S else max(timeout_s - waited_s, (1 - WAIT_SHARE) * timeout_s)
 

@@ -52,7 +52,6 @@ from kvstore.cluster.transactions.outcomes import (
 )
 from kvstore.server.http.backend import await_outcome
 from kvstore.server.http.idempotency import atomic_writes, keys
-from kvstore.server.http.parsing.bodies import content_type_to_store, reject_content_encoding
 from kvstore.server.http.parsing.conditions import (
     NEVER,
     Preconditions,
@@ -61,17 +60,13 @@ from kvstore.server.http.parsing.conditions import (
     retry_condition,
     write_condition,
 )
+from kvstore.server.http.parsing.media_types import content_type_to_store, reject_content_encoding
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import (
-    READ_BEFORE_RETRY,
-    REPLAYED,
-    Problem,
-    Response,
-    failure_problem,
-    format_receipt,
-    json_response,
-)
+from kvstore.server.http.responses.failures import READ_BEFORE_RETRY, failure_problem
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.receipts import format_receipt
+from kvstore.server.http.responses.response import REPLAYED, Response, json_response
 from kvstore.storage.ballot import version_text
 from kvstore.storage.request_log import RequestId
 

@@ -14,12 +14,8 @@ from kvstore.server.http.handlers.batch_run import prepare_run
 from kvstore.server.http.handlers.kv import reparse_query
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import (
-    HINTED,
-    Response,
-    batch_receipt,
-    json_response,
-)
+from kvstore.server.http.responses.receipts import HINTED, batch_receipt
+from kvstore.server.http.responses.response import Response, json_response
 
 
 async def post_batch(context: RequestContext) -> Response:

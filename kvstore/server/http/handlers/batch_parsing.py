@@ -16,12 +16,10 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.server.http.handlers.operation_fields import parse_condition, parse_fence_field, parse_value, reject_fields
-from kvstore.server.http.parsing.bodies import decode_json, reject_duplicate_fields
+from kvstore.server.http.parsing.json_bodies import decode_json, reject_duplicate_fields
 from kvstore.server.http.parsing.json_outline import outline_of
 from kvstore.server.http.parsing.parameters import QueryParams, parse_ttl
-from kvstore.server.http.responses.response import (
-    Problem,
-)
+from kvstore.server.http.responses.problems import Problem
 
 FAST_PARSE_BYTES_MAX = 1 << 20
 """The largest body that takes the fast path. That path holds the body in memory three times."""

@@ -38,14 +38,10 @@ from kvstore.server.http.admission.value_budget import BUDGET_BYTES, SMALL_BYTES
 from kvstore.server.http.handlers.batch_parsing import ReceivedOperation, parse_operation, summarize
 from kvstore.server.http.handlers.listing import expires_in_field
 from kvstore.server.http.parsing.parameters import QueryParams
-from kvstore.server.http.pipeline.context import HttpService, RequestContext
-from kvstore.server.http.responses.response import (
-    Problem,
-    ProblemField,
-    key_problem,
-    overloaded,
-    problem_document,
-)
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.service import HttpService
+from kvstore.server.http.responses.failures import key_problem
+from kvstore.server.http.responses.problems import Problem, ProblemField, overloaded, problem_document
 from kvstore.server.logs import escape_key
 from kvstore.storage.ballot import version_text
 

@@ -19,7 +19,9 @@ from kvstore.api import shared_calls
 from kvstore.api.paths import KEYS
 from kvstore.api.shared_calls import Call, CallResponse
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import NOSNIFF, AnyRequest, FastRequest, Problem, Response
+from kvstore.server.http.request_types import AnyRequest, FastRequest
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.response import NOSNIFF, Response
 
 BODY_BYTES_MAX = 4 << 20
 """The size limit of a shared request. It fits the largest number of calls, each with the largest body in base64."""

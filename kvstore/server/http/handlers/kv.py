@@ -30,12 +30,6 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.server.http.handlers import atomic_operations
 from kvstore.server.http.idempotency import keys
-from kvstore.server.http.parsing.bodies import (
-    Headers,
-    content_type_to_store,
-    reject_content_encoding,
-    require_acceptable,
-)
 from kvstore.server.http.parsing.conditions import (
     IDEMPOTENCY_KEY,
     Preconditions,
@@ -46,20 +40,15 @@ from kvstore.server.http.parsing.conditions import (
     retry_condition,
     write_condition,
 )
+from kvstore.server.http.parsing.media_types import content_type_to_store, reject_content_encoding, require_acceptable
 from kvstore.server.http.pipeline import sessions
-from kvstore.server.http.pipeline.context import HttpService, RequestContext
-from kvstore.server.http.responses.response import (
-    HINTED,
-    JSON_HEADERS,
-    NOSNIFF,
-    Problem,
-    Response,
-    age_field,
-    format_receipt,
-    http_date,
-    key_problem,
-    version_lost_problem,
-)
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.service import HttpService
+from kvstore.server.http.request_types import Headers
+from kvstore.server.http.responses.failures import key_problem, version_lost_problem
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.receipts import HINTED, age_field, format_receipt
+from kvstore.server.http.responses.response import JSON_HEADERS, NOSNIFF, Response, http_date
 from kvstore.storage.ballot import unix_ms_of, version_text
 from kvstore.storage.record import Record
 

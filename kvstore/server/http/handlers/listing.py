@@ -10,16 +10,13 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.server.auth.rights import Right
-from kvstore.server.http.access.authorization import Page, fetch_permitted_page
 from kvstore.server.http.access.guard import cors_headers
+from kvstore.server.http.access.paging import Page, fetch_permitted_page
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import (
-    Response,
-    format_receipt,
-    json_response,
-    key_problem,
-)
+from kvstore.server.http.responses.failures import key_problem
+from kvstore.server.http.responses.receipts import format_receipt
+from kvstore.server.http.responses.response import Response, json_response
 from kvstore.storage.ballot import version_text
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record

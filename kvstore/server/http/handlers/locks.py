@@ -22,11 +22,14 @@ from kvstore.cluster.model.locks.state import LockRequest, token_digest
 from kvstore.cluster.model.locks.vote import VoteDecision, VoteOutcome
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.rights import Right
-from kvstore.server.http.access.authorization import Page, fetch_permitted_page
-from kvstore.server.http.connections.connection import ServerConnection, WaitingClient, track_client
-from kvstore.server.http.parsing import bodies
+from kvstore.server.http.access.paging import Page, fetch_permitted_page
+from kvstore.server.http.connections.connection import ServerConnection, track_client
+from kvstore.server.http.connections.waiting_client import WaitingClient
+from kvstore.server.http.parsing import lock_bodies
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import Problem, Response, failure_problem, json_response
+from kvstore.server.http.responses.failures import failure_problem
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.response import Response, json_response
 from kvstore.server.metrics import Metrics
 
 RENEW_UNKNOWN = (
@@ -77,7 +80,7 @@ class LeaseHandlers:
     digest of that token.
     """
 
-    parse: Callable[[bytes], bodies.LeaseRequest]
+    parse: Callable[[bytes], lock_bodies.LeaseRequest]
     """Parses the body of a request to acquire the lease."""
     holder_field: str
     """The JSON name of the holder: `owner` for a lock, `leader` for an election."""
@@ -88,8 +91,8 @@ class LeaseHandlers:
 
     async def acquire(self, context: RequestContext) -> Response:
         """Handle POST: acquire the lease, waiting for at most the time that the request gives in `wait`."""
-        body = await context.read_json(bodies.LOCK_BODY_BYTES_MAX, self.parse)
-        token = bodies.new_token(context.request.headers)
+        body = await context.read_json(lock_bodies.LOCK_BODY_BYTES_MAX, self.parse)
+        token = lock_bodies.new_token(context.request.headers)
         lock_request = LockRequest(body.owner, token_digest(token), body.ttl_ms, body.permits)
         context.has_waited = body.wait_s > 0
         if context.has_waited and context.is_call:
@@ -113,7 +116,7 @@ class LeaseHandlers:
 
     async def renew(self, context: RequestContext) -> Response:
         """Handle PUT: renew the lease that belongs to the token in the request body."""
-        token = await context.read_json(bodies.LOCK_BODY_BYTES_MAX, bodies.parse_token)
+        token = await context.read_json(lock_bodies.LOCK_BODY_BYTES_MAX, lock_bodies.parse_token)
         outcome = await context.service.locks.renew(context.name, token_digest(token), context.params.timeout_s)
         if isinstance(outcome, outcomes.LockNotHeld):
             raise lock_lost_error()
@@ -123,7 +126,7 @@ class LeaseHandlers:
 
     async def release(self, context: RequestContext) -> Response:
         """Handle DELETE: release the lease that belongs to the token in the KV-Lock-Token header."""
-        token = bodies.token_from_header(context.request.headers)
+        token = lock_bodies.token_from_header(context.request.headers)
         await context.read_body(0)
         outcome = await context.service.locks.release(context.name, token_digest(token), context.params.timeout_s)
         if isinstance(outcome, outcomes.LockNotHeld):
@@ -172,7 +175,7 @@ class LeaseHandlers:
         now_s = asyncio.get_running_loop().time
         if not wait_s:
             return await context.service.locks.acquire(context.name, lock_request, wait_s, timeout_s, client)
-        waited_s = bodies.waited_s(context.request.headers)
+        waited_s = lock_bodies.waited_s(context.request.headers)
         with context.service.overload.waiters.waiting():
             started_s = now_s()
             try:
@@ -243,7 +246,7 @@ def _describe_lock_in_detail(now_ms: int, lock: outcomes.LockStatus) -> JsonObje
     return fields | {"waiting": waiting}
 
 
-LOCKS = LeaseHandlers(bodies.parse_acquire, "owner", "fence", _describe_lock)
+LOCKS = LeaseHandlers(lock_bodies.parse_acquire, "owner", "fence", _describe_lock)
 
 
 # -- leader elections --------------------------------------------------------------------------------------------------
@@ -258,7 +261,7 @@ def _describe_leader(lock: outcomes.LockStatus) -> JsonObject:
     return {"name": lock.name, "leader": leader.owner, "term": leader.fence, **fields}
 
 
-ELECTIONS = LeaseHandlers(bodies.parse_campaign, "leader", "term", _describe_leader)
+ELECTIONS = LeaseHandlers(lock_bodies.parse_campaign, "leader", "term", _describe_leader)
 
 
 # -- votes, in which exactly one proposal wins permanently -------------------------------------------------------------
@@ -266,7 +269,7 @@ ELECTIONS = LeaseHandlers(bodies.parse_campaign, "leader", "term", _describe_lea
 
 async def propose_in_vote(context: RequestContext) -> Response:
     """Handle POST of a vote: respond with 201 if this proposal won, and with 200 if the vote was already decided."""
-    proposal = await context.read_json(bodies.VOTE_BODY_BYTES_MAX, bodies.parse_proposal)
+    proposal = await context.read_json(lock_bodies.VOTE_BODY_BYTES_MAX, lock_bodies.parse_proposal)
     outcome = await context.service.locks.propose(context.name, proposal, context.params.timeout_s)
     if not isinstance(outcome, VoteOutcome):
         raise failure_problem(outcome, "changed", unknown_advice=PROPOSE_UNKNOWN)

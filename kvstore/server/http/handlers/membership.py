@@ -16,9 +16,11 @@ from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.membership import steps
 from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
 from kvstore.server.config.settings import REPLICAS_MAX
-from kvstore.server.http.parsing.bodies import decode_strictly, require_json
+from kvstore.server.http.parsing.json_bodies import decode_strictly
+from kvstore.server.http.parsing.media_types import require_json
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import Problem, Response, json_response
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.response import Response, json_response
 
 BODY_BYTES_MAX = 4_096
 """The size limit of a request body. A node name and an address fit, even if every character is escaped."""

@@ -19,7 +19,9 @@ from kvstore.server.http.handlers.batch_run import prepare_run
 from kvstore.server.http.handlers.listing import readable_page
 from kvstore.server.http.parsing.conditions import reject_conditions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import Problem, Response, batch_receipt, json_response
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.receipts import batch_receipt
+from kvstore.server.http.responses.response import Response, json_response
 
 TIMEOUT_FRACTION = 0.5
 """No further page is started after this fraction of the timeout, so that the last page can finish in time."""

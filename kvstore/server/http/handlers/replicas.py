@@ -10,9 +10,10 @@ from kvstore.api.error_mapping import rfc3339
 from kvstore.api.paths import value_fields
 from kvstore.cluster.coordination.reading.replica_inspector import KeyComparison, ReplicaCopy, ReplicaInspector
 from kvstore.server.auth.rights import Right
-from kvstore.server.http.access.authorization import Page, fetch_permitted_page
+from kvstore.server.http.access.paging import Page, fetch_permitted_page
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import Problem, Response, json_response
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.response import Response, json_response
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import is_intent
 

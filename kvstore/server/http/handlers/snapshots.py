@@ -20,9 +20,10 @@ from kvstore.cluster.snapshots.restore import LOCKS, STEP_S, VOTES, Part
 from kvstore.cluster.snapshots.service import Gone
 from kvstore.server.auth import tokens
 from kvstore.server.auth.rights import Right
-from kvstore.server.http.parsing.bodies import decode_json, decode_strictly
+from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import Problem, Response, json_response
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.response import Response, json_response
 from kvstore.storage.record import Record
 
 SMALL_BODY_BYTES_MAX = 4 * KEY_BYTES_MAX

@@ -13,7 +13,8 @@ from msgspec.structs import asdict
 from kvstore.server.http.access.authorization import TOKENS_UNCONFIRMED
 from kvstore.server.http.backend import ClusterView, Unreachable
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import Problem, Response, json_response
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.response import Response, json_response
 from kvstore.server.metrics import CONTENT_TYPE
 from kvstore.storage.ballot import version_text
 from kvstore.storage.keyspace import partition_of

@@ -21,10 +21,12 @@ from kvstore.server.auth import tokens
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.rights import Grant, Right
 from kvstore.server.auth.tokens import Token
-from kvstore.server.http.parsing.bodies import decode_strictly
+from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import Failure, Problem, Response, failure_problem, json_response
+from kvstore.server.http.responses.failures import Failure, failure_problem
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.response import Response, json_response
 
 BODY_BYTES_MAX = 16_384
 GRANTS_MAX = 32

@@ -20,11 +20,12 @@ from kvstore.server.auth.rights import Right
 from kvstore.server.http.handlers.atomic_operations import JsonObject, result_fields, success_headers, transact
 from kvstore.server.http.handlers.operation_fields import parse_condition, parse_fence_field, parse_value, reject_fields
 from kvstore.server.http.idempotency import atomic_writes
-from kvstore.server.http.parsing.bodies import decode_strictly
 from kvstore.server.http.parsing.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, reject_conditions
+from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.parsing.parameters import parse_ttl
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import Problem, Response, json_response
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.response import Response, json_response
 
 _VALUE_FIELDS = ("value", "value_base64", "content_type", "ttl")
 _ALLOWED_FIELDS = {

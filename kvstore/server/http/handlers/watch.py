@@ -22,7 +22,8 @@ from kvstore.server.http.access.guard import cors_headers
 from kvstore.server.http.connections.connection import ServerConnection, track_client
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.event_source import STREAM_HEADERS
-from kvstore.server.http.responses.response import Problem, Response, overloaded
+from kvstore.server.http.responses.problems import Problem, overloaded
+from kvstore.server.http.responses.response import Response
 from kvstore.storage.ballot import version_text
 
 WATCHERS_MAX = 20_000

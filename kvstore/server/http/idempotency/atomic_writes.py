@@ -23,7 +23,7 @@ from kvstore.server.http.idempotency import keys
 from kvstore.server.http.idempotency.replays import NoRecord, read_record
 from kvstore.server.http.parsing.conditions import Preconditions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import Problem, idempotency_key_reused
+from kvstore.server.http.responses.problems import Problem, idempotency_key_reused
 
 Edits = Sequence[tuple[bytes, AtomicOperation]]
 

@@ -31,7 +31,9 @@ from kvstore.server.http.idempotency.keys import has_key, idempotency_key_of, re
 from kvstore.server.http.idempotency.replays import Handler, read_record
 from kvstore.server.http.parsing.conditions import IF_ABSENT
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import REPLAYED, Problem, Response, failure_problem, idempotency_key_reused
+from kvstore.server.http.responses.failures import failure_problem
+from kvstore.server.http.responses.problems import Problem, idempotency_key_reused
+from kvstore.server.http.responses.response import REPLAYED, Response
 
 RESPONSE_IS_RECORDED = " This response is stored for its Idempotency-Key. To run the request again, use a new key."
 """Appended to an outcome-unknown error that is stored as the response for an idempotency key."""

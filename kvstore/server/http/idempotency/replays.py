@@ -15,7 +15,8 @@ from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.errors import KvstoreError
 from kvstore.server.http.backend import await_outcome
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.response import Response, warn_of_earlier_attempt
+from kvstore.server.http.responses.problems import warn_of_earlier_attempt
+from kvstore.server.http.responses.response import Response
 
 LOOKUP_TIMEOUT_FRACTION = 0.25
 """The fraction of the timeout that one read of the idempotency record may take, so that a rejection is not late."""

@@ -15,17 +15,16 @@ from datetime import UTC, datetime
 from functools import lru_cache
 
 from aiohttp import hdrs
-from multidict import CIMultiDictProxy, istr
+from multidict import istr
 
 from kvstore.api import validation
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, FencingToken, WriteOutcome
 from kvstore.errors import BadFence
-from kvstore.server.http.parsing.parameters import percent_decode
+from kvstore.server.http.parsing.key_path import percent_decode
+from kvstore.server.http.request_types import Headers
 from kvstore.storage.ballot import NONE, parse_version, unix_ms_of
-
-Headers = CIMultiDictProxy[str]
 
 KV_FENCE = istr("KV-Fence")
 IDEMPOTENCY_KEY = istr("Idempotency-Key")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from kvstore.api.limits import BATCH_BYTES_MAX, OPERATIONS_MAX
-from kvstore.server.http.responses.response import Problem
+from kvstore.server.http.responses.problems import Problem
 
 UNCHECKED_BYTES_MAX = 256 << 10
 """A body up to this size is cheap to parse, whatever it contains."""

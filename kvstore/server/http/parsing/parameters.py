@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
 from typing import Any
-from urllib.parse import unquote_to_bytes
 
 import msgspec
 from msgspec.structs import replace
@@ -18,36 +17,8 @@ from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
+from kvstore.server.http.parsing.key_path import percent_decode
 from kvstore.storage.ballot import parse_version
-
-# -- keys and names ----------------------------------------------------------------------------------------------------
-# Lax decoders leave `%zz` and `%ff` as they are: then `%ff` and `%25ff` are one key, and a key is changed on its way.
-
-_NO_ESCAPE = re.compile("%(?![0-9A-Fa-f]{2}).{0,2}", re.DOTALL)
-
-
-def decode_key(raw: str) -> bytes:
-    """The key that the rest of a request's path names. Raises BadRequest."""
-    if raw.isascii() and "%" not in raw and "#" not in raw:
-        key = raw.encode()
-        if 0 < len(key) <= KEY_BYTES_MAX:
-            return key
-    return validation.key(percent_decode(raw, "key", "bad-key"))
-
-
-def decode_name(raw: str) -> str:
-    """The lock, vote or election that the rest of a request's path names. Raises BadRequest."""
-    return validation.lock_name(percent_decode(raw, "name", "bad-key"))
-
-
-def percent_decode(raw: str, name: str, code: str = "bad-parameter") -> bytes:
-    """The bytes that the text stands for; a plus is a plus. Raises BadRequest for an escape that is none."""
-    if "#" in raw:
-        raise invalid_parameter(name, "'#' must be written as %23", code)
-    if (wrong := _NO_ESCAPE.search(raw)) is not None:
-        raise invalid_parameter(name, f"{wrong[0]!a} is no escape; write '%' as %25", code)
-    return unquote_to_bytes(raw.encode("utf-8", "surrogateescape"))
-
 
 # -- durations and whole numbers ---------------------------------------------------------------------------------------
 # As people write them, `250ms`, `10s`, `5m`: one spelling for each, and no surprises.

@@ -1,8 +1,10 @@
-"""What the audit log says of a request: who did what to which key, and how it ended. Never a value, nor a secret."""
+"""Builds the audit log lines of a request: which token did what to which key, and with what status.
+
+The lines never contain a value or the secret of a token.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 from aiohttp import hdrs
@@ -10,44 +12,49 @@ from aiohttp import hdrs
 from kvstore.api.error_mapping import rfc3339
 from kvstore.server.auth.tokens import without_secrets
 from kvstore.server.http.access.authorization import Scope
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.route_table import RouteTable
 from kvstore.server.http.responses.response import REPLAYED, Response
 
-if TYPE_CHECKING:
-    from kvstore.server.http.pipeline.context import RequestContext, RouteTable
+_UNAUDITED_SCOPES = (Scope.HEALTH, Scope.METRICS, Scope.ANYBODY)
 
 
-def lines_of(visit: RequestContext, routes: RouteTable, answer: Response | None) -> list[dict[str, object]]:
-    """One, or one for each of its deeds; none for health, metrics or a static file. answer: None if its client left."""
-    path = visit.request.raw_path.partition("?")[0]
+def audit_lines(context: RequestContext, routes: RouteTable, response: Response | None) -> list[dict[str, object]]:
+    """Return the audit log lines of a request: one for each operation in its body, or else one for the request.
+
+    Requests for health checks, metrics and static files get no line, unless they had a token and were rejected.
+    `response` is None if the client has disconnected.
+    """
+    path = context.request.raw_path.partition("?")[0]
     by_method, name = routes.find(path)
-    route = by_method.get(visit.request.method)
-    is_attempt = visit.route is None and hdrs.AUTHORIZATION in visit.request.headers
-    if route is not None and route.requires.scope in (Scope.HEALTH, Scope.METRICS, Scope.ANYBODY) and not is_attempt:
+    route = by_method.get(context.request.method)
+    is_rejected_with_token = context.route is None and hdrs.AUTHORIZATION in context.request.headers
+    if route is not None and route.requires.scope in _UNAUDITED_SCOPES and not is_rejected_with_token:
         return []
     line: dict[str, object] = {
-        "time": rfc3339(visit.service.wall_ms()),
-        "node": visit.service.view.node_name,
-        "token": visit.caller.name,
-        "address": visit.client.address,
-        "request_id": without_secrets(visit.request_id),
-        "method": visit.request.method,
-        "path": _text(path.removesuffix(name)) if by_method else None,
-        "right": route and route.requires.right,
-        "status": answer and answer.status,
+        "time": rfc3339(context.service.wall_ms()),
+        "node": context.service.view.node_name,
+        "token": context.caller.name,
+        "address": context.client.address,
+        "request_id": without_secrets(context.request_id),
+        "method": context.request.method,
+        "path": _decode_and_redact(path.removesuffix(name)) if by_method else None,
+        "right": route and route.requires.permission,
+        "status": response and response.status,
     }
-    if visit.client.certificate:
-        line["certificate"] = visit.client.certificate
-    if answer is not None and REPLAYED in answer.headers:
+    if context.client.certificate:
+        line["certificate"] = context.client.certificate
+    if response is not None and REPLAYED in response.headers:
         line["replayed"] = True
-    if (access := visit.service.access) is not None and access.keyring.find(_text(name)) is not None:
-        name = "..."  # the root token, which has no mark to be known by
+    if (access := context.service.access) is not None and access.keyring.find(_decode_and_redact(name)) is not None:
+        name = "..."  # The name is the root token, which has no fixed prefix that without_secrets() could recognize.
     if name:
-        line["key" if line["right"] in ("read", "write") else "name"] = _text(name)
-    for field, _, text in (part.partition("=") for part in visit.query.split("&")):
+        line["key" if line["right"] in ("read", "write") else "name"] = _decode_and_redact(name)
+    for field, _, text in (part.partition("=") for part in context.query.split("&")):
         if field in ("prefix", "key"):
-            line.setdefault(field, _text(text.replace("+", " ")))
-    return [line | deed for deed in visit.audit_entries] or [line]
+            line.setdefault(field, _decode_and_redact(text.replace("+", " ")))
+    return [line | entry for entry in context.audit_entries] or [line]
 
 
-def _text(raw: str) -> str:
+def _decode_and_redact(raw: str) -> str:
     return without_secrets(unquote(raw.encode("utf-8", "surrogateescape")))

@@ -1,5 +1,8 @@
-"""KV-Session: a request bears its session, and its answer the same with what it has added. See
-kvstore/api/sessions.py."""
+"""Applies the KV-Session header, which gives a client read-your-writes and monotonic reads.
+
+A request sends the key versions that its client has seen. The response returns them together with the versions that
+the request has read or written. kvstore/api/sessions.py defines the format.
+"""
 
 from __future__ import annotations
 
@@ -10,26 +13,31 @@ from kvstore.api.validation import invalid_parameter
 from kvstore.server.http.pipeline.context import RequestContext
 
 
-def attach(visit: RequestContext, key: bytes | None = None) -> None:
-    """Takes up the request's session, if it has one, and chooses as that demands for the key. Raises BadRequest."""
-    text = visit.request.headers.get(HEADER)
-    choice = visit.params
+def attach(context: RequestContext, key: bytes | None = None) -> None:
+    """Parse the request's KV-Session header, if it has one, into `context.session`. Raises BadRequest.
+
+    If `key` is given, the request is made to require at least the version of the key that the session has seen. If the
+    session cannot track the key, the request is raised to the strong consistency level instead.
+    """
+    text = context.request.headers.get(HEADER)
+    params = context.params
     if text is None:
         return
     try:
-        session = visit.session = SessionVersions(text)
-    except ValueError as wrong:
-        raise invalid_parameter(HEADER, str(wrong)) from None
+        session = SessionVersions(text)
+    except ValueError as error:
+        raise invalid_parameter(HEADER, str(error)) from None
+    context.session = session
     if key is not None:
         version = session.reserve(key)
         if version is None:
-            choice = choice.at_strong_level(visit.service.view.topology.majority)
-        visit.params = replace(choice, at_least=max(choice.at_least, version or 0))
+            params = params.at_strong_level(context.service.view.topology.majority)
+        context.params = replace(params, at_least=max(params.at_least, version or 0))
 
 
-def reject(visit: RequestContext) -> None:
-    """For many keys at once, where to ignore it would break its promise. Raises BadRequest."""
-    if HEADER in visit.request.headers:
+def reject(context: RequestContext) -> None:
+    """Raise BadRequest if a listing or batch has a KV-Session header. Ignoring it would break its guarantees."""
+    if HEADER in context.request.headers:
         raise invalid_parameter(
-            HEADER, "a session is for single keys and transactions; leave it out here, and ask at the strong level"
+            HEADER, "sessions work only for single keys and transactions; remove the header and use the strong level"
         )

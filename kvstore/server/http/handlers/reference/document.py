@@ -15,7 +15,7 @@ import msgspec
 
 from kvstore.cluster.model.consistency import Level, quorum_size
 from kvstore.server.http.handlers.reference.body_schemas import request_body_schemas
-from kvstore.server.http.responses.response import CODES, OPENAPI_JSON
+from kvstore.server.http.responses.problems import CODES, OPENAPI_JSON
 from kvstore.server.metrics import VERSION
 
 JsonObject = dict[str, Any]

@@ -9,8 +9,9 @@ from aiohttp import hdrs
 
 from kvstore.server.http.handlers.reference.document import JsonObject, MethodsByPath, build_document
 from kvstore.server.http.handlers.reference.rendering import CONTENT_SECURITY_POLICY, html_page, markdown_page
-from kvstore.server.http.parsing.bodies import accepts
-from kvstore.server.http.pipeline.context import HttpService, RequestContext
+from kvstore.server.http.parsing.media_types import accepts
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.responses.response import NOSNIFF, Response, json_response
 from kvstore.server.metrics import VERSION
 

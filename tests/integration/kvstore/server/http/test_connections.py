@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 from multidict import CIMultiDict
 
-from kvstore.server.http.connections import connection
+from kvstore.server.http.connections import connection, listener
 from kvstore.server.http.parsing.bodies import BodyReader
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_lock_waits import until
@@ -36,7 +36,7 @@ async def test_bodies_that_do_not_come_make_room_where_all_are_at_work(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "STALLED_S", 0.0)
-    monkeypatch.setattr(connection, "EVICTION_RETRY_S", 0.0)
+    monkeypatch.setattr(listener, "EVICTION_RETRY_S", 0.0)
     node = await start(connections_max=4)
     stalled = [await asyncio.open_connection("127.0.0.1", node.port) for _ in range(4)]
     for _, writer in stalled:

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.cluster.admission import controller
 from kvstore.cluster.admission.controller import SHORT_QUEUE
-from kvstore.server.http.admission.overload import RejectionDelay
+from kvstore.server.http.admission.rejection_delay import RejectionDelay
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_fast_path import (
     GET,
@@ -176,12 +176,12 @@ async def test_of_a_time_that_the_request_names_it_takes_half_at_most(full: Node
 async def test_refusals_are_no_answers_and_all_else_is(full: Node) -> None:
     held = holding(full, 0.0)
     stream = await connect(full)
-    before = held._counts.answers
+    before = held._counts.responses
     for request in (PUT, put(b"k", b"v", b"X-New: 1\r\n"), b"DELETE /v1/kv/k" + VERSION + b"\r\n"):
         assert (await ask(stream, request))[0] == 503
-    assert held._counts.answers == before
+    assert held._counts.responses == before
     assert (await ask(stream, b"GET /livez" + VERSION + b"\r\n"))[0] == 200
-    assert held._counts.answers == before + 1
+    assert held._counts.responses == before + 1
 
 
 async def test_a_node_that_stops_says_what_became_of_those_it_holds(start: Start, full: Node) -> None:

@@ -9,8 +9,8 @@ import socket
 
 import pytest
 
-from kvstore.server.http import server
-from kvstore.server.http.server import ACCEPTS_PER_TICK, ListeningSockets
+from kvstore.server.http.connections import listening_sockets
+from kvstore.server.http.connections.listening_sockets import ACCEPTS_PER_TICK, ListeningSockets
 from tests.integration.kvstore.server.http.test_fast_path import until
 
 BOTH_LOOPS = True
@@ -76,7 +76,7 @@ async def test_where_a_handle_can_not_be_had_nothing_is_left_open(monkeypatch: p
             raise OSError(errno.EMFILE, "too many open files")
         return dup(descriptor)
 
-    monkeypatch.setattr(server.os, "dup", fail_at_the_tenth)
+    monkeypatch.setattr(listening_sockets.os, "dup", fail_at_the_tenth)
     with pytest.raises(OSError, match="too many"):
         await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", 0)
     await until(lambda: open_files() <= before)

@@ -14,7 +14,8 @@ import pytest
 
 from kvstore.cluster.model.locks.outcomes import AcquireOutcome, WaiterConnection
 from kvstore.cluster.model.locks.state import LockRequest
-from kvstore.server.http.connections.connection import TCP_KEEPALIVE_OPTIONS, ServerConnection, WaitingClient
+from kvstore.server.http.connections.connection import ServerConnection
+from kvstore.server.http.connections.waiting_client import TCP_KEEPALIVE_OPTIONS, WaitingClient
 from tests.integration.kvstore.server.http.conftest import Node, Reply, Start
 from tests.integration.kvstore.server.http.test_wire import sample
 from tests.integration.kvstore.server.http.wire import status_of

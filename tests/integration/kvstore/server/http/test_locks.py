@@ -11,7 +11,7 @@ import structlog
 
 from kvstore.cluster.model.locks.state import TOKEN_DIGEST_BYTES, token_digest
 from kvstore.cluster.model.requests import NodeOverloaded, NoDiskSpace, ReplicasUnavailable, TimedOut, Unknown
-from kvstore.server.http.parsing.bodies import TOKEN_BYTES
+from kvstore.server.http.parsing.lock_bodies import TOKEN_BYTES
 from tests.integration.kvstore.server.http.conftest import Node, Reply, Start
 from tests.integration.kvstore.server.http.test_wire import sample
 

@@ -9,15 +9,11 @@ import pytest
 
 from kvstore.cluster.admission import controller
 from kvstore.cluster.admission.controller import WINDOW_S, AdmissionController
-from kvstore.server.http.admission.overload import (
-    LAG_INTERVAL_S,
-    LAG_SAMPLES,
-    OVERLOADED_DETAIL,
-    LoopLagMonitor,
-    OverloadRejection,
-)
-from kvstore.server.http.connections import connection
-from kvstore.server.http.responses.response import overloaded, problem_response, rejection_receipt
+from kvstore.server.http.admission.loop_lag import LAG_INTERVAL_S, LAG_SAMPLES, LoopLagMonitor
+from kvstore.server.http.admission.overload import OVERLOADED_DETAIL, OverloadRejection
+from kvstore.server.http.connections import send_buffers
+from kvstore.server.http.responses.problems import overloaded, problem_response
+from kvstore.server.http.responses.receipts import rejection_receipt
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_lock_waits import until
 from tests.integration.kvstore.server.http.test_wire import sample
@@ -248,7 +244,7 @@ async def test_who_has_not_read_for_longest_makes_room(
     start: Start, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     """Answers that nobody reads are bounded together, whichever way they were made."""
-    monkeypatch.setattr(connection, "UNREAD_BYTES_MAX", 20 << 20)
+    monkeypatch.setattr(send_buffers, "UNREAD_BYTES_MAX", 20 << 20)
     node = await start(value_bytes_max=16 << 20)
     await node.ask("PUT", "/v1/kv/large", data=b"x" * (16 << 20))
     writers = []

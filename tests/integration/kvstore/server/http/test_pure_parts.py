@@ -11,8 +11,10 @@ import pytest
 from kvstore.api import validation
 from kvstore.cluster.model.consistency import Level
 from kvstore.errors import BadRequest
-from kvstore.server.http.parsing.bodies import accepts
-from kvstore.server.http.responses.response import CODES, age_field, format_receipt, http_date, rejection_receipt
+from kvstore.server.http.parsing.media_types import accepts
+from kvstore.server.http.responses.problems import CODES
+from kvstore.server.http.responses.receipts import age_field, format_receipt, rejection_receipt
+from kvstore.server.http.responses.response import http_date
 from tests.integration.kvstore.server.http.conftest import Node
 from tests.integration.kvstore.server.http.honest_backend import ThreeNodes
 

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from kvstore.server.http.admission.overload import (
+from kvstore.server.http.admission.rejection_delay import (
     BACKOFF_S,
     BACKOFF_S_MAX,
     DELAY_S_MAX,

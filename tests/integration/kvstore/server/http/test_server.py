@@ -8,7 +8,7 @@ import resource
 import aiohttp
 import pytest
 
-from kvstore.server.http.server import FILES_KEPT_FREE, connections_max
+from kvstore.server.http.file_limits import FILES_KEPT_FREE, connections_max
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_wire import sample
 

@@ -9,7 +9,8 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from kvstore.errors import KvstoreError
-from kvstore.server.http.parsing.parameters import KEY_BYTES_MAX, decode_key, percent_decode
+from kvstore.server.http.parsing.key_path import decode_key, percent_decode
+from kvstore.server.http.parsing.parameters import KEY_BYTES_MAX
 
 KEYS = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1, max_size=200)
 

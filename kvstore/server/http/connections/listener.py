@@ -1,0 +1,118 @@
+"""Creates a ServerConnection for each accepted socket, and enforces the limit on open connections."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any, cast
+
+from aiohttp import web
+
+from kvstore.server.http.connections.connection import ServerConnection
+from kvstore.server.http.connections.header_cache import HeaderCache
+from kvstore.server.http.connections.send_buffers import SendBufferBudget
+from kvstore.server.http.pipeline.dispatcher import Dispatcher
+from kvstore.server.http.responses.response import Response
+
+EVICTION_RETRY_S = 0.05
+"""After a search has found no connection to evict, new connections are closed without a search for this long."""
+
+
+class HttpListener(web.Server):
+    """The protocol factory of the HTTP server. At the connection limit, it closes an idle connection for a new one."""
+
+    def __init__(self, dispatcher: Dispatcher, connections_max: int, sockets_max: int, *, fast_path: bool) -> None:
+        """Create the listener.
+
+        Args:
+            dispatcher: Handles the requests of all connections.
+            connections_max: The limit on connections, not counting those that carry a watch.
+            sockets_max: The limit on all connections, including those that carry a watch.
+            fast_path: If false, aiohttp parses and handles every request.
+        """
+        super().__init__(cast(Any, self._handle))
+        self.dispatcher = dispatcher
+        self._connections_max = connections_max
+        self._sockets_max = sockets_max
+        self.header_cache = HeaderCache() if fast_path else None
+        self.send_buffers = SendBufferBudget()
+        self.open: dict[ServerConnection, None] = {}
+        """The open connections that do not carry a watch, oldest first."""
+        self.streams: set[ServerConnection] = set()
+        """The open connections that carry a watch."""
+        self.opened = 0
+        """The number of connections that have been accepted since the node started."""
+        self.evicted = 0
+        """The number of connections, old or new, that were closed because of the connection limit."""
+        self._next_search_s = float("-inf")
+        self._all_closed: asyncio.Event | None = None
+
+    def __call__(self) -> ServerConnection:
+        """Create the asyncio protocol for a newly accepted socket."""
+        return ServerConnection(self, self.dispatcher, self.header_cache, self.send_buffers, self._count_as_stream)
+
+    def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
+        """Register a new connection, and close one connection if the limit is exceeded."""
+        super().connection_made(handler, transport)
+        new_connection = cast(ServerConnection, handler)
+        self.open[new_connection] = None
+        self.opened += 1
+        if len(self.open) > min(self._connections_max, self._sockets_max - len(self.streams)):
+            self.evicted += 1
+            victim = self._connection_to_evict(new_connection)
+            # connection_lost() runs only in the next event loop iteration, and more connections may arrive in this one.
+            del self.open[victim]
+            victim.force_close()
+
+    def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
+        """Unregister a connection that has closed."""
+        self.open.pop(cast(ServerConnection, handler), None)
+        self.streams.discard(cast(ServerConnection, handler))
+        if self._all_closed is not None and not self.open:
+            self._all_closed.set()
+        super().connection_lost(handler, exc)
+
+    def _count_as_stream(self, connection: ServerConnection) -> None:
+        if connection in self.open:
+            del self.open[connection]
+            self.streams.add(connection)
+
+    def _connection_to_evict(self, new_connection: ServerConnection) -> ServerConnection:
+        """Return the oldest idle connection, or else the oldest one with a stalled body, or else the new connection."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s < self._next_search_s:
+            return new_connection
+        idle = (connection for connection in self.open if not connection.is_busy and connection is not new_connection)
+        stalled = (connection for connection in self.open if connection.is_stalled)
+        victim = next(idle, None) or next(stalled, None)
+        if victim is None:
+            self._next_search_s = now_s + EVICTION_RETRY_S
+        return victim or new_connection
+
+    @property
+    def expects_request(self) -> bool:
+        """Whether some client has connected and has not sent its first request yet."""
+        return any(connection.idle_since_s is None and not connection.is_busy for connection in self.open)
+
+    def close_idle(self, *, keep_new: bool = False) -> None:
+        """Close the connections that have no request in progress. `keep_new` spares those that never had a request.
+
+        aiohttp's pre_shutdown() is not used, because it would also cut off request bodies that are still arriving.
+        """
+        for connection in list(self.open):
+            if not connection.is_busy and not (keep_new and connection.idle_since_s is None):
+                connection.force_close()
+
+    async def shutdown(self, timeout: float | None = None) -> None:
+        """Close all connections. Requests get `timeout` seconds to finish, and clients as long to read responses."""
+        await super().shutdown(timeout)
+        if self.open:
+            self._all_closed = asyncio.Event()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._all_closed.wait(), timeout)
+
+    async def _handle(self, request: web.BaseRequest) -> Response:
+        connection = cast(ServerConnection, request.protocol)
+        connection.aiohttp_request_started(request)
+        await connection.wait_for_fast_path()
+        return await self.dispatcher.handle(request, connection.client_info)

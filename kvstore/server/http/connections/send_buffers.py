@@ -1,0 +1,41 @@
+"""Limits the memory that unsent responses use when clients read slowly or not at all."""
+
+from __future__ import annotations
+
+import asyncio
+
+UNREAD_BYTES_MAX = 128 * 1024 * 1024
+"""The limit on unsent response bytes over all connections. It holds about a hundred values of the default maximum."""
+
+
+class SendBufferBudget:
+    """Tracks the connections whose responses did not fit in the socket's buffer, and limits their total bytes.
+
+    Such a response stays in the node's memory until the client reads it. A client that never reads is disconnected
+    after a timeout, but many such clients could exhaust the memory sooner. So when the total exceeds the limit, the
+    connection that has been blocked for longest is closed.
+    """
+
+    def __init__(self) -> None:
+        self._bytes: dict[asyncio.WriteTransport, int] = {}
+        """The buffered bytes of each blocked connection, in the order in which the connections became blocked."""
+        self.bytes = 0
+        """The buffered bytes of all blocked connections together."""
+        self.disconnected = 0
+        """The number of connections that were closed to stay within the limit."""
+
+    def add(self, transport: asyncio.WriteTransport) -> None:
+        """Count the write buffer of a blocked connection, and close older blocked connections if over the limit."""
+        self.discard(transport)
+        size = transport.get_write_buffer_size()
+        self._bytes[transport] = size
+        self.bytes += size
+        while self.bytes > UNREAD_BYTES_MAX and len(self._bytes) > 1:
+            oldest = next(iter(self._bytes))
+            self.discard(oldest)
+            self.disconnected += 1
+            oldest.abort()
+
+    def discard(self, transport: asyncio.WriteTransport) -> None:
+        """Stop counting a connection, because its client has caught up or has disconnected."""
+        self.bytes -= self._bytes.pop(transport, 0)

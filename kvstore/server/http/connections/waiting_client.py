@@ -1,0 +1,64 @@
+"""Notices when the client of a long request, such as a lock wait or a watch, disconnects."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Callable
+
+from aiohttp import web
+
+from kvstore.cluster.runtime.tasks import call_safely
+
+TCP_KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+"""The socket options for a waiting client. They detect a machine that has silently vanished within 25 seconds."""
+
+
+class WaitingClient:
+    """Tells a request handler whether its client is still connected. The lock service uses it to drop dead waiters.
+
+    A connection outlives its requests, so each request gets its own instance, and its callbacks end with the request.
+    """
+
+    def __init__(self, connection: web.RequestHandler, waits: bool) -> None:
+        self._connection = connection
+        self.waits = waits
+        self._callbacks: list[Callable[[], None]] = []
+        self._has_ended = False
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the client could still receive a response, as far as this node can tell."""
+        transport = self._connection.transport
+        return not self._has_ended and transport is not None and not transport.is_closing()
+
+    def on_disconnect(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once when the connection closes, or at once if the connection or the request has ended."""
+        if self.is_connected:
+            self._callbacks.append(callback)
+        else:
+            callback()
+
+    def notify_disconnect(self) -> None:
+        """Run the registered callbacks, because the connection has closed."""
+        self._has_ended = True
+        callbacks = self._callbacks
+        self._callbacks = []
+        for callback in callbacks:
+            call_safely(callback)
+
+    def on_request_end(self) -> None:
+        """Drop the registered callbacks without running them, because the request has ended."""
+        self._has_ended = True
+        self._callbacks = []
+
+
+def shorten_tcp_keepalive(transport: asyncio.Transport | None) -> None:
+    """Set those of TCP_KEEPALIVE_OPTIONS that the operating system supports on the transport's socket."""
+    client_socket = None if transport is None else transport.get_extra_info("socket")
+    for name, value in TCP_KEEPALIVE_OPTIONS.items():
+        option = getattr(socket, name, None)
+        if client_socket is not None and option is not None:
+            with contextlib.suppress(OSError):
+                client_socket.setsockopt(socket.IPPROTO_TCP, option, value)

@@ -1,0 +1,161 @@
+"""Parses the bodies and headers of requests for locks, elections and votes.
+
+A lock token is a secret. An error message therefore never quotes a token, or any part of a body except field names.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from typing import Annotated, Any
+
+from msgspec import Meta, Raw, Struct, field
+from multidict import istr
+
+from kvstore.api import validation
+from kvstore.cluster.model.locks.state import PERMITS_MAX
+from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
+from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly
+from kvstore.server.http.parsing.parameters import duration_ms
+from kvstore.server.http.request_types import Headers
+
+LOCK_BODY_BYTES_MAX = 4_096
+"""The size limit of a lock request's body: about twice the longest owner name with every byte escaped."""
+VOTE_BODY_BYTES_MAX = VALUE_BYTES_MAX + LOCK_BODY_BYTES_MAX
+DEFAULT_TTL = "10s"
+"""The default lease duration. It outlasts a pause of the holder's process, and is short enough to wait out."""
+
+KV_LOCK_TOKEN = istr("KV-Lock-Token")
+KV_NEW_TOKEN = istr("KV-New-Token")
+KV_WAITED = istr("KV-Waited")
+TOKEN_BYTES = 24
+"""The random bytes in a lock token that the node generates. 192 bits cannot be guessed."""
+_NEW_TOKEN = re.compile("[0-9a-f]{32,256}")
+
+
+class LeaseRequest(Struct, frozen=True, gc=False):
+    """The validated body of a request to acquire a lock or to campaign in an election."""
+
+    owner: str
+    ttl_ms: int
+    wait_s: float
+    permits: int
+
+
+class AcquireBody(Struct, forbid_unknown_fields=True):
+    """The body of POST /v1/locks/{name}."""
+
+    owner: Annotated[
+        str,
+        Meta(
+            description="A name for the holder that is shown to other clients, up to 256 bytes.",
+            extra_json_schema={"use": "owner"},
+        ),
+    ]
+    ttl: Annotated[Any, Meta(extra_json_schema={"use": "lease"})] = DEFAULT_TTL
+    wait: Annotated[Any, Meta(extra_json_schema={"use": "wait"})] = "0"
+    permits: Annotated[
+        float,
+        Meta(
+            description=f"How many clients may hold the lock at the same time, from 1 to {PERMITS_MAX}. The default is "
+            "1. The first client to acquire the lock sets this number.",
+            extra_json_schema={"override": {"type": "integer"}, "minimum": 1, "maximum": PERMITS_MAX},
+        ),
+    ] = 1
+    """The type is float because JSON Schema counts 2.0 as an integer."""
+
+
+class CampaignBody(Struct, forbid_unknown_fields=True):
+    """The body of POST /v1/elections/{name}."""
+
+    candidate: Annotated[
+        str,
+        Meta(
+            description="The name of the candidate that wants to lead, up to 256 bytes.",
+            extra_json_schema={"use": "owner"},
+        ),
+    ]
+    ttl: Annotated[Any, Meta(extra_json_schema={"use": "lease"})] = DEFAULT_TTL
+    wait: Annotated[Any, Meta(extra_json_schema={"use": "wait"})] = "0"
+
+
+class RenewBody(Struct, forbid_unknown_fields=True):
+    """The body of a PUT that renews the lease of a lock or an election."""
+
+    token: Annotated[str, Meta(extra_json_schema={"use": "token"})]
+
+
+class ProposalBody(Struct, forbid_unknown_fields=True):
+    """The body of POST /v1/votes/{name}."""
+
+    candidate: Annotated[
+        str, Meta(description="The proposed winner of the vote, up to 256 bytes.", extra_json_schema={"use": "owner"})
+    ]
+    value: Annotated[Raw, Meta(extra_json_schema={"use": "vote value"})] = field(
+        default_factory=lambda: Raw(b"null")
+    )  # msgspec cannot put a Raw default into a schema
+
+
+def parse_acquire(body: bytes) -> LeaseRequest:
+    """Parse the body of a request to acquire a lock: `{"owner", "ttl", "wait", "permits"}`. Raises BadRequest."""
+    fields = decode_strictly(body, AcquireBody)
+    return LeaseRequest(
+        validation.owner("owner", fields.owner),
+        validation.lease_ms(duration_ms("ttl", fields.ttl)),
+        _wait_s(fields.wait),
+        validation.permits(fields.permits),
+    )
+
+
+def parse_campaign(body: bytes) -> LeaseRequest:
+    """Parse the body of a request to campaign in an election: `{"candidate", "ttl", "wait"}`. Raises BadRequest."""
+    fields = decode_strictly(body, CampaignBody)
+    return LeaseRequest(
+        validation.owner("candidate", fields.candidate),
+        validation.lease_ms(duration_ms("ttl", fields.ttl)),
+        _wait_s(fields.wait),
+        1,
+    )
+
+
+def parse_token(body: bytes) -> str:
+    """Return the lock token from the body of a request to renew a lease: `{"token"}`. Raises BadRequest."""
+    return validation.token(decode_strictly(body, RenewBody).token)
+
+
+def parse_proposal(body: bytes) -> Proposal:
+    """Parse the body of a vote proposal: `{"candidate", "value"}`. The value is kept verbatim. Raises BadRequest."""
+    fields = decode_strictly(body, ProposalBody)
+    decode_json(fields.value, object)  # msgspec only skips over a Raw field. An undecodable value must not win a vote.
+    return validation.proposal(validation.owner("candidate", fields.candidate), bytes(fields.value))
+
+
+def token_from_header(headers: Headers) -> str:
+    """Return the lock token in the KV-Lock-Token header of a request to release a lock. Raises BadRequest."""
+    tokens = headers.getall(KV_LOCK_TOKEN, [])
+    if len(tokens) != 1:
+        missing = "the header is missing; send the token that you received with the lock"
+        raise validation.invalid_parameter(KV_LOCK_TOKEN, "the header occurs more than once" if tokens else missing)
+    return validation.token(tokens[0], KV_LOCK_TOKEN)
+
+
+def new_token(headers: Headers) -> str:
+    """Return the token for a new lease: the client's KV-New-Token header, or a random token. Raises BadRequest."""
+    tokens = headers.getall(KV_NEW_TOKEN, None) or [secrets.token_hex(TOKEN_BYTES)]
+    if len(tokens) != 1 or not _NEW_TOKEN.fullmatch(tokens[0]):
+        raise validation.invalid_parameter(
+            KV_NEW_TOKEN, "send exactly one token of 32 to 256 random lowercase hexadecimal digits"
+        )
+    return tokens[0]
+
+
+def waited_s(headers: Headers) -> float:
+    """Return how long the client has waited for the lock in earlier requests. Raises BadRequest."""
+    values = headers.getall(KV_WAITED, ["0s"])
+    if len(values) != 1:
+        raise validation.invalid_parameter(KV_WAITED, "send this header only once")
+    return duration_ms(KV_WAITED, values[0]) / 1000
+
+
+def _wait_s(wait: object) -> float:
+    return 0.0 if wait == "0" else validation.wait_s(duration_ms("wait", wait))

@@ -1,0 +1,301 @@
+"""The Dispatcher, which takes each HTTP request through the common checks to its handler.
+
+Requests arrive in two ways. The fast path calls `Dispatcher.dispatch_fast`, and aiohttp calls `Dispatcher.handle`. Both
+run the same checks in `Dispatcher.admit`, and both end in `Dispatcher.finish`, which adds the common response headers
+and updates the metrics and the audit log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable
+from functools import partial
+from http import HTTPStatus
+from time import monotonic
+from typing import Protocol
+
+import structlog
+from aiohttp import web
+
+from kvstore.api import request_ids, sessions
+from kvstore.api.paths import KEYS
+from kvstore.cluster.admission.controller import SHORT_QUEUE
+from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.snapshots.restore_status import UNFINISHED
+from kvstore.errors import KvstoreError
+from kvstore.server.auth.keyring import ANYBODY, NOBODY
+from kvstore.server.http.access.authorization import TokenRefreshNeeded
+from kvstore.server.http.access.guard import RequestGuard, to_origin_form
+from kvstore.server.http.admission.overload import NODE, VITAL
+from kvstore.server.http.parsing.malformed import parse_error_problem, recover_request_line
+from kvstore.server.http.pipeline import event_source
+from kvstore.server.http.pipeline.audit import audit_lines
+from kvstore.server.http.pipeline.context import ClientInfo, OnResponse, RequestContext, Route
+from kvstore.server.http.pipeline.errors import loggable_path, render_problem
+from kvstore.server.http.pipeline.rejections import OVERLOADED, RejectionSender
+from kvstore.server.http.pipeline.route_table import RouteTable, no_route_problem
+from kvstore.server.http.pipeline.service import HttpService
+from kvstore.server.http.request_types import AnyRequest, FastRequest
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.response import Response, http_date
+from kvstore.server.metrics import VERSION
+from kvstore.server.tracing import request_trace
+
+log = structlog.get_logger()
+
+
+class RequestObserver(Protocol):
+    """Reports where slow or traced requests spent their time. RequestTracer in slow_requests.py implements it."""
+
+    threshold_s: float
+    """The dispatcher does not call request_finished() for a request that took less time than this."""
+
+    def request_finished(self, context: RequestContext, response: Response) -> None:
+        """Examine a finished request that took at least `threshold_s`."""
+
+    async def add_trace(self, context: RequestContext, response: Response) -> Response:
+        """Return the response with a trace added, for a request that has the KV-Trace header."""
+
+
+class Dispatcher:
+    """Checks each request, calls the handler of its route, and does the bookkeeping when the request ends."""
+
+    def __init__(
+        self,
+        service: HttpService,
+        guard: RequestGuard,
+        routes: RouteTable,
+        observer: RequestObserver | None,
+        log_requests: bool,
+    ) -> None:
+        self.service = service
+        self._guard = guard
+        self._routes = routes
+        self._observer = observer
+        self._log_requests = log_requests
+        self._view = service.view
+        self._metrics = service.metrics
+        self._wall_ms = service.wall_ms
+        self._overload = service.overload
+        self.bodies = service.bodies
+        self._access = service.access
+        self._audit = service.audit
+        self.anonymous_caller = ANYBODY if service.access is None else NOBODY
+        """The caller of a request until its token is checked. It has all permissions if authentication is off."""
+        self.clock: Callable[[], float] = monotonic
+        """The clock for request durations. uvloop's clock counts whole milliseconds, and most reads take less."""
+        self._id_prefix = secrets.token_hex(4)
+        self._last_id = 0
+        self._time_headers_ms = -1
+        self._time_headers = ""
+        self._idle = asyncio.Event()
+        self.in_flight = 0
+        """The number of requests that have arrived and not yet ended."""
+        self.draining = False
+        """True while the node shuts down. Every response then has a KV-Stopping header and closes its connection."""
+        self.last_data_request_s = float("-inf")
+        """When the draining node last served a request for keys or locks, as opposed to a health or status request."""
+        self._rejections = RejectionSender(self, log_requests)
+
+    def admit(self, context: RequestContext, request: AnyRequest) -> Route:
+        """Run the checks that every request must pass, and return the request's route. The checks are, in order:
+
+        1. The HTTP version, framing, Host and Origin are acceptable.
+        2. A route exists for the path and the method.
+        3. The caller has the permission that the route requires.
+        4. No restore is unfinished, if the route reads or writes data.
+        5. Admission control has capacity for this kind of request.
+        6. The headers, the key or name, and the query parameters are valid.
+        7. The request can probably finish before its deadline.
+
+        Raises KvstoreError, OverloadRejection or TokenRefreshNeeded.
+        """
+        self._guard.check(request)
+        path, _, query = request.raw_path.partition("?")
+        by_method, name = self._routes.find(path)
+        route = by_method.get(request.method)
+        if route is None:
+            raise no_route_problem(request.method, by_method)
+        context.query = query
+        if self._access is not None:
+            self._access.check(context, route, name)
+        if self._view.is_restore_unfinished and route.kind not in (NODE, VITAL):
+            raise Problem("restore-unfinished", f"Restore unfinished: {UNFINISHED}. Nothing was done.")
+        admission = self._overload.admit(route.kind, self.in_flight, context.started_s)
+        context.admission = admission
+        context.route = route
+        if route.check_headers is not None:
+            route.check_headers(request.headers)
+        if route.parse_name is not None:
+            context.name = route.parse_name(name)
+        params = route.query_parser.parse(query, self._view.topology.n)
+        context.params = params
+        if admission is not None and admission.in_flight >= SHORT_QUEUE:
+            self._overload.check_deadline(admission, params)
+        if route.query_parser.has_level:
+            context.level = params.level
+        return route
+
+    # -- Requests that aiohttp did not parse -------------------------------------------------------------------------
+
+    def dispatch_fast(self, request: FastRequest, body: bytes, client: ClientInfo, on_response: OnResponse) -> None:
+        """Handle a complete fast path request. `on_response` is called once, possibly before this method returns."""
+        cached = request.parse_cache.get(request.method)
+        if (
+            cached is not None
+            and request.raw_path.startswith(KEYS)
+            and self._rejections.send_cached(cached, request, on_response)
+        ):
+            return
+        self._start(RequestContext(self, request, request.parse_cache, client, on_response), body)
+
+    def dispatch_call(self, request: FastRequest, body: bytes, client: ClientInfo, on_response: OnResponse) -> None:
+        """Handle one call of a `POST /v1/calls` request. The response is never a PrebuiltResponse."""
+        context = RequestContext(self, request, request.parse_cache, client, on_response)
+        context.is_call = True
+        self._start(context, body)
+
+    def _start(self, context: RequestContext, body: bytes, token_refresh: asyncio.Future[bool] | None = None) -> None:
+        if token_refresh is not None:
+            context.token_refresh_succeeded = token_refresh.result()
+        try:
+            route = self.admit(context, context.request)
+            context.mark_received()
+            if route.serve_fast is None:
+                context.body = body
+                context.run_in_task(route.serve(context))
+            else:
+                route.serve_fast(context, body)
+        except TokenRefreshNeeded as needed:
+            needed.refresh.add_done_callback(partial(self._start, context, body))
+        except Exception as error:
+            if context.may_replay(error):
+                context.body = body
+                context.run_in_task(context.replay(error))
+            else:
+                self._rejections.reject(context, error)
+
+    # -- Requests that aiohttp parsed --------------------------------------------------------------------------------
+
+    async def handle(self, request: web.BaseRequest, client: ClientInfo) -> Response:
+        """Return the response to a request that aiohttp parsed. Invalid input gives an error response, never raises."""
+        result: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
+        context = RequestContext(
+            self, request, {}, client, lambda response: None if result.done() else result.set_result(response)
+        )
+        try:
+            await self._serve(context, request)
+            response = await result
+        except BaseException:  # The client has disconnected, or the node is shutting down.
+            context.end(None)
+            raise
+        if response.status == HTTPStatus.SERVICE_UNAVAILABLE and event_source.is_event_source(request):
+            response = event_source.retry_later(request, response)
+        if request_trace.HEADER in request.headers and self._observer is not None:
+            response = await self._observer.add_trace(context, response)
+        if not request.content.is_eof():  # The unread rest of the body must not be mistaken for the next request.
+            response.keep_alive = False
+        return response
+
+    async def _serve(self, context: RequestContext, request: web.BaseRequest) -> None:
+        try:
+            request = to_origin_form(request, self.service.scheme)
+            context.request = request
+            route = self.admit(context, request)
+            if request.content.is_eof():
+                context.mark_received()
+            response = await route.serve(context)
+            if response is not None:
+                context.send(response)
+        except TokenRefreshNeeded as needed:
+            context.token_refresh_succeeded = await needed.refresh
+            await self._serve(context, request)
+        except Exception as error:
+            if isinstance(error, ConnectionError) and request.transport is None:
+                raise  # The client has disconnected. An error on any other connection is an internal error.
+            if context.may_replay(error):
+                await self._replay(context, request, error)
+            else:
+                self._rejections.reject(context, error)
+
+    async def _replay(self, context: RequestContext, request: web.BaseRequest, rejection: KvstoreError) -> None:
+        try:
+            context.send(await context.replay(rejection))
+        except Exception as error:
+            if isinstance(error, ConnectionError) and request.transport is None:
+                raise
+            self._rejections.reject(context, error)
+
+    def respond_to_malformed(self, error: BaseException | None, data: bytes) -> Response:
+        """Return the response to bytes that aiohttp could not parse as a request. `data` is the last bytes received."""
+        line = recover_request_line(error, data)
+        problem = parse_error_problem(error)
+        if problem is None:
+            by_method, _ = self._routes.find(line.path.partition("?")[0])
+            problem = no_route_problem(line.method, by_method)
+            problem.close = True
+        request_id = self.next_request_id()
+        response = render_problem(problem, self._view, line.method, line.path, request_id)
+        response.common_headers = self._common_headers(request_id)
+        self._metrics.count_request("none", "", response.status, 0.0)
+        return response
+
+    # -- The end of a request ----------------------------------------------------------------------------------------
+
+    def finish(self, context: RequestContext, response: Response | None) -> None:
+        """Update the counters, metrics and logs for an ended request, and add the common headers to its response.
+
+        `response` is None if the client has disconnected.
+        """
+        self.in_flight -= 1
+        self.bodies.bytes_in_flight -= context.body_bytes
+        if self.draining and not self.in_flight:
+            self._idle.set()
+        if self._audit is not None:
+            self._audit.write(audit_lines(context, self._routes, response))
+        if response is None:
+            return
+        request = context.request
+        status = response.status
+        response.common_headers = self._common_headers(context.request_id)
+        if context.session is not None:
+            response.common_headers += f"{sessions.HEADER}: {context.session}\r\n"
+        if status != OVERLOADED:
+            self._overload.rejection_delay.on_response()
+        if self.draining:
+            response.keep_alive = False
+            response.common_headers += "KV-Stopping: true\r\n"
+            if context.admission is not None:
+                self.last_data_request_s = self.clock()
+        context.ended_s = self.clock()
+        took_s = context.ended_s - context.started_s
+        self._metrics.count_request(request.method, context.level, status, None if context.has_waited else took_s)
+        if self._observer is not None and took_s >= self._observer.threshold_s:
+            call_safely(self._observer.request_finished, context, response)
+        if self._log_requests:
+            log.debug(
+                "request", method=request.method, path=loggable_path(request), status=status, id=context.request_id
+            )
+
+    def _common_headers(self, request_id: str) -> str:
+        """Return the header lines that every response has. The lines with a time are formatted once per millisecond."""
+        wall_ms = self._wall_ms()
+        if wall_ms != self._time_headers_ms:
+            self._time_headers_ms = wall_ms
+            now_ms = self._view.request_time_ms()
+            time_line = "" if now_ms is None else f"{request_ids.CLUSTER_TIME}: {now_ms}\r\n"
+            self._time_headers = f"Server: kvstore/{VERSION}\r\nDate: {http_date(wall_ms // 1000)}\r\n{time_line}"
+        return f"X-Request-Id: {request_id}\r\n{self._time_headers}"
+
+    def next_request_id(self) -> str:
+        """Return a new id for a request that has no valid X-Request-Id header."""
+        self._last_id += 1
+        return f"{self._id_prefix}-{self._last_id:012x}"
+
+    async def drain(self) -> None:
+        """Make every further response close its connection, and wait until no request is in flight."""
+        self.draining = True
+        while self.in_flight:
+            self._idle.clear()
+            await self._idle.wait()

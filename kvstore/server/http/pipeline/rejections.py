@@ -1,0 +1,123 @@
+"""Sends the response to a rejected request: immediately, after a deliberate delay, or from a cache."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import NamedTuple
+
+from kvstore.api.paths import KEYS
+from kvstore.cluster.admission.controller import AdmissionController
+from kvstore.server.auth.failed_attempts import Attempts
+from kvstore.server.http.access.authorization import InvalidToken
+from kvstore.server.http.admission.overload import OVERLOADED_DETAIL, OverloadRejection
+from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
+from kvstore.server.http.parsing.parameters import timeout_in_query
+from kvstore.server.http.pipeline.context import REQUEST_ID, OnResponse, RequestContext, RequestOwner
+from kvstore.server.http.pipeline.errors import PATHS_WITH_RECEIPT
+from kvstore.server.http.request_types import FastRequest
+from kvstore.server.http.responses.problems import overloaded
+from kvstore.server.http.responses.receipts import rejection_receipt
+from kvstore.server.http.responses.response import PrebuiltResponse, Response
+
+OVERLOADED = 503
+CACHED_REJECTION_S = 0.2
+"""How long a serialized 503 response is reused. The time is short because the response includes the Date header."""
+DELAY_SHARE_MAX = 0.5
+"""A rejection is delayed by at most this share of the request's `timeout`, so that it arrives before the deadline."""
+
+
+class CachedRejection(NamedTuple):
+    """A serialized 503 response that can be sent again to fast path requests with the same method and headers."""
+
+    admission: AdmissionController
+    """The controller whose limit caused the rejection."""
+    parts: list[bytes]
+    """The bytes of the response, split at the request id. Generated ids have equal length, so Content-Length holds."""
+    until_s: float
+
+
+class RejectionSender:
+    """Responds to requests that fail, and gives special treatment to overload and to invalid tokens."""
+
+    def __init__(self, dispatcher: RequestOwner, log_requests: bool) -> None:
+        service = dispatcher.service
+        self._dispatcher = dispatcher
+        self._view = service.view
+        self._metrics = service.metrics
+        self._overload = service.overload
+        self._is_every_request_logged = log_requests or service.audit is not None
+        self._failed_attempts = Attempts()
+
+    def reject(self, context: RequestContext, error: Exception) -> None:
+        """End a request with the error response for an exception."""
+        if isinstance(error, OverloadRejection):
+            self._reject_overloaded(context, error)
+        elif isinstance(error, InvalidToken):
+            self._reject_invalid_token(context, error)
+        else:
+            context.send(context.error_response(error))
+
+    def send_cached(self, cached: CachedRejection, request: FastRequest, on_response: OnResponse) -> bool:
+        """Send a cached 503 response if it still applies, without creating a RequestContext. Return whether it did."""
+        dispatcher = self._dispatcher
+        now_s = dispatcher.clock()
+        if now_s > cached.until_s or dispatcher.draining or not self._overload.rejects_again(cached.admission, now_s):
+            return False
+        self._metrics.count_request(request.method, "", OVERLOADED, 0.0)
+        on_response(PrebuiltResponse(dispatcher.next_request_id().encode().join(cached.parts)))
+        return True
+
+    def _reject_invalid_token(self, context: RequestContext, error: InvalidToken) -> None:
+        """Send a 401 response, delayed if the client's address has recently sent several invalid tokens."""
+        address = context.client.address
+        delay_s = self._failed_attempts.failed(address, self._dispatcher.clock())
+        if delay_s:
+            asyncio.get_running_loop().call_later(delay_s, self._failed_attempts.answered, address)
+            self._send_later(context, context.error_response(error), delay_s)
+        else:
+            context.send(context.error_response(error.too_many_attempts() if delay_s is None else error))
+
+    def _reject_overloaded(self, context: RequestContext, rejection: OverloadRejection) -> None:
+        """Send a 503 response, after the delay that RejectionDelay asks for."""
+        request = context.request
+        path, _, query = request.raw_path.partition("?")
+        receipt = rejection_receipt(self._view, "") if path.startswith(PATHS_WITH_RECEIPT) else ""
+        if context.may_be_unannounced_retry:
+            response = context.error_response(overloaded(OVERLOADED_DETAIL, max(1.0, rejection.wait_s)))
+        else:
+            response = rejection.response(request.method, receipt, context.request_id)
+        delay_s = self._overload.rejection_delay.on_rejection(context.started_s)
+        if delay_s and query:
+            delay_s = min(delay_s, DELAY_SHARE_MAX * timeout_in_query(query))
+        if delay_s and context.is_fully_received:  # A body that is still arriving would use memory during the delay.
+            self._send_later(context, response, delay_s)
+            return
+        context.send(response)
+        if isinstance(request, FastRequest):
+            self._cache(rejection, response, context, request)
+
+    def _send_later(self, context: RequestContext, response: Response, delay_s: float) -> None:
+        self._overload.rejection_delay.delayed_count += 1
+        context.has_waited = True
+        asyncio.get_running_loop().call_later(delay_s, self._send_delayed, context, response)
+
+    def _send_delayed(self, context: RequestContext, response: Response) -> None:
+        self._overload.rejection_delay.delayed_count -= 1
+        context.send(response)
+
+    def _cache(
+        self, rejection: OverloadRejection, response: Response, context: RequestContext, request: FastRequest
+    ) -> None:
+        """Keep a serialized 503 response for the next requests that have the same method and headers.
+
+        Rejections are most frequent when the node has the least CPU time to spare, so they must be cheap.
+        """
+        if rejection.admission is None or self._dispatcher.draining or self._is_every_request_logged:
+            return
+        if REQUEST_ID in request.headers:
+            return
+        if IDEMPOTENCY_KEY in request.headers or not request.raw_path.startswith(KEYS):
+            return  # Other routes and other idempotency keys share the parse cache, and must not get this response.
+        parts = response.serialize(request).split(context.request_id.encode())
+        until_s = context.started_s + CACHED_REJECTION_S
+        request.parse_cache[request.method] = CachedRejection(rejection.admission, parts, until_s)

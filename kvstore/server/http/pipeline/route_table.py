@@ -1,0 +1,39 @@
+"""Looks up the route for the method and path of a request. The routes themselves are defined in ../routes.py."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from kvstore.api.paths import UNKNOWN_PATH_DETAIL
+from kvstore.server.http.pipeline.context import Route
+from kvstore.server.http.responses.problems import Problem
+
+RoutesByMethod = Mapping[str, Route]
+
+
+@dataclass(frozen=True, slots=True)
+class RouteTable:
+    """All routes of the HTTP API. A short prefix scan replaces a general router, as most requests are for a key."""
+
+    by_prefix: Mapping[str, RoutesByMethod]
+    """The routes whose path ends in a key or name, by path prefix. /v1/kv/ comes first because it is the busiest."""
+    by_path: Mapping[str, RoutesByMethod]
+    """The routes that have a fixed path."""
+
+    def find(self, path: str) -> tuple[RoutesByMethod, str]:
+        """Return the routes of a path, and the still percent-encoded key or name in it. Both are empty if unknown."""
+        for prefix, by_method in self.by_prefix.items():
+            if path.startswith(prefix):
+                return by_method, path[len(prefix) :]
+        return self.by_path.get(path, {}), ""
+
+
+def no_route_problem(method: str, allowed_methods: Collection[str]) -> Problem:
+    """Return a 405 problem that lists the allowed methods of the path, or a 404 problem if the path has none."""
+    if not allowed_methods:
+        # Clients compare this text to tell an unknown path from a missing key, so nothing may be added to it.
+        return Problem("not-found", UNKNOWN_PATH_DETAIL)
+    allowed = ", ".join(allowed_methods)
+    detail = f"Method not allowed: this path does not support {method}. It supports {allowed}."
+    return Problem("method-not-allowed", detail, headers=f"Allow: {allowed}\r\n")

@@ -1,0 +1,40 @@
+"""The components of a node that all request handlers share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from kvstore.cluster.locks.service import ClusterLocks
+from kvstore.cluster.runtime.tasks import Tasks
+from kvstore.server.auth.audit import AuditLog
+from kvstore.server.http.access.authorization import AccessControl
+from kvstore.server.http.admission.overload import OverloadController
+from kvstore.server.http.admission.value_budget import ValueBudget
+from kvstore.server.http.backend import ClusterView, NodeBackend
+from kvstore.server.http.parsing.bodies import BodyReader
+from kvstore.server.http.parsing.parameters import QueryParser
+from kvstore.server.metrics import Metrics
+
+
+@dataclass(frozen=True, slots=True)
+class HttpService:
+    """Gives request handlers access to the node's backend, limits and access control."""
+
+    backend: NodeBackend
+    locks: ClusterLocks
+    view: ClusterView
+    bodies: BodyReader
+    overload: OverloadController
+    metrics: Metrics
+    query_parsers: Mapping[str, QueryParser]
+    value_bytes_max: int
+    wall_ms: Callable[[], int]
+    """Returns the Unix time in milliseconds. It is used for the Date header, for expiry and for the age of a value."""
+    scheme: str
+    """The URL scheme that this node serves: "http" or "https"."""
+    access: AccessControl | None
+    """The node's access control, or None if authentication is off."""
+    audit: AuditLog | None
+    tasks: Tasks
+    budget: ValueBudget

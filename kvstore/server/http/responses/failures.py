@@ -1,0 +1,106 @@
+"""Maps the outcome of a failed cluster operation to a problem, which says whether the data may have changed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvstore.api.error_mapping import conflict_error
+from kvstore.api.sessions import version_lost_error
+from kvstore.cluster.model import requests
+from kvstore.errors import Outcome
+from kvstore.server.http.backend import ClusterView
+from kvstore.server.http.responses.problems import Problem, idempotency_key_reused, overloaded
+from kvstore.server.http.responses.receipts import format_receipt
+from kvstore.storage.ballot import version_text
+
+_NotApplied = (
+    requests.Conflict
+    | requests.InvalidFence
+    | requests.NodeOverloaded
+    | requests.NoDiskSpace
+    | requests.ReplicasUnavailable
+)
+Failure = _NotApplied | requests.TimedOut | requests.Unknown
+KeyRequest = requests.ReadRequest | requests.WriteRequest | requests.ListRequest
+READ_BEFORE_RETRY = "The write may have been applied, or may still be applied later. Read the key before you retry."
+
+
+def failure_problem(
+    outcome: Failure | Exception,
+    verb: str,
+    condition: requests.Condition = requests.ALWAYS,
+    unknown_advice: str = READ_BEFORE_RETRY,
+) -> Problem:
+    """Return the problem that explains why an operation failed, or why its outcome is unknown.
+
+    Args:
+        outcome: The result of the operation. If it is an exception, that exception is raised.
+        verb: "read", "written" or "changed". It completes the sentence "Nothing was ...".
+        condition: The condition of the write, used to explain a conflict.
+        unknown_advice: What the client should do if the outcome is unknown.
+    """
+    no_change: Outcome = "none" if verb == "read" else "not-applied"
+    match outcome:
+        case Exception():
+            raise outcome
+        case requests.Conflict() | requests.InvalidFence():
+            return Problem.from_error(conflict_error(outcome, verb, condition))
+        case requests.NodeOverloaded(retry_after_s=wait_s):
+            detail = f"Overloaded: too many requests are queued to finish this one in time. Nothing was {verb}."
+            problem = overloaded(f"{detail} Try again later.", wait_s)
+            problem.explicit_outcome = no_change
+            return problem
+        case requests.NoDiskSpace(reason=reason):
+            detail = f"Disk full: {reason}. Nothing was {verb}. Other nodes may have free disk space."
+            return Problem("disk-full", detail, outcome=no_change)
+        case requests.ReplicasUnavailable(needed=needed, got=got, reason=reason):
+            if reason:
+                detail = f"this node cannot serve the request now ({reason}). Nothing was {verb}. Try another node."
+            else:
+                detail = (
+                    f"{got} of {_required_replicas(needed)} could be reached in time. Nothing was {verb}. "
+                    "Try another node, or wait until more nodes are up."
+                )
+            detail = f"Quorum unavailable: {detail}"
+            return Problem("quorum-unavailable", detail, outcome=no_change, needed=needed, got=got)
+        case requests.TimedOut(needed=needed, got=got):
+            detail = f"Timeout: {got} of {_required_replicas(needed)} replied in time. It is safe to retry the read."
+            return Problem("timeout", detail, outcome="none", needed=needed, got=got)
+        case requests.Unknown(is_id_reused=True):
+            return idempotency_key_reused()
+        case requests.Unknown(needed=needed, got=got, version=version):
+            detail = f"Unknown outcome: {got} of {_required_replicas(needed)} acknowledged the write. {unknown_advice}"
+            fields: dict[str, Any] = {}
+            if verb == "written":  # The client can compare this version with the key's to see if the write was applied.
+                fields["version"] = None if version is None else version_text(version)
+            return Problem("outcome-unknown", detail, outcome="unknown", needed=needed, got=got, **fields)
+
+
+def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Exception) -> Problem:
+    """Return the problem for a failed read, write or listing of keys, including its KV-Receipt header."""
+    if isinstance(request, requests.WriteRequest):
+        problem = failure_problem(outcome, "written", request.condition)
+    else:
+        problem = failure_problem(outcome, "read")
+    acks = outcome.acks if isinstance(outcome, requests.Conflict) else getattr(outcome, "got", 0)
+    problem.receipt = format_receipt(view, request.level, request.needed, acks, getattr(outcome, "replicas", ()))
+    return problem
+
+
+def version_lost_problem(
+    view: ClusterView, request: requests.ReadRequest, outcome: requests.VersionMissing, *, has_session: bool
+) -> Problem:
+    """Return the problem for a read that requires a version which the cluster does not have.
+
+    A read with `at-least` is documented to get 503 if no replica has the version. It keeps that status unless a restore
+    explains the loss, and the `lost_version` field tells newer clients not to retry.
+    """
+    error = version_lost_error(request.at_least)
+    code = error.code if has_session or outcome.is_before_restore else "quorum-unavailable"
+    problem = Problem(code, error.detail, outcome="none", needed=outcome.needed, got=outcome.got, **error.fields)
+    problem.receipt = format_receipt(view, request.level, request.needed, outcome.got, outcome.replicas)
+    return problem
+
+
+def _required_replicas(count: int) -> str:
+    return "1 required replica" if count == 1 else f"{count} required replicas"

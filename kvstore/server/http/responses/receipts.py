@@ -1,0 +1,47 @@
+"""Formats the KV-Receipt response header, which reports how a request was served and which replicas took part.
+
+The value is an RFC 9651 dictionary:
+
+    consistency=strong, n=3, needed=2, acks=2, replicas="n1 n3", coordinator="n1", epoch=4
+
+Node names contain only a-z, 0-9, '.' and '-', so nothing in the header needs escaping.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvstore.server.http.backend import ClusterView
+
+HINTED = ", hinted=1"
+"""The receipt field for a write that this node stored as a hint, for an unreachable replica or to re-propose later."""
+
+
+def format_receipt(view: ClusterView, level: str, needed: int, acks: int, replicas: Sequence[str]) -> str:
+    """Return the receipt for a request that needed `needed` acknowledgements and got `acks`, from `replicas`."""
+    topology = view.topology
+    return (
+        f'consistency={level}, n={topology.n}, needed={needed}, acks={acks}, replicas="{" ".join(replicas)}", '
+        f'coordinator="{view.node_name}", epoch={topology.epoch}'
+    )
+
+
+def rejection_receipt(view: ClusterView, level: str) -> str:
+    """Return the receipt for a request that reached no replica. `level` is empty if it is unknown or invalid."""
+    consistency = f"consistency={level}, " if level else ""
+    return f'{consistency}n={view.topology.n}, acks=0, replicas="", {_coordinator_fields(view)}'
+
+
+def batch_receipt(view: ClusterView, level: str) -> str:
+    """Return the receipt for a batch. It omits acknowledgements, because each operation's result has its own."""
+    return f"consistency={level}, n={view.topology.n}, {_coordinator_fields(view)}"
+
+
+def _coordinator_fields(view: ClusterView) -> str:
+    return f'coordinator="{view.node_name}", epoch={view.topology.epoch}'
+
+
+def age_field(written_ms: int, now_ms: int) -> str:
+    """Return the `age` field of a weak read's receipt: the seconds since the returned version was written."""
+    age_ms = max(0, now_ms - written_ms)  # The writing node's clock may be slightly ahead of this node's.
+    return f", age={age_ms // 1000}.{age_ms % 1000:03}"

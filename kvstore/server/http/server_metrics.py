@@ -1,0 +1,83 @@
+"""Registers the Prometheus metrics of the HTTP server. Their values are read only when /metrics is scraped."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from kvstore.server.http.connections.listener import HttpListener
+from kvstore.server.http.handlers.watch import WatchStreams
+from kvstore.server.http.pipeline.dispatcher import Dispatcher
+from kvstore.server.http.pipeline.service import HttpService
+from kvstore.server.metrics import Metrics
+
+_ValuesByLabel = Mapping[tuple[str, ...], float]
+
+
+def register_admission_metrics(dispatcher: Dispatcher, requests_max: int) -> None:
+    """Register the metrics for requests in flight, admission limits and rejections."""
+    metrics = dispatcher.service.metrics
+    overload = dispatcher.service.overload
+    bodies = dispatcher.service.bodies
+    delay = overload.rejection_delay
+
+    def active_requests() -> int:
+        return overload.active_requests(dispatcher.in_flight)
+
+    def limits() -> _ValuesByLabel:
+        return {(kind,): min(admission.limit, requests_max) for kind, admission in overload.kinds.items()}
+
+    def expected_waits() -> _ValuesByLabel:
+        return {(kind,): admission.expected_s() for kind, admission in overload.kinds.items()}
+
+    def rejections() -> _ValuesByLabel:
+        """Count only this node's own rejections. A key's primary counts the forwarded writes that it rejects."""
+        return {(reason,): count for reason, count in {**overload.rejected, "bodies": bodies.rejected}.items()}
+
+    metrics.gauge("kvstore_requests_in_flight", "HTTP requests in progress", active_requests)
+    metrics.gauge("kvstore_lock_waiters", "Clients waiting for a lock at this node", lambda: overload.waiters.count)
+    metrics.gauge("kvstore_body_bytes_in_flight", "Bytes of request bodies in memory", lambda: bodies.bytes_in_flight)
+    metrics.gauge("kvstore_admission_limit", "Current limit on concurrent requests of each kind", limits, ("kind",))
+    metrics.gauge("kvstore_expected_wait_seconds", "Expected latency of a new request", expected_waits, ("kind",))
+    metrics.gauge("kvstore_loop_lag_seconds", "How far the event loop is behind", lambda: overload.lag.lag_s)
+    metrics.counter("kvstore_requests_refused", "Requests rejected because of overload", rejections, ("reason",))
+    metrics.gauge("kvstore_refusals_held", "Rejections whose response is being delayed", lambda: delay.delayed_count)
+    metrics.gauge("kvstore_refusal_hold_seconds", "Current delay of overload rejections", lambda: delay.delay_s)
+
+
+def register_connection_metrics(metrics: Metrics, listener: HttpListener) -> None:
+    """Register the metrics for open connections and for clients that read slowly."""
+    buffers = listener.send_buffers
+    metrics.gauge("kvstore_unread_answer_bytes", "Response bytes that clients have not read", lambda: buffers.bytes)
+    metrics.counter(
+        "kvstore_slow_readers_cut_off",
+        "Connections closed to limit the memory used by unread responses",
+        lambda: buffers.disconnected,
+    )
+    metrics.gauge("kvstore_http_connections", "Open HTTP connections", lambda: len(listener.open))
+    metrics.counter(
+        "kvstore_http_connections_refused",
+        "HTTP connections closed because the connection limit was reached",
+        lambda: listener.evicted,
+    )
+
+
+def register_watch_metrics(metrics: Metrics, streams: WatchStreams) -> None:
+    """Register the metrics for watches."""
+    metrics.gauge("kvstore_watchers", "Open watch streams", lambda: len(streams.open))
+    metrics.counter("kvstore_watch_events", "Watch events, counted once for each watcher", lambda: streams.events)
+    metrics.counter("kvstore_watch_resets", "Resets that told a watcher to read its keys again", lambda: streams.resets)
+
+
+def register_security_metrics(service: HttpService) -> None:
+    """Register the metrics for authentication failures and for the audit log."""
+    metrics = service.metrics
+    access = service.access
+    audit = service.audit
+
+    def failures() -> _ValuesByLabel:
+        return {} if access is None else {(reason,): count for reason, count in access.failures.items()}
+
+    metrics.counter("kvstore_auth_failures", "Requests that failed a token or permission check", failures, ("reason",))
+    metrics.counter(
+        "kvstore_audit_lines_lost", "Audit log lines that could not be written", lambda: audit.lost if audit else 0
+    )
