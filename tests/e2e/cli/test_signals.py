@@ -16,7 +16,7 @@ from tests.support.cluster_harness import ClusterHarness, kvstore_command
 @pytest.mark.parametrize(
     ("arguments", "number", "said"),
     [
-        (("put", "k", "v"), signal.SIGINT, "ended by SIGINT; the outcome of the write of 'k' is unknown"),
+        (("put", "k", "v"), signal.SIGINT, "interrupted by SIGINT; the outcome of the write of 'k' is unknown"),
         (("lock", "acquire", "l"), signal.SIGTERM, "the outcome of taking the lock 'l' for 10 s is unknown"),
         (("get", "k"), signal.SIGINT, ""),
         (("lock", "run", "l", "--", "true"), signal.SIGTERM, ""),
