@@ -70,6 +70,11 @@ class NodeProcess:
                 preexec_fn=dying_with(os.getpid()),
             )
 
+    @property
+    def exit_code(self) -> int | None:
+        """Return the process's exit code, which is negative after a signal, or None if the process has not exited."""
+        return None if self._process is None else self._process.returncode
+
     async def ended(self) -> str:
         """Waits for the end and says in words how it ended."""
         assert self._process is not None, "start() comes first"

@@ -97,7 +97,7 @@ def test_the_screen_outlasts_its_only_endpoint_and_q_gives_the_terminal_back(clu
         return words in seen
 
     try:
-        wait_until(lambda: shows(b"through n1"), "the first screen")
+        wait_until(lambda: shows(b"reported by n1"), "the first screen")
         cluster.kill("n1")
         wait_until(lambda: shows(b"n1 is down"), "another node to tell")
         os.write(ours, b"q")

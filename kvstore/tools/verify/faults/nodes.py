@@ -69,7 +69,8 @@ class RollingRestart(Fault):
 
     async def begin(self) -> None:
         for name in self.victims:
-            if await self._cluster.terminate(name) == "exit code 0":
+            await self._cluster.terminate(name)
+            if self._cluster.processes[name].exit_code == 0:
                 self._drained.append(name)
             await self._cluster.start(name)
             await self._cluster.wait_ready([name])
