@@ -60,7 +60,7 @@ def health_command(options: CliOptions) -> ExitCode:
 
 def _check_store(options: CliOptions) -> ExitCode:
     """Check a store file or each member of an engine, print the failures, and return the exit code."""
-    from kvstore.cli.common.engines import probe_members  # noqa: PLC0415 - this loads the client, which is slow
+    from kvstore.cli.common.store_probe import probe_members  # noqa: PLC0415 - this loads the client, which is slow
 
     with without_creating_file(options) as effective_options:
         file = effective_options.chosen_file()

@@ -21,11 +21,11 @@ from kvstore.backends.cluster.operation_bodies import transaction_of
 from kvstore.backends.store import CallOptions
 from kvstore.cli.commands.verify.render import judge_aloud, show_judgement
 from kvstore.cli.common.admin_client import AdminClient, all_failed_error
-from kvstore.cli.common.engines import probe_members
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.output import note, print_table
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.signals import run
+from kvstore.cli.common.store_probe import probe_members
 from kvstore.client.stores import store_for_address
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
 from kvstore.server.auth.rights import Grant, Right, Rights
