@@ -276,8 +276,7 @@ class _OutgoingConnection(DiallingConnection):
         dialler._on_heard(dialler.peer.node_id)
 
     def data_received(self, data: bytes) -> None:
-        # Part of a frame also shows that the peer is alive. On a slow network the rest of a long reply may take a
-        # while.
+        # Part of a frame also shows that the peer is alive. On a slow network the rest may take a while.
         if self.is_ready:
             self.heard_s = self._local.clock.monotonic_s()
             self._dialler._on_heard(self._dialler.peer.node_id)

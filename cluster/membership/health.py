@@ -1,7 +1,7 @@
 """Health flags, which say why a node cannot serve reads or writes right now. Every heartbeat carries them.
 
 An unhealthy node rejects requests itself, and only that rejection matters for safety. Peers use the flags to avoid
-sending it requests in vain. As with liveness, no acknowledged write depends on what the peers know.
+sending requests that it would reject. As with liveness, no acknowledged write depends on what the peers know.
 """
 
 from __future__ import annotations

@@ -74,7 +74,8 @@ class ClockSkewMonitor:
 
     def _assess(self) -> None:
         was_skewed = self.is_skewed
-        self._assessment = assessment = self._clocks.assess(self._base_ms(), self._peers())
+        assessment = self._clocks.assess(self._base_ms(), self._peers())
+        self._assessment = assessment
         if self.is_skewed:
             reason = self._describe_own_skew(assessment.differing_ms)
             self._health.set_flag(HealthFlag.BAD_CLOCK, reason)

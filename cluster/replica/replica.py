@@ -195,7 +195,8 @@ class Replica:
     def _promise_all(self, batch: PrepareMany, respond: Respond, token: int) -> None:
         prepares = batch.prepares
         summaries = [summary_of(None, NONE)] * len(prepares) if batch.wants_summaries else None
-        last_ticket = highest = 0
+        last_ticket = 0
+        highest = 0
         omitted: list[int] = []
         changed: list[StateChange] = []
         flags = self._health.flags

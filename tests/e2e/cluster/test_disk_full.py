@@ -111,7 +111,7 @@ def test_a_full_disk_is_read_only_until_there_is_room(cluster: SmallDiskCluster,
         refused = n1.put("key/0", b"x", consistency=level)
         problem = refused.json()
         assert (refused.status, problem["code"], problem["outcome"]) == (507, "disk-full", "not-applied")
-        assert "MiB are free" in problem["detail"]
+        assert "MiB free" in problem["detail"]
         assert refused.receipt["consistency"] == level
         assert until_ok(lambda level=level: n1.get("key/0", consistency=level)).body == b"before"  # type: ignore[misc]
     batch = n1.call(
