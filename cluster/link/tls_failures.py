@@ -22,7 +22,7 @@ HTTP_PORT = TlsFailure("plaintext", "Wrong port: this address is a node's HTTP p
 HANDSHAKE_ABORTED = TlsFailure(
     "broken-off", "TLS handshake aborted by the other side, which may not trust this node's certificate"
 )
-EXPIRED = TlsFailure("expired", "Certificate expired: the other side's certificate or its CA has expired. Renew it")
+EXPIRED = TlsFailure("expired", "Certificate expired: the other side's certificate, or that of its CA, must be renewed")
 UNKNOWN_CA = TlsFailure(
     "unknown-authority", "Unknown CA: the other side's certificate was issued by a CA that this node does not trust"
 )

@@ -107,7 +107,8 @@ def test_a_bad_certificate_is_named_on_both_sides(
         with dial(address, trusting(authority.cert, shown)) as connection, pytest.raises(ssl.SSLError, match=alert):
             ask(connection, request("PUT /v1/kv/k", bytes(200_000)))
     assert metric(node, f'tls_handshakes_failed_total{{port="{port}",reason="{reason}"}}') == 5
-    wait_until(lambda: 0 < node.log("n1")[before:].count(reason.replace("-", " ")) < 5, "a line, and not one for each")
+    words = "Unknown CA" if reason == "unknown-authority" else reason.replace("-", " ")
+    wait_until(lambda: 0 < node.log("n1")[before:].count(words) < 5, "a line, and not one for each")
 
 
 def test_the_node_hears_why_it_is_refused(node: ClusterHarness, tmp_path: Path) -> None:
