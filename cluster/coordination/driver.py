@@ -1,8 +1,9 @@
-"""Drive: carries a conversation of the pure core (proposer, readers) to its end.
+"""Runs the generator-based algorithms of the protocol package (the proposer and the readers) over the network.
 
-The generator says whom to ask and how many must grant; Drive sends, counts and resumes it. No task, future or lock
-per replica: answers are callbacks, and a late one finds its round over and is ignored. One sweep looks after the
-deadlines and the slow replicas of all conversations, instead of a timer for each.
+A generator yields steps that say which replicas to ask and how many must agree. ProtocolDriver sends the requests,
+counts the replies and resumes the generator. There is no task, future or lock per replica: replies arrive through
+callbacks, and a reply to a finished round is ignored. One periodic timer checks the deadlines and slow replicas of all
+protocol runs, so that no run needs its own timer.
 """
 
 from __future__ import annotations
@@ -32,39 +33,51 @@ from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import call_safely
 
 DEADLINE_CHECK_S = 0.02
-"""How often deadlines are looked at, and so how exactly they are kept."""
+"""How often the deadlines of running requests are checked. This is also the precision of every timeout."""
 SLOW_REPLICA_S = 0.1
-"""When a conversation stops waiting for a slow replica: far above a healthy answer, far below a timeout. Doubled each
-time, for a late answer to an old round is not heard: on a slow network no round would ever hear enough."""
+"""How long a protocol run waits for a slow replica. It is far above a healthy reply time and far below a timeout.
+
+A run doubles this wait each time. Late replies to earlier rounds are ignored, so with a fixed wait no round would ever
+collect enough replies on a slow network.
+"""
 BUDGET_SHARE = 0.95
-"""Of the time left, what another node may use for it: its answer has to travel back, and says more than a timeout."""
+"""The fraction of a request's remaining time that another node may use. The rest lets that node's reply, which is more
+informative than a timeout, arrive before the deadline.
+"""
 BACKOFF_S_MIN = 0.004
+"""The initial pause before a proposal is retried. The pause doubles and has jitter, so that two proposers do not block
+each other forever.
+"""
 BACKOFF_S_MAX = 0.25
-"""Pause before another attempt, doubled each time, with jitter, so that two proposers don't duel for ever."""
+"""The longest pause before a proposal is retried."""
 
 
 class HasDeadline:
-    """What the sweeper looks after."""
+    """The base class of operations whose deadline and slow replicas the DeadlineTimer monitors."""
 
-    deadline_s = slow_after_s = float("inf")
+    deadline_s = float("inf")
+    slow_after_s = float("inf")
     epoch = float("inf")
-    """Under which it asks replicas, if it does."""
+    """The topology epoch under which the operation sends requests to replicas, or infinity if it sends none."""
 
     def expire(self, now_s: float) -> None:
-        """The deadline has passed. Who sets itself a later one is watched on."""
+        """Handle the passing of `deadline_s`. The timer drops the operation unless this sets a later deadline."""
         raise NotImplementedError
 
     def on_slow_replicas(self) -> None:
-        """It has waited long enough for the slow ones: called at each sweep while patience_s is past."""
+        """React to slow replicas. The timer calls this method on every check while `slow_after_s` is in the past."""
 
 
 class DeadlineTimer:
-    """Calls each conversation that is overdue or that has waited long enough. Sweeps only while there are any."""
+    """Periodically notifies operations whose deadline has passed or whose replicas are slow.
+
+    The timer runs only while at least one operation is registered.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._items: dict[HasDeadline, None] = {}
-        self._is_sweeping = False
+        self._is_running = False
 
     def __len__(self) -> int:
         return len(self._items)
@@ -73,21 +86,21 @@ class DeadlineTimer:
         return iter(self._items)
 
     def add(self, item: HasDeadline) -> None:
-        """From now on its `deadline_s` and `patience_s` are watched."""
+        """Start monitoring an operation's `deadline_s` and `slow_after_s`."""
         self._items[item] = None
-        if not self._is_sweeping:
-            self._is_sweeping = True
-            asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._sweep)
+        if not self._is_running:
+            self._is_running = True
+            asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._check)
 
     def discard(self, item: HasDeadline) -> None:
-        """It is over."""
+        """Stop monitoring an operation, if it is registered."""
         self._items.pop(item, None)
 
-    def _sweep(self) -> None:
+    def _check(self) -> None:
         now_s = self._clock.monotonic_s()
         for item in list(self._items):
             if item not in self._items:
-                continue  # whoever was called before it has ended it, or has it begun: its time is not up
+                continue  # An earlier callback in this pass has finished or removed the operation.
             if now_s >= item.deadline_s:
                 self.discard(item)
                 call_safely(item.expire, now_s)
@@ -95,18 +108,18 @@ class DeadlineTimer:
                     self._items[item] = None
             elif now_s >= item.slow_after_s:
                 call_safely(item.on_slow_replicas)
-        self._is_sweeping = bool(self._items)
-        if self._is_sweeping:
-            asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._sweep)
+        self._is_running = bool(self._items)
+        if self._is_running:
+            asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._check)
 
 
 OnOutcome = Callable[[ChangeOutcome], None]
 Submit = Callable[[bytes, Change, int, float, OnOutcome], None]
-"""(key, change, needed, deadline_s, on_outcome): lets the key's primary propose the change; see coordinator.py."""
+"""A function (key, change, needed, deadline_s, on_outcome) that sends a change to the primary of its key."""
 
 
 class ProtocolContext:
-    """What every conversation of a node needs."""
+    """The services that all protocol runs of a node share, such as the transport, the clocks and the deadline timer."""
 
     def __init__(
         self,
@@ -123,8 +136,8 @@ class ProtocolContext:
         self.random = random
         self.peer_health = peer_health
         self.deadlines = DeadlineTimer(clock)
-        self.submit: Submit = _nobody_proposes
-        """Set once the coordinator is there."""
+        self.submit: Submit = _coordinator_missing
+        """Sends a change to the primary of its key. `route_changes_through` sets this function."""
         self.epoch = epoch
         """The topology epoch that this node is in."""
 
@@ -136,16 +149,20 @@ class ProtocolContext:
         self.submit = submit
 
     def for_epoch(self, epoch: float, request: PeerRequest) -> PeerRequest:
-        """The request as a conversation of that epoch has to send it: its frame will bear the node's."""
+        """Return the request in the form in which a protocol run that started in `epoch` must send it.
+
+        A frame carries the node's current epoch, so a request from an earlier epoch is wrapped together with its own
+        epoch.
+        """
         return request if epoch >= self.epoch else UnderEpoch(int(epoch), request)  # type: ignore[arg-type]
 
 
-def _nobody_proposes(key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: object) -> None:
-    raise AssertionError("the node is not put together yet")
+def _coordinator_missing(key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: object) -> None:
+    raise AssertionError("a change was submitted before the node's coordinator was built")
 
 
 class ProtocolDriver(HasDeadline):
-    """One conversation about a key with the replicas in `slots`."""
+    """Runs one protocol generator for one key against the key's replicas, until it finishes or times out."""
 
     def __init__(
         self,
@@ -159,9 +176,11 @@ class ProtocolDriver(HasDeadline):
         topology: Topology | None = None,
         votes: VoteCounter | None = None,
     ) -> None:
-        """Exactly one is called: on_end with what the generator returns, or on_expire at the deadline.
+        """Prepare a protocol run. Exactly one of `on_end` and `on_expire` will be called.
 
-        topology: under which it runs. votes: what replicas are counted with, unless as that says.
+        `on_end` receives the generator's return value, and `on_expire` is called at the deadline. `topology` is the
+        topology under which the run takes place. `votes` counts the replicas that have granted a request, and defaults
+        to the topology's rule for the key.
         """
         if topology is not None:
             self.epoch = topology.epoch
@@ -178,107 +197,107 @@ class ProtocolDriver(HasDeadline):
         self._round: _Round | None = None
 
     def start(self) -> None:
-        """Begins."""
+        """Register the run with the deadline timer and execute its first step."""
         self._context.deadlines.add(self)
         self.advance(None)
 
-    def advance(self, answers: Replies | ChangeOutcome | None) -> None:
-        """Resumes the generator with what its last step brought."""
+    def advance(self, replies: Replies | ChangeOutcome | None) -> None:
+        """Resume the generator with the result of its previous step, and execute the next step."""
         self._round = None
         self.slow_after_s = float("inf")
         try:
-            step = self._steps.send(answers)  # type: ignore[arg-type]  # None the first time, an outcome after Propose
-        except StopIteration as end:
+            step = self._steps.send(replies)  # type: ignore[arg-type]
+        except StopIteration as stop:
             self._context.deadlines.discard(self)
-            self._on_end(end.value)
+            self._on_end(stop.value)
             return
         if type(step) is SendRequest:
-            self._ask(step)
+            self._send(step)
         elif type(step) is Backoff:
-            self._pause(step)
+            self._back_off(step)
         else:
             assert type(step) is Propose
-            self._context.submit(self._key, step.change, step.needed, self.deadline_s, self._proposed)
+            self._context.submit(self._key, step.change, step.needed, self.deadline_s, self._on_proposal_outcome)
 
     def expire(self, now_s: float) -> None:
-        """The deadline has passed: whatever still comes is ignored."""
+        """End the run because its deadline has passed. Replies that arrive later are ignored."""
         self._round = None
         self._steps.close()
         self.deadline_s = float("-inf")
         self._on_expire()
 
     @property
-    def _is_over(self) -> bool:
+    def _is_expired(self) -> bool:
         return self.deadline_s == float("-inf")
 
     def on_slow_replicas(self) -> None:
-        """Goes on without the slow replicas, if enough have answered to make that useful."""
+        """Continue without the slow replicas, if the current step allows that with the replies so far."""
         round_ = self._round
         if round_ is None:
             return
         enough = round_.quorum.result is VoteResult.ACHIEVED
-        if round_.ask.hedge or (round_.ask.linger and enough):
+        if round_.step.hedge or (round_.step.linger and enough):
             self._wait_s *= 2
-            self.advance(round_.answers)
+            self.advance(round_.replies)
 
-    def _ask(self, ask: SendRequest) -> None:
+    def _send(self, step: SendRequest) -> None:
         context = self._context
-        if self._is_over:
+        if self._is_expired:
             return
-        if not context.ballots.check_durable() and type(ask.request) is not ReadRecord:  # which bears no ballot
-            context.ballots.when_durable(partial(self._ask, ask))
+        if not context.ballots.check_durable() and type(step.request) is not ReadRecord:  # A read has no ballot.
+            context.ballots.when_durable(partial(self._send, step))
             return
-        if self.epoch < context.epoch - 1:  # nobody serves it any more
+        if self.epoch < context.epoch - 1:  # No replica serves this epoch any longer.
             self.deadline_s = context.clock.monotonic_s()
             return
-        node_ids = ask.node_ids or self._node_ids
-        self._round = round_ = _Round(self, ask, quorum_of(ask.needed, node_ids, self._votes))
-        if ask.hedge or ask.linger:
+        node_ids = step.node_ids or self._node_ids
+        self._round = round_ = _Round(self, step, quorum_of(step.needed, node_ids, self._votes))
+        if step.hedge or step.linger:
             self.slow_after_s = context.clock.monotonic_s() + self._wait_s
         for node_id in node_ids:
-            request = ask.request
-            if node_id == ask.value_from:
+            request = step.request
+            if node_id == step.value_from:
                 assert type(request) is ReadRecord
                 request = ReadRecord(request.key, value=True)
-            context.transport.send(node_id, context.for_epoch(self.epoch, request), round_.on_answer)
+            context.transport.send(node_id, context.for_epoch(self.epoch, request), round_.on_reply)
 
-    def _pause(self, pause: Backoff) -> None:
-        longest = min(BACKOFF_S_MIN * 2.0 ** min(pause.attempt, 64), BACKOFF_S_MAX)
+    def _back_off(self, backoff: Backoff) -> None:
+        longest = min(BACKOFF_S_MIN * 2.0 ** min(backoff.attempt, 64), BACKOFF_S_MAX)
         delay = longest * (0.5 + self._context.random.random() / 2)
         asyncio.get_running_loop().call_later(delay, self._resume)
 
-    def _proposed(self, outcome: ChangeOutcome) -> None:
-        if not self._is_over:
+    def _on_proposal_outcome(self, outcome: ChangeOutcome) -> None:
+        if not self._is_expired:
             self.advance(outcome)
 
     def _resume(self) -> None:
-        if not self._is_over:
+        if not self._is_expired:
             self.advance([])
 
 
 class _Round:
-    """The answers to one Ask."""
+    """Collects the replies to one SendRequest step of a protocol run."""
 
-    def __init__(self, drive: ProtocolDriver, ask: SendRequest, quorum: Quorum) -> None:
-        self.drive = drive
-        self.ask = ask
-        self.grant = ask.request.reply_type
-        self.grants = ask.grants
+    def __init__(self, driver: ProtocolDriver, step: SendRequest, quorum: Quorum) -> None:
+        self.driver = driver
+        self.step = step
+        self.reply_type = step.request.reply_type
+        self.grants = step.grants
         self.quorum = quorum
-        self.answers: Replies = []
+        self.replies: Replies = []
 
-    def on_answer(self, node_id: int, answer: PeerResult) -> None:
-        """Counts it; resumes the conversation once the vote is decided."""
-        if type(answer) is Refused:  # late or not: the clock absorbs every ballot that it is told
-            self.drive._context.ballots.absorb(answer.highest)
-        if self.drive._round is not self:
+    def on_reply(self, node_id: int, reply: PeerResult) -> None:
+        """Count a replica's reply, and resume the protocol run once the vote is decided."""
+        if type(reply) is Refused:  # The ballot clock absorbs ballots from late replies too.
+            self.driver._context.ballots.absorb(reply.highest)
+        if self.driver._round is not self:
             return
-        self.answers.append((node_id, answer))
-        is_granted = type(answer) is self.grant if self.grants is None else self.grants(answer)
-        verdict = self.quorum.add(is_granted, node_id)
-        if verdict is VoteResult.PENDING:
+        self.replies.append((node_id, reply))
+        is_granted = type(reply) is self.reply_type if self.grants is None else self.grants(reply)
+        result = self.quorum.add(is_granted, node_id)
+        if result is VoteResult.PENDING:
             return
-        waits = self.ask.linger if verdict is VoteResult.ACHIEVED else self.ask.wait_for_all
+        waits = self.step.linger if result is VoteResult.ACHIEVED else self.step.wait_for_all
         if waits and self.quorum.outstanding:
             return
-        self.drive.advance(self.answers)
+        self.driver.advance(self.replies)

@@ -1,8 +1,8 @@
-"""Expired values, as a coordinator sees them.
+"""Decides how a coordinator treats values whose TTL may have expired.
 
-Clocks differ. A weak or eventual read goes by the clock of its coordinator. A strong one must not, or the next one,
-through a node whose clock is behind, would show the value again: what may have expired is settled by the key's
-primary (protocol/proposer.py), and what that leaves on a majority is the answer.
+The clocks of nodes differ. A weak or eventual read simply uses the coordinator's clock. A strong read must not, because
+a later read through a node with a slower clock would show the value again. So for a strong read, the key's primary
+commits the expiry in a read-back proposal (protocol/proposer.py), and the read returns the committed record.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from kvstore.storage.record import Record, is_intent
 
 
 def is_expired(context: ProtocolContext, record: Record | None) -> bool:
-    """Whether there is a value whose time is over by this node's clock."""
+    """Return True if the record has a TTL that has expired according to this node's clock."""
     return record is not None and record.expires_at_ms > 0 and record.is_expired(context.ballots.now_ms())
 
 
 def needs_read_back(context: ProtocolContext, record: Record | None) -> bool:
-    """Whether a strong read has to let the primary say what became of the value, or of an intent.
+    """Return True if a strong read must let the primary decide about the record: it is an intent or may have expired.
 
-    A node that knows its clock to be wrong can't say of any value that it is still there.
+    A node that knows its clock to be wrong treats every value with a TTL as possibly expired.
     """
     if record is None or record.expires_at_ms == 0:
         return is_intent(record)
@@ -29,5 +29,5 @@ def needs_read_back(context: ProtocolContext, record: Record | None) -> bool:
 
 
 def new_read_back(context: ProtocolContext, fence: FencingToken | None = None) -> ReadBack:
-    """The change that settles a key as of this node's time, and makes it remember the fence."""
+    """Return a change that commits a key's current value as of this node's time, and stores `fence` on the key."""
     return ReadBack(now_ms=context.ballots.now_ms() if context.peer_health.is_clock_right else 0, fence=fence)

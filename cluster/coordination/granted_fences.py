@@ -1,9 +1,11 @@
-"""Granted fences: whether a lock ever granted the fence that a write or a read bears.
+"""Checks that a lock has really granted the fencing token that a read or write carries.
 
-A key refuses for good what comes under a lower fence than it has seen. So a number that was only mistyped, or made up,
-must not get to a key: it could close it to all who hold the lock in truth. What the lock has granted lately stands in
-its register. That a fence was granted is true for ever, so it is looked up once. One from long ago, which the register
-remembers no more, gets to the key, and the key decides, unless it is from before a restore.
+A key permanently rejects tokens that are lower than the highest one that it has seen. So a mistyped or invented token
+must not reach a key, because it could lock out every real holder of the lock. The lock's register lists the recently
+granted tokens. A granted token stays granted, so each token is looked up only once.
+
+A token that is too old to be in the register is passed on, and the key decides. The exception is a token from before
+the last restore, which is rejected.
 """
 
 from __future__ import annotations
@@ -26,16 +28,17 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker
 
 CACHED_FENCES_MAX = 10_000
-"""Fences that a node knows to have been granted: 5 MB where all names are of the longest kind. One that has fallen out
-costs a read."""
+"""How many granted fencing tokens a node caches. They take 5 MB if all lock names have the maximum length. Checking an
+evicted token costs one read.
+"""
 
-Read = Callable[[ReadRequest], Awaitable[ReadOutcome]]
+ReadFunction = Callable[[ReadRequest], Awaitable[ReadOutcome]]
 
 
 class GrantedFences:
-    """What one node knows of them."""
+    """Validates fencing tokens against their lock's register, and caches the tokens that were found to be granted."""
 
-    def __init__(self, read: Read, majority: Callable[[], int]) -> None:
+    def __init__(self, read: ReadFunction, majority: Callable[[], int]) -> None:
         self._read = read
         self._majority = majority
         self._granted: OrderedDict[FencingToken, None] = OrderedDict()
@@ -43,33 +46,33 @@ class GrantedFences:
     async def check(
         self, fence: FencingToken, timeout_s: float
     ) -> InvalidFence | ReplicasUnavailable | NodeOverloaded | None:
-        """Why a request must not bear this fence; None when the lock has granted it."""
+        """Return the rejection for a request that carries this fencing token, or None if the token may be used."""
         if fence in self._granted:
             self._granted.move_to_end(fence)
             return None
         deadline_s = asyncio.get_running_loop().time() + timeout_s
-        if not isinstance(value := await self._value(lock_key(fence.lock), timeout_s), bytes | None):
+        if not isinstance(value := await self._read_value(lock_key(fence.lock), timeout_s), bytes | None):
             return value
         state = decode(value)
         if fence.number not in state.recent:
-            left_s = max(deadline_s - asyncio.get_running_loop().time(), 0.001)
-            if not isinstance(value := await self._value(RESTORE_KEY, left_s), bytes | None):
+            remaining_s = max(deadline_s - asyncio.get_running_loop().time(), 0.001)
+            if not isinstance(value := await self._read_value(RESTORE_KEY, remaining_s), bytes | None):
                 return value
-            if fence.number < (restored := RestoreMarker.decode(value).fence):
-                return InvalidFence(restored, is_before_restore=True)
+            if fence.number < (restore_fence := RestoreMarker.decode(value).fence):
+                return InvalidFence(restore_fence, is_before_restore=True)
             if not state.may_have_granted(fence.number):
                 return InvalidFence(state.fence)
         self._remember(fence)
         return None
 
-    async def _value(self, register: bytes, timeout_s: float) -> bytes | ReplicasUnavailable | NodeOverloaded | None:
+    async def _read_value(self, key: bytes, timeout_s: float) -> bytes | ReplicasUnavailable | NodeOverloaded | None:
         needed = self._majority()
-        outcome = await self._read(ReadRequest(register, Level.STRONG, needed, timeout_s))
+        outcome = await self._read(ReadRequest(key, Level.STRONG, needed, timeout_s))
         if isinstance(outcome, ReadOk):
             return outcome.record.value if outcome.record is not None else None
         if isinstance(outcome, NodeOverloaded):
             return outcome
-        reason = "too few replicas of the lock's register answer, so that nobody can say whether it granted the fence"
+        reason = "the fencing token cannot be verified, because too few replicas of the lock's register replied"
         return ReplicasUnavailable(needed, outcome.got, outcome.replicas, reason)
 
     def _remember(self, fence: FencingToken) -> None:

@@ -1,20 +1,22 @@
-"""Hinted handoff: weak writes kept on this node's disk for home replicas that could not be reached.
+"""Hinted handoff, which stores weak writes on this node's disk for replicas that could not be reached.
 
-DeCandia et al., "Dynamo: Amazon's Highly Available Key-value Store" (2007), section 4.6. One difference: a hint is
-never a vote. Only an eventual write that asks for one acknowledgement, and reached no home replica, is answered for its
-hint alone, which is a **sole** hint then.
+See DeCandia et al., "Dynamo: Amazon's Highly Available Key-value Store" (2007), section 4.6. Unlike in Dynamo, a hint
+never counts toward a quorum. The one exception is an eventual write that needs a single acknowledgement and reached no
+replica. That write is acknowledged on its hint alone, which is then called an only-copy hint.
 
-    stored      on disk before the write is answered, one row for all its targets
-    replayed    to each target by itself once it is writable, in the order of the hints' numbers, so many at a time, as
-                the ordinary yielding accept of the write, under its own ballot
-    done with   by a target that has it, or something newer and weak, or a floor above it; or that refuses it: then the
-                record is kept aside and merged back (merge_back.py), which reaches all
-    merged      in place of that, where this node leaves, or the partition of a sole one has other replicas by now
-    dropped     with its last target; or unsent at the bound, the oldest first, for anti-entropy brings it too. Never a
-                sole one
+The life of a hint:
 
-Which hint is for whom is in memory, the values are on disk only. What memory knows and the disk does not is that some
-targets of several are done with: after a restart those are sent it once more, which does nothing.
+1. It is stored on disk, in one row for all its targets, before the write is acknowledged.
+2. It is sent to each target separately once that target is writable, in order and at a limited rate. The message is the
+   write's ordinary yielding accept, under the write's own ballot.
+3. A target no longer needs the hint if it has the write, a newer weak write, or a GC watermark above the write. If the
+   target rejects the hint, the write is re-proposed to all replicas as a displaced write (writing/displaced_writes.py).
+   The same happens if this node leaves the cluster, or if the partition of an only-copy hint moves to other replicas.
+4. It is deleted when its last target no longer needs it. At the size limit, the oldest hints are dropped undelivered,
+   because anti-entropy also delivers their writes. An only-copy hint is never dropped.
+
+The targets of the hints are kept in memory, and the values only on disk. The disk does not always record that some of a
+hint's targets are finished. After a restart those targets get the hint again, which has no effect.
 """
 
 from __future__ import annotations
@@ -38,45 +40,47 @@ from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Hint, Record
 
 BYTES_MAX = 256 << 20
-"""Unless it is set."""
+"""The default size limit of a node's hints and displaced writes together."""
 OVERHEAD_BYTES = 512
-"""What a hint counts for beside its key and value: its row, and its place in memory."""
+"""The size that a hint is charged in addition to its key and value, for its database row and its entry in memory."""
 INTERVAL_S = 0.5
-"""Between two looks at who has returned, and before a target that did not take a hint is tried again."""
+"""The time between two checks for hint targets that have returned, and so the delay before a failed delivery is
+retried.
+"""
 IN_FLIGHT = 64
-"""Hints on their way to one target at a time: they are not to crowd out the applications."""
+"""The limit on hints in flight to one target, so that hints do not crowd out client requests."""
 RATE_PER_S = 2_000
-"""Hints sent to one target in a second at most."""
+"""The limit on hints sent to one target per second."""
 PAGE_BYTES = 4 << 20
-"""Values in memory at a time, per target."""
+"""The limit on the size of the hint values that are loaded into memory at once for one target."""
 REPLY_TIMEOUT_S = 5.0
-"""A target that does not answer for so long is left alone until the next look."""
+"""If a target does not reply to a hint within this time, delivery to that target stops until the next check."""
 MERGES_MAX = 10_000
-"""Replaying waits while so many records are kept aside already: those are in memory with their values."""
+"""Hint delivery pauses while the node has this many displaced writes, because their values are held in memory."""
 
 MERGED = -1
-"""In place of a target, in memory only: whoever holds the key, by way of merge_back.py."""
+"""A pseudo node id for a hint that is re-proposed as a displaced write instead of being sent. It is never stored."""
 StoreDisplaced = Callable[[bytes, Record, Callable[[], None]], None]
-"""(key, record, kept): keeps the record on disk, then calls kept."""
+"""A function (key, record, on_stored) that stores a displaced write on disk and then calls `on_stored`."""
 log = structlog.get_logger()
 
 
-class _Kept:
-    """What memory knows of a hint."""
+class _HintEntry:
+    """The in-memory entry of a hint. The hint's key and value are only on disk."""
 
-    __slots__ = ("is_kept_aside", "is_sole", "partition", "size", "targets", "version")
+    __slots__ = ("is_displaced", "is_only_copy", "partition", "size", "targets", "version")
 
     def __init__(self, hint: Hint, partition: int) -> None:
         self.targets = hint.targets
-        self.is_sole = hint.is_only_copy
+        self.is_only_copy = hint.is_only_copy
         self.partition = partition
         self.version = hint.record.version
         self.size = stored_size(hint.key, hint.record)
-        self.is_kept_aside = False
+        self.is_displaced = False
 
 
 class HintedHandoff:
-    """The hints of one node, and the task that delivers them."""
+    """Stores this node's hints for unreachable replicas, and runs the task that delivers the hints."""
 
     def __init__(
         self,
@@ -93,7 +97,11 @@ class HintedHandoff:
         on_added: Callable[[int, int], None],
         bytes_max: int = BYTES_MAX,
     ) -> None:
-        """kept_aside(): how many records wait to be merged back, and their bytes, which count with the hints'."""
+        """Create an empty hint store.
+
+        `displaced_usage()` returns the number and total size of the displaced writes, which count toward `bytes_max`
+        too.
+        """
         self._context = context
         self._engine = engine
         self._commits = commits
@@ -104,131 +112,142 @@ class HintedHandoff:
         self._topology = topology
         self._own_id = own_id
         self.bytes_max = bytes_max
-        self._entries: dict[int, _Kept] = {}
+        self._entries: dict[int, _HintEntry] = {}
         self._droppable: OrderedDict[int, None] = OrderedDict()
         self._waiting: dict[int, OrderedDict[int, None]] = {}
         self._replaying: set[int] = set()
         self._versions = PendingVersions()
         self._last_number = 0
-        self._says_full = False
+        self._has_logged_full = False
         self._droppable_bytes = 0
         self.size_bytes = 0
-        """All that is kept, as it counts at the bound."""
+        """The total size of all hints, as counted toward `bytes_max`."""
         self.delivered = 0
-        """Times that a target was done with a hint, since this node started."""
+        """The number of hint deliveries since this node started. A hint counts once for each target."""
         self.dropped = 0
-        """Hints that were dropped unsent at the bound, since this node started."""
+        """The number of hints that were dropped at the size limit, undelivered, since this node started."""
         self.on_added = on_added
-        """Called with partition and origin of each hint that is added, before it is on disk."""
+        """Called with the partition and version of each new hint, before the hint is on disk."""
 
-    # -- what is kept ------------------------------------------------------------------------------------------------
+    # -- storing hints -----------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Learns what is on disk; to be awaited before anything else."""
+        """Load the entries of the hints on disk. Await this method before calling any other."""
         is_complete = False
         while not is_complete:
             page = await self._engine.hints(self._last_number, 1_000, PAGE_BYTES)
             for number, hint in page.hints.items():
                 self._add(number, hint)
                 self._enqueue(number)
-            self._drop_damaged(page)
+            self._drop_corrupt(page)
             self._last_number = max((self._last_number, *page.hints, *page.corrupt))
             is_complete = page.complete
 
-    def add(self, key: bytes, record: Record, targets: tuple[int, ...], sole: bool, stored: Callable[[], None]) -> bool:
-        """Keeps the write for these targets; stored() follows once it is on disk. False when there is no room."""
-        if not self._make_room(stored_size(key, record)):
+    def add(
+        self, key: bytes, record: Record, targets: tuple[int, ...], is_only_copy: bool, on_stored: Callable[[], None]
+    ) -> bool:
+        """Store a hint for the target nodes, and call `on_stored` once it is on disk. Return False if there is no
+        space.
+        """
+        if not self._make_space(stored_size(key, record)):
             return False
         self._last_number += 1
         number = self._last_number
-        hint = Hint(key, record, targets, sole)
+        hint = Hint(key, record, targets, is_only_copy)
         self._add(number, hint)
         call_safely(self.on_added, self._entries[number].partition, record.version)
         ticket = self._commits.put_hint(number, hint)
         self._commits.on_durable(ticket, partial(self._enqueue, number))
-        self._commits.on_durable(ticket, stored)
+        self._commits.on_durable(ticket, on_stored)
         return True
 
     def has_capacity(self, key: bytes, record: Record) -> bool:
-        """Whether one more write could be kept, here or aside, once what may go has gone."""
+        """Return True if one more hint or displaced write would fit, after evicting all hints that may be dropped."""
         used = self.size_bytes - self._droppable_bytes + self._displaced_usage()[1]
         return used + stored_size(key, record) <= self.bytes_max
 
-    def _make_room(self, size: int) -> bool:
-        """Drops the oldest that may go until so many bytes fit; False, and drops none, when they never would."""
-        kept_aside = self._displaced_usage()[1]
-        has_room = self.size_bytes - self._droppable_bytes + kept_aside + size <= self.bytes_max
-        while has_room and self.size_bytes + kept_aside + size > self.bytes_max:
+    def _make_space(self, size: int) -> bool:
+        """Evict the oldest droppable hints until `size` bytes fit. If that is impossible, only return False."""
+        displaced_bytes = self._displaced_usage()[1]
+        fits = self.size_bytes - self._droppable_bytes + displaced_bytes + size <= self.bytes_max
+        while fits and self.size_bytes + displaced_bytes + size > self.bytes_max:
             self._remove(next(iter(self._droppable)))
             self.dropped += 1
-        if not has_room and not self._says_full:
+        if not fits and not self._has_logged_full:
             log.warning(
-                "there is no room for more hints: what is kept may not be dropped, as it may be the only copy",
+                "Hint storage full: the stored hints may be the only copies of their writes and cannot be dropped. "
+                "Bring the missing nodes back, or raise --hints-bytes-max",
                 hints_bytes=self.size_bytes,
-                kept_aside_bytes=kept_aside,
+                kept_aside_bytes=displaced_bytes,
                 hints_bytes_max=self.bytes_max,
             )
-        self._says_full = not has_room
-        return has_room
+        self._has_logged_full = not fits
+        return fits
 
     def _add(self, number: int, hint: Hint) -> None:
-        kept = self._entries[number] = _Kept(hint, self._partition_of(hint.key))
-        self._versions.add(kept.partition, number, kept.version)
-        self.size_bytes += kept.size
-        if not kept.is_sole:
-            self._let_go(number, kept)
+        entry = self._entries[number] = _HintEntry(hint, self._partition_of(hint.key))
+        self._versions.add(entry.partition, number, entry.version)
+        self.size_bytes += entry.size
+        if not entry.is_only_copy:
+            self._mark_droppable(number, entry)
 
-    def _let_go(self, number: int, kept: _Kept) -> None:
-        """At the bound it may be dropped."""
-        kept.is_sole = False
+    def _mark_droppable(self, number: int, entry: _HintEntry) -> None:
+        """Allow a hint to be evicted at the size limit, because it is not the only copy of its write."""
+        entry.is_only_copy = False
         self._droppable[number] = None
-        self._droppable_bytes += kept.size
+        self._droppable_bytes += entry.size
 
     def _enqueue(self, number: int) -> None:
-        """It is on disk."""
-        kept = self._entries.get(number)
-        if kept is None:
+        """Queue a hint that is on disk for delivery to its current targets, or remove the hint if it has none."""
+        entry = self._entries.get(number)
+        if entry is None:
             return
-        targets = self._targets_now(kept)
-        for node_id in set(kept.targets).difference(targets):
+        targets = self._current_targets(entry)
+        for node_id in set(entry.targets).difference(targets):
             self._waiting.get(node_id, OrderedDict()).pop(number, None)
-        kept.targets = targets
+        entry.targets = targets
         for node_id in targets:
             self._waiting.setdefault(node_id, OrderedDict())[number] = None
         if not targets:
             self._remove(number)
 
-    def _targets_now(self, kept: _Kept) -> tuple[int, ...]:
-        """Only a replica that has the partition whatever becomes of a change: another might take it, and drop it."""
+    def _current_targets(self, entry: _HintEntry) -> tuple[int, ...]:
+        """Return the targets of a hint under the current topology.
+
+        A target counts only if it keeps the partition whether a running membership change completes or is aborted. Any
+        other node might accept the hint and then drop the partition.
+        """
         topology = self._topology()
         if not topology.is_changed:
-            return kept.targets
+            return entry.targets
         lasting = tuple(
-            node_id for node_id in kept.targets if all(node_id in one for one in topology.replica_sets[kept.partition])
+            node_id
+            for node_id in entry.targets
+            if all(node_id in replica_set for replica_set in topology.replica_sets[entry.partition])
         )
-        is_astray = MERGED in kept.targets or (kept.is_sole and lasting != kept.targets)
-        return (MERGED,) if is_astray or self._own_id in topology.leaving else lasting
+        needs_merge = MERGED in entry.targets or (entry.is_only_copy and lasting != entry.targets)
+        return (MERGED,) if needs_merge or self._own_id in topology.leaving else lasting
 
     def retarget(self) -> None:
-        """The topology is another one."""
+        """Recompute the targets of all queued hints after a topology change."""
         for number in sorted({number for waiting in self._waiting.values() for number in waiting}):
             self._enqueue(number)
 
     def _remove(self, number: int) -> None:
-        kept = self._entries.pop(number)
-        self._versions.remove(kept.partition, number)
-        self.size_bytes -= kept.size
-        if not kept.is_sole:
+        entry = self._entries.pop(number)
+        self._versions.remove(entry.partition, number)
+        self.size_bytes -= entry.size
+        if not entry.is_only_copy:
             del self._droppable[number]
-            self._droppable_bytes -= kept.size
-        for node_id in kept.targets:
+            self._droppable_bytes -= entry.size
+        for node_id in entry.targets:
             if node_id in self._waiting:
                 self._waiting[node_id].pop(number, None)
         self._commits.drop_hint(number)
 
-    def _drop_damaged(self, page: HintPage) -> None:
+    def _drop_corrupt(self, page: HintPage) -> None:
         for number, reason in page.corrupt.items():
-            log.error("a hint is damaged and can't be delivered; it is dropped", hint=number, reason=reason)
+            log.error("Corrupt hint on disk; dropping it without delivery", hint=number, reason=reason)
             if number in self._entries:
                 self._remove(number)
             else:
@@ -237,37 +256,37 @@ class HintedHandoff:
     # -- replaying ---------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Replays, for ever: to each target that is writable, whatever becomes of the others."""
+        """Deliver hints until cancelled, with an independent task for each target that is writable."""
         while True:
             for node_id, waiting in self._waiting.items():
-                if waiting and node_id not in self._replaying and self._is_there(node_id):
+                if waiting and node_id not in self._replaying and self._is_available(node_id):
                     self._replaying.add(node_id)
                     self._tasks.spawn(self._replay(node_id), "replay hints")
             await asyncio.sleep(INTERVAL_S)
 
-    def _is_there(self, node_id: int) -> bool:
+    def _is_available(self, node_id: int) -> bool:
         return node_id == MERGED or self._context.peer_health.is_writable(node_id)
 
     async def _replay(self, node_id: int) -> None:
-        """One pass over what waits for a target."""
+        """Make one delivery pass over the hints that are queued for a target."""
         numbers = deque(sorted(self._waiting[node_id]))
         try:
-            while numbers and self._is_there(node_id) and self._displaced_usage()[0] < MERGES_MAX:
+            while numbers and self._is_available(node_id) and self._displaced_usage()[0] < MERGES_MAX:
                 began_s = self._context.clock.monotonic_s()
-                batch = await self._read_first(node_id, numbers)
+                batch = await self._load_page(node_id, numbers)
                 if batch and not await self._deliver(node_id, batch):
                     return
                 due_s = began_s + len(batch) / RATE_PER_S
                 await asyncio.sleep(max(due_s - self._context.clock.monotonic_s(), 0.0))
         except StorageError as error:
-            log.error("hints can't be read", error=str(error))
+            log.error("Cannot read hints from disk; delivery will be retried", error=str(error))
         finally:
             self._replaying.discard(node_id)
 
-    async def _read_first(self, node_id: int, numbers: deque[int]) -> dict[int, Hint]:
-        """Takes the first of these numbers away and gives their hints: those that still wait for this target."""
+    async def _load_page(self, node_id: int, numbers: deque[int]) -> dict[int, Hint]:
+        """Remove the first page of hint numbers from `numbers`, and load the hints that the target still needs."""
         page = await self._engine.hints(numbers[0] - 1, IN_FLIGHT, PAGE_BYTES)
-        self._drop_damaged(page)
+        self._drop_corrupt(page)
         last = numbers[-1] if page.complete else max(page.hints)
         batch: dict[int, Hint] = {}
         while numbers and numbers[0] <= last:
@@ -277,90 +296,91 @@ class HintedHandoff:
             if number in page.hints:
                 batch[number] = page.hints[number]
             else:
-                log.error("a hint is gone from the disk; it is forgotten", hint=number)
+                log.error("Hint not found on disk; dropping it without delivery", hint=number)
                 self._remove(number)
         return batch
 
     async def _deliver(self, node_id: int, hints: Mapping[int, Hint]) -> bool:
-        """Sends them all and waits for what comes. False when the target is better left alone for a while."""
+        """Send hints to a target and wait for its replies. Return False if delivery to the target should pause."""
         if node_id == MERGED:
             for number, hint in hints.items():
-                self._refused(number, node_id, hint)
+                self._displace(number, node_id, hint)
             return True
         loop = asyncio.get_running_loop()
-        answered = list[asyncio.Future[bool]]()
+        handled = list[asyncio.Future[bool]]()
         for number, hint in hints.items():
             accept = Accept(hint.key, hint.record, NONE, yielding=True)
-            answered.append(loop.create_future())
-            self._context.transport.send(node_id, accept, partial(self._answered, answered[-1], number, hint))
-        _, silent = await asyncio.wait(answered, timeout=REPLY_TIMEOUT_S)
-        return not silent and any(one.result() for one in answered)
+            handled.append(loop.create_future())
+            self._context.transport.send(node_id, accept, partial(self._on_reply, handled[-1], number, hint))
+        _, unanswered = await asyncio.wait(handled, timeout=REPLY_TIMEOUT_S)
+        return not unanswered and any(future.result() for future in handled)
 
-    def _answered(
-        self, answered: asyncio.Future[bool], number: int, hint: Hint, node_id: int, answer: PeerResult
+    def _on_reply(
+        self, handled: asyncio.Future[bool], number: int, hint: Hint, node_id: int, reply: PeerResult
     ) -> None:
-        """answered: is told whether the target needs the hint no longer. It may come late, and counts all the same."""
-        is_taken_now = type(answer) is Accepted or is_acknowledged(answer, hint.record)
-        if is_taken_now:
-            self._done(number, node_id, hint)
-        elif type(answer) is Refused:
-            self._refused(number, node_id, hint)
-        set_result_once(answered, is_taken_now or type(answer) is Refused)
+        """Handle a target's reply to a hint, even a late one. `handled` becomes False if the delivery failed."""
+        is_delivered = type(reply) is Accepted or is_acknowledged(reply, hint.record)
+        if is_delivered:
+            self._mark_delivered(number, node_id, hint)
+        elif type(reply) is Refused:
+            self._displace(number, node_id, hint)
+        set_result_once(handled, is_delivered or type(reply) is Refused)
 
-    def _refused(self, number: int, node_id: int, hint: Hint) -> None:
-        """A promise, or a strong record, is in the way: the write has to be merged."""
-        kept = self._entries.get(number)
-        if kept is None:
+    def _displace(self, number: int, node_id: int, hint: Hint) -> None:
+        """Turn a hint into a displaced write, because a promise or a strong record blocks it at the target."""
+        entry = self._entries.get(number)
+        if entry is None:
             return
-        # Not before it is on disk there: at no moment may neither of the two know of it.
-        done = partial(self._done, number, node_id, hint)
-        if kept.is_kept_aside:
-            self._commits.on_durable(self._commits.ticket, done)
+        # Keep the hint until the displaced write is on disk, so that the write is always stored as one or the other.
+        mark_delivered = partial(self._mark_delivered, number, node_id, hint)
+        if entry.is_displaced:
+            self._commits.on_durable(self._commits.ticket, mark_delivered)
         else:
-            kept.is_kept_aside = True
-            self._store_displaced(hint.key, hint.record, done)
+            entry.is_displaced = True
+            self._store_displaced(hint.key, hint.record, mark_delivered)
 
-    def _done(self, number: int, node_id: int, hint: Hint) -> None:
-        """This target needs it no longer."""
-        kept = self._entries.get(number)
-        if kept is None or node_id not in kept.targets:
+    def _mark_delivered(self, number: int, node_id: int, hint: Hint) -> None:
+        """Record that a target no longer needs a hint, and remove the hint if that was its last target."""
+        entry = self._entries.get(number)
+        if entry is None or node_id not in entry.targets:
             return
         self.delivered += 1
-        kept.targets = tuple(target for target in kept.targets if target != node_id)
+        entry.targets = tuple(target for target in entry.targets if target != node_id)
         self._waiting[node_id].pop(number, None)
-        if not kept.targets:
+        if not entry.targets:
             self._remove(number)
             return
-        if kept.is_sole:
-            self._let_go(number, kept)
-        if not any(map(self._context.peer_health.is_writable, kept.targets)):  # else it is gone in a moment
-            self._commits.put_hint(number, Hint(hint.key, hint.record, kept.targets, False))
+        if entry.is_only_copy:
+            self._mark_droppable(number, entry)
+        # Update the hint's row only if no other target is writable. Otherwise the row is about to be deleted.
+        if not any(map(self._context.peer_health.is_writable, entry.targets)):
+            self._commits.put_hint(number, Hint(hint.key, hint.record, entry.targets, False))
 
-    # -- what others ask ---------------------------------------------------------------------------------------------
+    # -- statistics --------------------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
         return len(self._entries)
 
     @property
     def only_copy_count(self) -> int:
-        """Hints that may be the only copy of their write."""
+        """The number of hints that may be the only copy of their write."""
         return len(self._entries) - len(self._droppable)
 
     def oldest_version(self, partition: int) -> int | None:
-        """The lowest origin of which a hint is kept in this partition; None when there is none."""
+        """Return the lowest version among the partition's hints, or None if there are none."""
         return self._versions.oldest(partition)
 
     def counts_by_target(self) -> dict[int, int]:
-        """How many wait for each slot."""
+        """Return the number of queued hints for each target, by node id."""
         return {node_id: len(waiting) for node_id, waiting in self._waiting.items() if waiting and node_id != MERGED}
 
     def oldest_age_s(self, now_ms: int) -> float:
-        """How long ago the write was made that has waited longest; 0 when none waits."""
-        firsts = [next(iter(waiting)) for waiting in self._waiting.values() if waiting]
-        oldest_ms = min((unix_ms_of(self._entries[number].version) for number in firsts), default=now_ms)
+        """Return the age in seconds of the write whose hint has been queued longest, or 0 if no hint is queued."""
+        heads = [next(iter(waiting)) for waiting in self._waiting.values() if waiting]
+        oldest_ms = min((unix_ms_of(self._entries[number].version) for number in heads), default=now_ms)
         return max(now_ms - oldest_ms, 0) / 1000
 
 
 def stored_size(key: bytes, record: Record) -> int:
-    """The bytes for which a hint, or a record kept aside, counts at the bound."""
+    """Return the number of bytes that a hint or a displaced write counts toward the size limit."""
     return OVERHEAD_BYTES + len(key) + len(record.value or b"")

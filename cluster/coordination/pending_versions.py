@@ -1,7 +1,7 @@
-"""Origins by partition: how far back the oldest write lies that this node still owes to somebody.
+"""Tracks, per partition, the versions of the writes that this node still has to deliver.
 
-A floor may rise only above what nobody keeps any more (floors/), so whoever keeps writes must be able to tell the
-oldest of a partition without looking through all of them.
+A partition's GC watermark must stay below every undelivered write (see repair/tombstone_gc). So each component that
+holds such writes must be able to find a partition's oldest write without scanning the other partitions.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from collections.abc import Hashable
 
 
 class PendingVersions:
-    """What is kept of each partition, each under a name of its keeper's choice."""
+    """The versions of undelivered writes, by partition and by an id that the caller chooses."""
 
     def __init__(self) -> None:
-        self._of: defaultdict[int, dict[Hashable, int]] = defaultdict(dict)
+        self._by_partition: defaultdict[int, dict[Hashable, int]] = defaultdict(dict)
 
-    def add(self, partition: int, name: Hashable, version: int) -> None:
-        """From now on a write with this origin is kept."""
-        self._of[partition][name] = version
+    def add(self, partition: int, write_id: Hashable, version: int) -> None:
+        """Record an undelivered write with the given version."""
+        self._by_partition[partition][write_id] = version
 
-    def remove(self, partition: int, name: Hashable) -> None:
-        """It is kept no longer."""
-        self._of[partition].pop(name, None)
+    def remove(self, partition: int, write_id: Hashable) -> None:
+        """Forget a write that has been delivered or dropped."""
+        self._by_partition[partition].pop(write_id, None)
 
     def oldest(self, partition: int) -> int | None:
-        """The lowest origin that is kept of the partition; None when there is none."""
-        return min(self._of[partition].values(), default=None) if partition in self._of else None
+        """Return the lowest version among the partition's undelivered writes, or None if there are none."""
+        return min(self._by_partition[partition].values(), default=None) if partition in self._by_partition else None

@@ -20,9 +20,7 @@ from kvstore.storage.group_commit import GroupCommit
 
 @dataclass(frozen=True, slots=True)
 class NodeServices:
-    """Gives repair, recovery, rebalancing, snapshots, watches and transactions access to the shared components of their
-    node. A second sentence makes this line long.
-    """
+    """The shared components of a node, bundled for features such as repair, rebalancing and transactions."""
 
     context: ProtocolContext
     replica: Replica
@@ -37,25 +35,20 @@ class NodeServices:
     """The id of this node."""
 
     def holds_partition(self, partition: int) -> bool:
-        """Whether this node has a replica of the partition; False for one that is not there."""
+        """Return True if this node has a replica of the partition. An invalid partition number gives False."""
         sets = self.topology().replica_ids
         return 0 <= partition < len(sets) and self.node_id in sets[partition]
 
     def no_replica_reason(self, partition: int) -> str | None:
-        """That it has none, in words; None where it has one."""
+        """Return a rejection message if this node has no replica of the partition, and None if it has one."""
         return None if self.holds_partition(partition) else f"this node holds no replica of partition {partition}"
 
     def other_replicas(self, partition: int) -> tuple[int, ...]:
-        """Return the node ids of the partition's other replicas.
-
-        Args:
-            partition: Something long that has to be wrapped because it goes on and on beyond the limit of one hundred
-                and twenty columns.
-        """
+        """Return the node ids of the partition's replicas, without this node."""
         return tuple(node_id for node_id in self.topology().replica_ids[partition] if node_id != self.node_id)
 
     async def ballots_durable(self) -> None:
-        """Returns when every ballot given out so far may leave this node."""
+        """Wait until the ballot clock's ceiling on disk covers all ballots issued so far, so that they may be sent."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.context.ballots.when_durable(partial(set_result_once, done, None))
         await done

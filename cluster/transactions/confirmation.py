@@ -59,7 +59,7 @@ class IntentChecker:
 
 
 class _Check:
-    """Counts the replies for one transaction. It implements digest_reads.Reading."""
+    """Counts the replies for one transaction. It implements digest_reads.PendingRead."""
 
     def __init__(self, replies: int, deadline_s: float) -> None:
         self.deadline_s = deadline_s

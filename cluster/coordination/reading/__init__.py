@@ -1,1 +1,1 @@
-"""Reads of many: what a turn of the loop asks together, listings, and the repair behind an answer."""
+"""The read path: reads of single keys, key listings, read repair and replica inspection. Start at key_reader.py."""

@@ -1,11 +1,12 @@
-"""Digest reads: the strong reads that begin in one turn of the loop ask together whether replicas agree.
+"""The fast path of strong reads, which checks many keys against another replica in one message.
 
-A strong read is answered once a majority holds the same ballot (protocol/reader.py). Where two are a majority, one of
-them is this node, and its record is on its disk: then all that is missing is one ballot of one other replica, and for
-all reads of a turn that ask the same one, a message and a reply. Whatever it says but "the same" is left to a
-conversation of its own, as is its silence.
+A strong read can return once a majority holds the same ballot (protocol/reader.py). Suppose that two replicas are a
+majority, this node is one of them, and its record is on disk. Then the read needs only the ballot of one other replica.
+All reads of one event loop iteration that ask the same replica share one request and one reply. If the ballots differ,
+or the replica is slow, the read falls back to its own protocol run.
 
-That this node looks at itself first does no harm: both have looked after the read began and before it ended.
+It is safe that this node reads its own replica first, because both replicas are read after the client's read began and
+before it ended.
 """
 
 from __future__ import annotations
@@ -20,94 +21,94 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
 KEYS_MAX = 1_000
-"""In one message; keys of the longest kind make a megabyte of them."""
+"""The limit on keys in one digest read. With keys of the maximum length, the message has about one megabyte."""
 
 
-class Reading(Protocol):
-    """One read: see coordinator.py."""
+class PendingRead(Protocol):
+    """A read that waits for another replica to confirm this node's record of a key."""
 
     deadline_s: float
 
     def agreed(self, record: Record | None, other: int) -> None:
-        """That replica holds the same as this node."""
+        """Complete the read, because the replica `other` holds the same record as this node."""
         ...
 
     def start(self) -> None:
-        """It asks for itself."""
+        """Continue the read without the fast path, because the other replica differs or did not reply."""
         ...
 
 
 class DigestReads:
-    """Gathers the reads of one turn of the loop."""
+    """Collects the strong reads of one event loop iteration, and sends one digest read to each replica involved."""
 
     def __init__(self, context: ProtocolContext) -> None:
         self._context = context
-        self._gathered: dict[int, _DigestRead] = {}
+        self._pending: dict[int, _DigestReadCall] = {}
 
-    def add(self, node_id: int, key: bytes, record: Record | None, reading: Reading, epoch: int) -> None:
-        """Asks that replica at the end of this turn whether it holds this record, too."""
-        if not self._gathered:
-            asyncio.get_running_loop().call_soon(self._send)
-        digest_read = self._gathered.get(node_id)
+    def add(self, node_id: int, key: bytes, record: Record | None, read: PendingRead, epoch: int) -> None:
+        """Ask a replica, at the end of this event loop iteration, whether it holds the same record for a key."""
+        if not self._pending:
+            asyncio.get_running_loop().call_soon(self._flush)
+        digest_read = self._pending.get(node_id)
         if digest_read is None:
-            digest_read = self._gathered[node_id] = _DigestRead(self._context, epoch)
+            digest_read = self._pending[node_id] = _DigestReadCall(self._context, epoch)
         digest_read.keys.append(key)
-        digest_read.readings.append((reading, record))
+        digest_read.reads.append((read, record))
         if len(digest_read.keys) >= KEYS_MAX:
-            del self._gathered[node_id]
-            call_safely(digest_read.ask, node_id)
+            del self._pending[node_id]
+            call_safely(digest_read.send, node_id)
 
-    def _send(self) -> None:
-        gathered = self._gathered
-        self._gathered = {}
-        for node_id, digest_read in gathered.items():
-            call_safely(digest_read.ask, node_id)
+    def _flush(self) -> None:
+        pending = self._pending
+        self._pending = {}
+        for node_id, digest_read in pending.items():
+            call_safely(digest_read.send, node_id)
 
 
-class _DigestRead(HasDeadline):
-    """The question to one replica."""
+class _DigestReadCall(HasDeadline):
+    """One digest read request to one replica, with the reads that wait for its reply."""
 
     def __init__(self, context: ProtocolContext, epoch: int) -> None:
-        """epoch: that of its first read, and so the oldest."""
+        """`epoch` is the topology epoch of the first read, which is the oldest epoch among the reads."""
         self._context = context
         self.epoch = epoch
-        self._is_over = False
+        self._is_finished = False
         self.keys: list[bytes] = []
-        self.readings: list[tuple[Reading, Record | None]] = []
+        self.reads: list[tuple[PendingRead, Record | None]] = []
 
-    def ask(self, node_id: int) -> None:
-        """Sends it."""
+    def send(self, node_id: int) -> None:
+        """Send the digest read to the replica."""
         context = self._context
-        first_deadline_s = min(reading.deadline_s for reading, _ in self.readings)
+        first_deadline_s = min(read.deadline_s for read, _ in self.reads)
         self.slow_after_s = min(context.clock.monotonic_s() + SLOW_REPLICA_S, first_deadline_s)
         context.deadlines.add(self)
-        context.transport.send(node_id, context.for_epoch(self.epoch, DigestRead(self.keys)), self._answered)
+        context.transport.send(node_id, context.for_epoch(self.epoch, DigestRead(self.keys)), self._on_reply)
 
-    def _answered(self, node_id: int, answer: PeerResult) -> None:
-        if self._is_over:
+    def _on_reply(self, node_id: int, reply: PeerResult) -> None:
+        if self._is_finished:
             return
-        if type(answer) is not DigestReply or len(answer.ballots) != len(self.readings):
-            self._give_up()
+        if type(reply) is not DigestReply or len(reply.ballots) != len(self.reads):
+            self._fall_back()
             return
-        for (reading, record), ballot in zip(self._end(), answer.ballots, strict=True):
+        for (read, record), ballot in zip(self._finish(), reply.ballots, strict=True):
             if ballot == (NONE if record is None else record.ballot):
-                call_safely(reading.agreed, record, node_id)
+                call_safely(read.agreed, record, node_id)
             else:
-                call_safely(reading.start)
+                call_safely(read.start)
 
-    def _end(self) -> list[tuple[Reading, Record | None]]:
-        """The readings, which nobody holds on to from now on: a slow replica's answer may be long in coming."""
-        self._is_over = True
+    def _finish(self) -> list[tuple[PendingRead, Record | None]]:
+        """Return the waiting reads and drop the references to them, as a slow replica may keep this object alive."""
+        self._is_finished = True
         self._context.deadlines.discard(self)
-        readings = self.readings
-        self.readings = []
+        reads = self.reads
+        self.reads = []
         self.keys = []
-        return readings
+        return reads
 
-    def _give_up(self) -> None:
-        for reading, _ in self._end():
-            call_safely(reading.start)
+    def _fall_back(self) -> None:
+        for read, _ in self._finish():
+            call_safely(read.start)
 
     def on_slow_replicas(self) -> None:
-        """The replica is slow: others may be faster."""
-        self._give_up()
+        """Let each read fall back to its own protocol run, which may use a faster replica."""
+        self._fall_back()

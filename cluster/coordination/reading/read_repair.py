@@ -1,8 +1,9 @@
-"""Read repair: a read that saw replicas differ brings them together, once its answer has left.
+"""Read repair, which brings a key's replicas back in sync after a read has seen them differ and has responded.
 
-What it sends obeys the one rule. A replica that is behind is sent the record as an ordinary accept; where a promise
-is in the way, a round through the key's primary clears it. A replica that is ahead of what the read returned holds
-a weak write that waits to be merged, or a strong one that was not finished: its record is fetched and brought in.
+Repair messages obey the same acceptor rules as writes. A replica that is behind gets the record as an ordinary accept.
+If a promise blocks that accept, a proposal through the key's primary clears the promise. A replica that is ahead of the
+read's result holds an unmerged weak write or an unfinished strong write. Its record is fetched and sent to the other
+replicas.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
 REPAIR_S = 5.0
-"""How long a repair may take; the next read begins another."""
+"""The timeout of a read repair. If the repair fails, the next read of the key starts another."""
 
 
 class ReadRepair:
-    """The repair of one key after one read."""
+    """Repairs the replicas of one key after one read."""
 
     def __init__(self, context: ProtocolContext, topology: Topology, key: bytes) -> None:
         self._context = context
@@ -31,34 +32,38 @@ class ReadRepair:
         self._is_proposed = False
 
     def begin(self, returned: Record | None, held: Mapping[int, Record | None]) -> None:
-        """returned: what the read gave, with its value. held: what each replica was seen with, perhaps without."""
+        """Start the repair, if the replicas differ.
+
+        `returned` is the record that the read returned, with its value. `held` has the record that each replica
+        reported, possibly without the value.
+        """
         ballot = _ballot(returned)
         ahead = [node_id for node_id, record in held.items() if _ballot(record) > ballot]
         if ahead:
-            self._context.transport.send(ahead[0], ReadRecord(self._key, value=True), self._fetched)
+            self._context.transport.send(ahead[0], ReadRecord(self._key, value=True), self._on_fetched)
         elif returned is not None:
-            self._spread(returned, tuple(node_id for node_id, record in held.items() if _ballot(record) < ballot))
+            self._send_record(returned, tuple(node_id for node_id, record in held.items() if _ballot(record) < ballot))
 
-    def _fetched(self, node_id: int, answer: PeerResult) -> None:
-        """The newer record, in full: it goes to all the others."""
-        if type(answer) is RecordReply and answer.record is not None:
+    def _on_fetched(self, node_id: int, reply: PeerResult) -> None:
+        """Send the newer record that one replica has returned to all other replicas."""
+        if type(reply) is RecordReply and reply.record is not None:
             others = tuple(other for other in self._topology.replicas_of(self._key) if other != node_id)
-            self._spread(answer.record, others)
+            self._send_record(reply.record, others)
 
-    def _spread(self, record: Record, node_ids: tuple[int, ...]) -> None:
+    def _send_record(self, record: Record, node_ids: tuple[int, ...]) -> None:
         self._record = record
-        # Like a weak write it steps back where a strong proposer is at work, whose write it would else make unknown.
+        # A weak record yields to a running strong proposal, whose outcome it would otherwise make unknown.
         accept = Accept(self._key, record, NONE, yielding=record.weak)
         for node_id in node_ids:
             self._context.transport.send(
-                node_id, self._context.for_epoch(self._topology.epoch, accept), self._spread_to
+                node_id, self._context.for_epoch(self._topology.epoch, accept), self._on_accept_reply
             )
 
-    def _spread_to(self, node_id: int, answer: PeerResult) -> None:
-        """A refusal by a promise is cleared by a round of the primary, once."""
+    def _on_accept_reply(self, node_id: int, reply: PeerResult) -> None:
+        """Handle a replica's reply to the repair. If a promise blocked it, have the primary clear it, once."""
         record = self._record
-        assert record is not None, "nothing is spread before it is known"
-        if type(answer) is not Refused or answer.ballot >= record.ballot or self._is_proposed:
+        assert record is not None, "the record is set before any accept is sent"
+        if type(reply) is not Refused or reply.ballot >= record.ballot or self._is_proposed:
             return
         self._is_proposed = True
         clear_promise(self._context, self._topology, self._key, record, _ignore)
@@ -67,20 +72,21 @@ class ReadRepair:
 def clear_promise(
     context: ProtocolContext, topology: Topology, key: bytes, record: Record, on_end: Callable[[ChangeOutcome], None]
 ) -> None:
-    """A promise whose proposer has died keeps a replica from taking this record: a round of the primary clears it.
+    """Run a proposal through the primary, to clear an abandoned promise that keeps a replica from accepting `record`.
 
-    Called where an accept was refused, and not for a newer record. on_end is told how the round ended, in REPAIR_S at
-    most; Settled when all that a majority knew of is on a majority again, and was sent to the others.
+    Call this function when a replica has rejected an accept although it holds no newer record. `on_end` receives the
+    proposal's outcome within REPAIR_S. A ReadBackResult means that the newest record known to a majority is on a
+    majority again, and was also sent to the other replicas.
     """
     deadline_s = context.clock.monotonic_s() + REPAIR_S
     if record.weak:
         context.submit(key, Merge(record), topology.majority, deadline_s, _ignore)
-    # A merge that finds the write settled already does not bring the last replica along.
+    # A merge that finds the write already committed sends no accept, so the last replica needs this forced one.
     context.submit(key, FORCED_READ_BACK, topology.majority, deadline_s, on_end)
 
 
 def _ignore(outcome: object) -> None:
-    """What a repair does not reach is left to the next one."""
+    """Discard the outcome of a repair. A later repair fixes whatever this one missed."""
 
 
 def _ballot(record: Record | None) -> int:

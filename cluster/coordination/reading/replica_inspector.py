@@ -1,6 +1,6 @@
-"""Copies: what each replica holds, side by side, for people who look inside.
+"""Shows what each replica holds for a key, side by side, for operators who inspect the cluster.
 
-These are questions to each replica, not reads: they need no majority, and nothing is settled or repaired by them.
+These queries are not reads. They need no quorum, and they neither commit nor repair anything.
 """
 
 from __future__ import annotations
@@ -19,15 +19,18 @@ from kvstore.storage.engine import ScanEntry
 from kvstore.storage.keyspace import partition_of
 
 RECHECK_DELAY_S = 0.5
-"""A replica that is behind gets so long for a write that is on its way. A version's age does not tell whether one is:
-its ballot may have been prepared a minute before."""
+"""How long a lagging replica gets to receive a write in flight before it is reported as different.
+
+The age of a version does not show whether its write is still in flight, because the ballot may have been prepared a
+minute earlier.
+"""
 
 State = Literal["value", "deleted", "expired", "absent", "unfit", "unreachable"]
 Agreement = Literal["same", "changing", "different", "unknown"]
 
 
 class ReplicaCopy(NamedTuple):
-    """One replica's own answer about a key."""
+    """The state of one key on one replica, as that replica reported it."""
 
     node: str
     state: State
@@ -35,28 +38,28 @@ class ReplicaCopy(NamedTuple):
 
     @property
     def has_replied(self) -> bool:
-        """Whether the replica has said what it holds."""
+        """True if the replica has reported what it holds for the key."""
         return self.state not in ("unfit", "unreachable")
 
     @property
     def version(self) -> int | None:
-        """Of the value that a reader would get there; None where he would get none."""
+        """The version of the value that a read from this replica would return, or None if it would return no value."""
         return self.entry.record.version if self.entry is not None and self.state == "value" else None
 
 
 class KeyComparison(NamedTuple):
-    """The copies of one key."""
+    """The state of one key on each of its replicas, and whether the replicas agree."""
 
     key: bytes
     partition: int
     copies: list[ReplicaCopy]
     behind: list[ReplicaCopy]
-    """Those that would show a reader something else than the one with the highest ballot does."""
+    """The replicas from which a read would get another result than from the replica with the highest ballot."""
     agreement: Agreement
 
 
 class ComparisonPage(NamedTuple):
-    """Keys in byte order, deleted ones too."""
+    """A page of per-key replica comparisons in byte order, including deleted keys."""
 
     keys: list[KeyComparison]
     next_after: bytes | None
@@ -64,7 +67,7 @@ class ComparisonPage(NamedTuple):
 
 
 def compare(key: bytes, partition: int, copies: list[ReplicaCopy]) -> KeyComparison:
-    """Deleted, expired and absent are the same to readers, and so they are here."""
+    """Compare the replicas of a key. Deleted, expired and absent count as equal, as they do for a read."""
     versions = {copy.entry.record.ballot: copy.version for copy in copies if copy.entry is not None}
     newest = max(versions, default=0)
     behind = [copy for copy in copies if copy.has_replied and copy.version != versions.get(newest)]
@@ -74,61 +77,63 @@ def compare(key: bytes, partition: int, copies: list[ReplicaCopy]) -> KeyCompari
 
 
 def confirm(first: KeyComparison | None, second: KeyComparison) -> KeyComparison:
-    """The second look. Replicas differ where one was behind at both, and has not moved in between."""
+    """Combine two comparisons of a key. The replicas are "different" if one lagged both times without changing."""
     is_stuck = first is not None and any(copy in first.behind for copy in second.behind)
     return second._replace(agreement="different") if is_stuck else second
 
 
 class ReplicaInspector:
-    """Asks replicas what they hold. Those to which a partition is still moving are left out."""
+    """Asks replicas what they hold and compares the replies. It skips nodes that are still receiving a partition."""
 
     def __init__(self, context: ProtocolContext, topology: Callable[[], Topology]) -> None:
         self._context = context
         self._topology = topology
 
     async def inspect_key(self, key: bytes, timeout_s: float) -> KeyComparison:
-        """With their values; of a key that a transaction holds, those from before it."""
-        first = await self._look_at_key(key, timeout_s / 2)
+        """Compare the replicas of one key, with values. A key that has an intent shows its value before the
+        transaction.
+        """
+        first = await self._compare_key(key, timeout_s / 2)
         if not first.behind:
             return first
         await asyncio.sleep(RECHECK_DELAY_S)
-        return confirm(first, await self._look_at_key(key, timeout_s / 2))
+        return confirm(first, await self._compare_key(key, timeout_s / 2))
 
-    async def _look_at_key(self, key: bytes, timeout_s: float) -> KeyComparison:
+    async def _compare_key(self, key: bytes, timeout_s: float) -> KeyComparison:
         topology = self._topology()
         now_ms = self._context.clock.wall_ms()
         partition = partition_of(key, topology.partitions)
-        answers = await self._ask(topology.owners[partition], ReadRecord(key, value=True), timeout_s)
+        replies = await self._query(topology.owners[partition], ReadRecord(key, value=True), timeout_s)
         copies = []
-        for node_id, answer in answers.items():
-            record = visible_record(answer.record) if isinstance(answer, RecordReply) else None
+        for node_id, reply in replies.items():
+            record = visible_record(reply.record) if isinstance(reply, RecordReply) else None
             entry = ScanEntry.from_record(key, record, values=True) if record is not None and record.version else None
-            copies.append(_copy(topology.name_of(node_id), answer, entry, now_ms))
+            copies.append(_copy(topology.name_of(node_id), reply, entry, now_ms))
         return compare(key, partition, copies)
 
     async def page(self, prefix: bytes, after: bytes, limit: int, timeout_s: float) -> ComparisonPage:
-        """Of at most `limit` keys of applications, without their values."""
+        """Compare the replicas of at most `limit` application keys, without their values."""
         scan = Scan(prefix, max(after, AFTER_INTERNAL_KEYS), limit, values=False)
-        first = await self._look_at_page(scan, timeout_s / 2)
-        suspects = {one.key: one for one in first.keys if one.behind}
+        first = await self._compare_page(scan, timeout_s / 2)
+        suspects = {comparison.key: comparison for comparison in first.keys if comparison.behind}
         if not suspects:
             return first
         await asyncio.sleep(RECHECK_DELAY_S)
-        second = await self._look_at_page(scan, timeout_s / 2)
-        return second._replace(keys=[confirm(suspects.get(one.key), one) for one in second.keys])
+        second = await self._compare_page(scan, timeout_s / 2)
+        return second._replace(keys=[confirm(suspects.get(comparison.key), comparison) for comparison in second.keys])
 
-    async def _look_at_page(self, scan: Scan, timeout_s: float) -> ComparisonPage:
+    async def _compare_page(self, scan: Scan, timeout_s: float) -> ComparisonPage:
         topology = self._topology()
         now_ms = self._context.clock.wall_ms()
-        answers = await self._ask(topology.by_node_id, scan, timeout_s)
-        pages = {node_id: answer for node_id, answer in answers.items() if isinstance(answer, ScanReply)}
+        replies = await self._query(topology.by_node_id, scan, timeout_s)
+        pages = {node_id: reply for node_id, reply in replies.items() if isinstance(reply, ScanReply)}
         entries = {(node_id, entry.key): entry for node_id, page in pages.items() for entry in page.entries}
 
-        def compared(key: bytes) -> KeyComparison:
+        def compare_one(key: bytes) -> KeyComparison:
             partition = partition_of(key, topology.partitions)
             node_ids = topology.owners[partition]
             copies = [
-                _copy(topology.name_of(node_id), answers[node_id], entries.get((node_id, key)), now_ms)
+                _copy(topology.name_of(node_id), replies[node_id], entries.get((node_id, key)), now_ms)
                 for node_id in node_ids
             ]
             return compare(key, partition, copies)
@@ -136,22 +141,22 @@ class ReplicaInspector:
         keys, end = keys_of(pages)
         if len(keys) > scan.limit:
             keys, end = keys[: scan.limit], keys[scan.limit - 1]
-        unheard = topology.names(node_id for node_id in answers if node_id not in pages)
-        return ComparisonPage([*map(compared, keys)], end, unheard)
+        unresponsive = topology.names(node_id for node_id in replies if node_id not in pages)
+        return ComparisonPage([*map(compare_one, keys)], end, unresponsive)
 
-    async def _ask(
+    async def _query(
         self, node_ids: Iterable[int], request: ReadRecord | Scan, timeout_s: float
     ) -> dict[int, PeerResult | None]:
-        """None of those that seem to be away."""
+        """Send a request to the nodes and return their replies by node id, with None for nodes that seem to be down."""
         transport = self._context.transport
-        unasked = dict.fromkeys(node_ids)
-        alive = list(filter(transport.is_alive, unasked))
-        return unasked | await broadcast(transport, dict.fromkeys(alive, request), timeout_s)
+        no_replies = dict.fromkeys(node_ids)
+        alive = list(filter(transport.is_alive, no_replies))
+        return no_replies | await broadcast(transport, dict.fromkeys(alive, request), timeout_s)
 
 
-def _copy(node: str, answer: PeerResult | None, entry: ScanEntry | None, now_ms: int) -> ReplicaCopy:
-    if not isinstance(answer, RecordReply | ScanReply):
-        return ReplicaCopy(node, "unfit" if isinstance(answer, Unhealthy) else "unreachable")
+def _copy(node: str, reply: PeerResult | None, entry: ScanEntry | None, now_ms: int) -> ReplicaCopy:
+    if not isinstance(reply, RecordReply | ScanReply):
+        return ReplicaCopy(node, "unfit" if isinstance(reply, Unhealthy) else "unreachable")
     if entry is None:
         return ReplicaCopy(node, "absent")
     if entry.tombstone:

@@ -27,7 +27,7 @@ this, so that the ballot which they prepare with one write is still high enough 
 
 
 class UnpreparedPuts:
-    """The state of these rules at one node."""
+    """Tracks recent request ids at one node, to decide when a retry-safe put may skip the prepare phase."""
 
     def __init__(self, ballots: BallotClock, own_id: int, clock_offset_max_s: float) -> None:
         self._ballots = ballots
@@ -35,15 +35,15 @@ class UnpreparedPuts:
         self._skew_ms = int(2 * clock_offset_max_s * 1000)
         self._owner_since_ms = ballots.latest_ms()
         self._attempts: dict[RequestId, int] = {}
-        """How often each recent put has arrived here."""
+        """The number of attempts of each recent put that have arrived at this node."""
         self._arrivals: deque[RequestId] = deque()
 
     def topology_changed(self) -> None:
-        """Stop trusting ids that another owner may have seen, whichever clock they were made by."""
+        """Stop skipping the prepare for request ids that a previous owner may have seen, allowing for clock skew."""
         self._owner_since_ms = max(self._owner_since_ms, self._ballots.latest_ms() + self._skew_ms)
 
     def admit(self, key: bytes, change: object, request: RequestId, topology: Topology) -> bool:
-        """Note an attempt, and move the ballot clock past it. Return False if its time is too far in the future."""
+        """Record an attempt and advance the ballot clock past its id's time. Return False if that is too far ahead."""
         ballots = self._ballots
         if request.created_ms > ballots.now_ms() + self._skew_ms + FRESH_MS:
             return False
@@ -68,7 +68,7 @@ class UnpreparedPuts:
         return is_first_replica and request.created_ms > self._owner_since_ms
 
     def lower_bound(self, key: bytes, change: object, topology: Topology) -> int:
-        """Return the ballot that a proposal of this change must exceed (rule 3), or NONE."""
+        """Return the ballot that a proposal must exceed to beat the key owner's unprepared put, or NONE (rule 3)."""
         if type(change) is not PutChange or change.request_id is None or not is_unconditional_put(change):
             return NONE
         if self._is_owner(key, change.request_id, topology):
@@ -76,7 +76,10 @@ class UnpreparedPuts:
         return ballot_of(change.request_id.created_ms + FRESH_MS + 1, 0, 1)
 
     def may_skip_prepare(self, request: RequestId, ballot: int, own: ReplicaState | None) -> bool:
-        """Apply rule 2 at the owner. `own` is what this node's replica has of the key in memory."""
+        """Return True if the key's owner may skip the prepare: this is a first attempt, and it is recent (rule 2).
+
+        `own` is the key's cached state in this node's replica.
+        """
         log = own.record.requests if own is not None and own.record is not None else None
         if (
             log is not None

@@ -325,7 +325,7 @@ async def test_a_digest_read_that_is_over_holds_on_to_nothing() -> None:
     add = sweeper.add
     sweeper.add = lambda item: (watched.append(item), add(item))  # type: ignore[method-assign,assign,func-returns-value]
     values(await get_all(cluster, KEYS))
-    held = [(item.keys, item.readings) for item in watched if hasattr(item, "readings")]  # type: ignore[attr-defined]
+    held = [(item.keys, item.reads) for item in watched if hasattr(item, "reads")]  # type: ignore[attr-defined]
     assert held == [([], []), ([], [])]
 
 
