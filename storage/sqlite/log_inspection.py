@@ -76,8 +76,8 @@ class _LogHeader(NamedTuple):
 
 
 class _FrameStatus(Enum):
-    VALID = "sound"
-    ONE_BIT_FLIPPED = "mended"
+    VALID = "valid"
+    ONE_BIT_FLIPPED = "one bit flipped"
     """The frame fails its checksum because of a single flipped bit, so its original content is known."""
     LOST = "lost"
 

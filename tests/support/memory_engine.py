@@ -360,7 +360,7 @@ class MemoryEngine:
         await self._commit_delay()
         self._refuse_if_unusable()
         if self.folder.bytes_free <= 0:
-            raise OutOfDiskSpace("there is no room on this disk; nothing was written")
+            raise OutOfDiskSpace("Disk full. Nothing was written.")
         if self._failing is None:
             self.folder.apply(batch)
             return
