@@ -151,7 +151,7 @@ def test_another_server_of_the_authority_is_not_asked_who_the_members_are(tmp_pa
     web = trusting(authority.cert, authority.node("web"))
     with closing(encrypt(ClusterHarness(tmp_path, 2), authority)) as cluster:
         cluster.spawn("n1")
-        logged(cluster, "n1", "http listens")
+        logged(cluster, "n1", "HTTP server is listening")
         with dial(cluster.peer_address("n1"), web) as connection:
             n1 = greet(connection, hello("web", ANY_NODE)).identity
         with dial(cluster.peer_address("n1"), web) as connection, socket.create_server(("127.0.0.1", 0)) as own:
@@ -166,7 +166,7 @@ def test_nodes_with_and_without_tls_both_say_so(tmp_path: Path) -> None:
         for name in cluster.names:
             cluster.spawn(name)
         logged(cluster, "n1", "the other side does not use TLS")
-        for words in ("accepts only TLS connections", "TLS mismatch: the caller uses TLS", "http listens"):
+        for words in ("accepts only TLS connections", "TLS mismatch: the caller uses TLS", "HTTP server is listening"):
             logged(cluster, "n2", words)
         with pytest.raises(ssl.SSLError):
             dial(cluster.http_address("n2"), cluster.tls)
