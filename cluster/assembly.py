@@ -37,13 +37,13 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, PreparedBallots
-from kvstore.cluster.rebalancing.admin import Admin
-from kvstore.cluster.rebalancing.rebalancer import Mover
-from kvstore.cluster.rebalancing.throttle import BYTES_PER_S, Pace
+from kvstore.cluster.rebalancing.admin import MembershipAdmin
+from kvstore.cluster.rebalancing.rebalancer import Rebalancer
+from kvstore.cluster.rebalancing.throttle import BYTES_PER_S, Throttle
 from kvstore.cluster.rebalancing.topology_register import TopologyRegister
-from kvstore.cluster.recovery.state_loss import Recollection
+from kvstore.cluster.recovery.state_loss import StateLossDetector
 from kvstore.cluster.repair.anti_entropy.loop import INTERVAL_S, AntiEntropy
-from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S, FloorMember, Floors
+from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S, GcParticipant, TombstoneCollector
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
@@ -264,13 +264,13 @@ class NodeComponents(ABC):
 
     def _build_recovery(self, directory_identity: str, scrub_period_s: float) -> None:
         self.topology_register = TopologyRegister(self.services, self.adopt_topology)
-        self.state_loss = Recollection(
+        self.state_loss = StateLossDetector(
             self.services,
-            place=directory_identity,
+            directory_identity=directory_identity,
             clock_offset_max_s=self._clock_offset_max_s,
             scrub_period_s=scrub_period_s,
             on_changed=self._send_heartbeats,
-            on_lost=self.topology_register.forget,
+            on_lost=self.topology_register.mark_votes_lost,
         )
 
     def _build_snapshots_and_heartbeats(self, data_directory: str | None) -> None:
@@ -290,27 +290,29 @@ class NodeComponents(ABC):
             "a running weak write": self.weak_writer.oldest_version,
             "a running backup": self.preimages.oldest,
         }
-        self.gc_participant = FloorMember(self.services, oldest_versions)
-        self.anti_entropy = AntiEntropy(self.services, anti_entropy_interval_s, self.gc_participant.adopt)
-        self.tombstone_gc = Floors(self.services, self.anti_entropy.comparing, purge_after_s, self._clock_offset_max_s)
+        self.gc_participant = GcParticipant(self.services, oldest_versions)
+        self.anti_entropy = AntiEntropy(self.services, anti_entropy_interval_s, self.gc_participant.adopt_watermark)
+        self.tombstone_gc = TombstoneCollector(
+            self.services, self.anti_entropy.comparer, purge_after_s, self._clock_offset_max_s
+        )
 
     def _build_watches(self, purge_after_s: float) -> None:
         peer_requests = Asking(self.services, self.coordinator.read, self.sizes)
-        self.watches = Watches(peer_requests, self.state_loss.boot, purge_after_s)
+        self.watches = Watches(peer_requests, self.state_loss.boot_id, purge_after_s)
         self.replica.states.subscribe_accepted(self.watches.log.add)
 
     def _build_rebalancing(self, move_bytes_per_s: int) -> None:
-        self.throttle = Pace(self._clock, move_bytes_per_s)
-        self.rebalancer = Mover(
+        self.throttle = Throttle(self._clock, move_bytes_per_s)
+        self.rebalancer = Rebalancer(
             self.services,
             self.topology_register,
             self.throttle,
             self.hints,
             self.displaced_writes,
-            partial(self.state_loss.rounds.above_all, margin=False),
+            partial(self.state_loss.rounds.ballot_upper_bound, margin=False),
             self.watches.are_behind,
         )
-        self.admin = Admin(self.services, self.topology_register, self.rebalancer, self.adopt_topology)
+        self.admin = MembershipAdmin(self.services, self.topology_register, self.rebalancer, self.adopt_topology)
 
     # -- callbacks through which a component reaches components that are built after it ------------------------------
 
@@ -323,7 +325,7 @@ class NodeComponents(ABC):
 
     def _on_undelivered_write(self, partition: int, version: int) -> None:
         """Tell tombstone collection about a new hint or displaced write, which the GC watermark must not pass."""
-        self.gc_participant.note(partition, version)
+        self.gc_participant.note_undelivered_write(partition, version)
 
     def _send_heartbeats(self) -> None:
         self.heartbeats.send_to_all()
@@ -339,7 +341,7 @@ class NodeComponents(ABC):
         """Take the primary role back from the nodes that replaced this node while it was unhealthy."""
         self._discard_prepared_ballots()
         self.primary_handoff.take_over(range(self.trees.partitions), self._topology().by_node_id)
-        self.rebalancer.tidy_up()  # A recovery may have fetched rows of partitions that have since moved away.
+        self.rebalancer.restart_cleanup()  # A recovery may have fetched rows of partitions that have since moved away.
 
     def _prepared_expired_up_to(self) -> int:
         """Return the ballot up to which prepared ballots are too old to use."""

@@ -20,7 +20,7 @@ from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages import PeerResult, Respond
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
-from kvstore.cluster.recovery.state_loss import Recollection
+from kvstore.cluster.recovery.state_loss import StateLossDetector
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 
 STARTUP_HEARTBEATS = 100
@@ -39,7 +39,11 @@ class Heartbeats:
     """Exchanges heartbeats with the other members, and passes what they report to the components that need it."""
 
     def __init__(
-        self, services: NodeServices, state_loss: Recollection, clock_monitor: ClockSkewMonitor, restore: RestoreStatus
+        self,
+        services: NodeServices,
+        state_loss: StateLossDetector,
+        clock_monitor: ClockSkewMonitor,
+        restore: RestoreStatus,
     ) -> None:
         self._restore = restore
         self._services = services
@@ -71,7 +75,7 @@ class Heartbeats:
     def send_to_all(self) -> None:
         """Send one heartbeat to every other member."""
         heartbeat = self._new_heartbeat()
-        on_reply = partial(self._on_reply, self._clock.monotonic_s(), self._state_loss.boot)
+        on_reply = partial(self._on_reply, self._clock.monotonic_s(), self._state_loss.boot_id)
         for node_id in self._peers:
             self._transport.send(node_id, heartbeat, on_reply)
 
@@ -94,16 +98,16 @@ class Heartbeats:
         self._reported_flags[heartbeat.node_id] = heartbeat.health_flags
         self._update_peer(heartbeat.node_id, heartbeat.protocol)
         self._restore.merge(heartbeat.restore_state)
-        peer_history = state_loss.beaten_by(heartbeat)
-        is_recorded = state_loss.has_noted(heartbeat.node_id)
+        peer_history = state_loss.on_heartbeat(heartbeat)
+        is_recorded = state_loss.is_history_durable(heartbeat.node_id)
         reply = HeartbeatReply(
             self._clock.wall_ms(),
-            state_loss.sequence,
+            state_loss.reported_sequence,
             self._health_flags,
             peer_history,
             self._services.context.ballots.highest,
             is_recorded,
-            state_loss.recall(heartbeat),
+            state_loss.history_quality(heartbeat),
             LATEST_PROTOCOL,
             self._restore.state,
         )
@@ -118,14 +122,14 @@ class Heartbeats:
                 self._reported_flags[node_id] = reply.health_flags
             self._update_peer(node_id, reply.protocol)
             self._restore.merge(reply.restore_state)
-            self._state_loss.answered(node_id, reply, sent_s, boot)
+            self._state_loss.on_heartbeat_reply(node_id, reply, sent_s, boot)
 
     def _update_peer(self, node_id: int, protocol: int) -> None:
         self._peer_health.note_protocol(node_id, protocol)
         self._peer_health.note_flags(node_id, self._reported_flags[node_id] | self._clock_monitor.peer_flags(node_id))
 
     def _new_heartbeat(self) -> Heartbeat:
-        boot, sequence = self._state_loss.mark()
+        boot, sequence = self._state_loss.commit_position()
         return Heartbeat(
             self._clock.wall_ms(),
             sequence,

@@ -24,7 +24,7 @@ from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest
 from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages import PeerResult, ReadRecord, RecordReply, Unhealthy
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired, RepairPartition
-from kvstore.cluster.rebalancing.epoch_metadata import NEW_FOLDER, facts_of
+from kvstore.cluster.rebalancing.epoch_metadata import NEW_DIRECTORY_REASON, epoch_metadata
 from kvstore.cluster.runtime.tasks import poll_until, set_result_once
 
 DRAIN_POLL_S = 0.01
@@ -74,7 +74,7 @@ class ClusterNode(NodeComponents):
         self._tasks.spawn(self.heartbeats.run(self._before_heartbeat), "send heartbeats")
         self._tasks.spawn(self.rebalancer.run(), "run membership changes")
         self._tasks.spawn(self.transactions.run(), "finish abandoned transactions")
-        self.rebalancer.entered()
+        self.rebalancer.on_new_topology()
 
     def _before_heartbeat(self) -> None:
         self._check_isolation()
@@ -98,7 +98,7 @@ class ClusterNode(NodeComponents):
         if not topology.is_changed or topology.epoch <= before.epoch or topology.cluster_id != before.cluster_id:
             return
         has_no_history = not (before.is_changed or state_loss.peers.node_ids or self.topology_register.state.record)
-        for name, value in facts_of(topology, self.node_id).items():
+        for name, value in epoch_metadata(topology, self.node_id).items():
             self._commits.set_metadata(name, value)
         self._switch_topology(topology)
         self.context.epoch = topology.epoch
@@ -113,18 +113,18 @@ class ClusterNode(NodeComponents):
         pairs = zip(before.replica_ids, topology.replica_ids, strict=True)
         changed = [old for old, new in pairs if old != new and self.node_id in (*old, *new)]
         if has_no_history:
-            state_loss.lose(NEW_FOLDER)
-        elif self.topology_register.is_forgotten and any(self.node_id not in old for old in changed):
-            state_loss.lose("the node's last recovery left out partitions that it may have held before")
-        state_loss.entered(has_other_sets=bool(changed))
+            state_loss.report_loss(NEW_DIRECTORY_REASON)
+        elif self.topology_register.has_lost_votes and any(self.node_id not in old for old in changed):
+            state_loss.report_loss("the node's last recovery left out partitions that it may have held before")
+        state_loss.on_new_topology(replica_sets_changed=bool(changed))
         if topology.owners != before.owners:
             self._discard_prepared_ballots()
             self.primary_handoff.on_replicas_changed(before)
         if topology.replica_sets != before.replica_sets or topology.leaving != before.leaving:
             self.hints.retarget()
-        self.topology_register.entered()
+        self.topology_register.on_new_topology()
         self.watches.entered()
-        self.rebalancer.entered()
+        self.rebalancer.on_new_topology()
         self.heartbeats.send_to_all()
 
     async def drain(self, timeout_s: float) -> None:

@@ -17,7 +17,7 @@ from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.membership_progress import describe_change, is_in_progress
 from kvstore.cli.common.options import common_options
 from kvstore.cli.common.output import note, show_rows
-from kvstore.cluster.rebalancing.outcomes import Progress
+from kvstore.cluster.rebalancing.outcomes import ChangeProgress
 from kvstore.errors import KvstoreError
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def status_command(options: CliOptions) -> None:
     )
 
 
-async def _fetch_status(nodes: Nodes) -> tuple[DiscoveredNodes, Progress | None]:
+async def _fetch_status(nodes: Nodes) -> tuple[DiscoveredNodes, ChangeProgress | None]:
     """Query all members, and fetch the membership change in progress, if any. Raises KvstoreError if none responds."""
     discovered = await AdminClient(nodes).discover()
     if not discovered.statuses:
@@ -73,7 +73,7 @@ async def _fetch_status(nodes: Nodes) -> tuple[DiscoveredNodes, Progress | None]
     newest = max(discovered.statuses, key=_recency)
     if newest.overview.epoch > 1:
         with suppress(KvstoreError):
-            change = msgspec.convert(await nodes.look(PROGRESS, only=newest.address), Progress)
+            change = msgspec.convert(await nodes.look(PROGRESS, only=newest.address), ChangeProgress)
             return discovered, change if is_in_progress(change) else None
     return discovered, None
 

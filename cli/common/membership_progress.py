@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.cluster.rebalancing.outcomes import Progress
+from kvstore.cluster.rebalancing.outcomes import ChangeProgress
 
 _ACTIVE_PHASES = {
     "admitting": "announcing the change to the members",
@@ -14,12 +14,12 @@ _ACTIVE_PHASES = {
 """A description of each state in which a membership change is still in progress."""
 
 
-def is_in_progress(progress: Progress) -> bool:
+def is_in_progress(progress: ChangeProgress) -> bool:
     """Return whether a membership change has started and has not ended yet."""
     return progress.state in _ACTIVE_PHASES
 
 
-def describe_phase(progress: Progress) -> str:
+def describe_phase(progress: ChangeProgress) -> str:
     """Return a short description of the current phase of a membership change, with figures while data is copied."""
     phase = _ACTIVE_PHASES.get(progress.state, progress.state)
     if progress.state != "streaming":
@@ -29,7 +29,7 @@ def describe_phase(progress: Progress) -> str:
     return f"{phase}: {int(progress.share_done * 100)} %, {partitions}, {copied}"
 
 
-def describe_change(progress: Progress) -> str:
+def describe_change(progress: ChangeProgress) -> str:
     """Describe the current membership change and what it is waiting for, or how the last change ended."""
     steps = ", ".join(progress.steps)
     if is_in_progress(progress):

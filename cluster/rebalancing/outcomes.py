@@ -35,7 +35,7 @@ class Transfer(msgspec.Struct, frozen=True):
     bytes: int
 
 
-class Share(msgspec.Struct, frozen=True):
+class MemberShare(msgspec.Struct, frozen=True):
     """How many partitions a member holds before and after a change."""
 
     name: str
@@ -46,7 +46,7 @@ class Share(msgspec.Struct, frozen=True):
     after: int
 
 
-class Plan(msgspec.Struct, frozen=True):
+class ChangePlan(msgspec.Struct, frozen=True):
     """What the staged steps would do. It is worked out anew whenever it is asked for."""
 
     id: str
@@ -56,7 +56,7 @@ class Plan(msgspec.Struct, frozen=True):
     """As they are typed: "join n4". Empty where nothing is staged."""
     n_before: int
     n_after: int
-    members: tuple[Share, ...] = ()
+    members: tuple[MemberShare, ...] = ()
     transfers: tuple[Transfer, ...] = ()
     partitions: int = 0
     """How many of them get another replica set."""
@@ -70,7 +70,7 @@ class Plan(msgspec.Struct, frozen=True):
     """Why it can't be committed as things are."""
 
 
-class Progress(msgspec.Struct, frozen=True):
+class ChangeProgress(msgspec.Struct, frozen=True):
     """How far the change is that is under way, or how the last one ended."""
 
     state: Literal["none", "admitting", "joint", "streaming", "switched", "returning", "done", "aborted"]
@@ -90,7 +90,7 @@ class Progress(msgspec.Struct, frozen=True):
     """What holds it up, in words."""
 
 
-class Loss(msgspec.Struct, frozen=True):
+class DataLoss(msgspec.Struct, frozen=True):
     """What a cluster forgets that goes on without a lost majority."""
 
     id: str

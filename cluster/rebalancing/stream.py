@@ -51,8 +51,8 @@ from kvstore.cluster.protocol.rebalancing_messages import (
     RebalancingAck,
 )
 from kvstore.cluster.rebalancing.partition_source import size_of
-from kvstore.cluster.rebalancing.throttle import Pace
-from kvstore.cluster.recovery.plan import end_of
+from kvstore.cluster.rebalancing.throttle import Throttle
+from kvstore.cluster.recovery.plan import common_end
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.runtime.workers import for_each_concurrently
@@ -65,14 +65,14 @@ STREAMED = "streamed"
 LISTED_PER_STEP = 4
 """To list so many rows costs about as much as to copy one."""
 COPY_BYTES = 1 << 20
-ROUNDS_AT_ONCE = 8
-ANSWER_S = 5.0
+CONCURRENT_ROUNDS = 8
+REPLY_TIMEOUT_S = 5.0
 RETRY_S = 0.25
-Granting = TypeVar("Granting")
+Reply = TypeVar("Reply")
 Rows = Mapping[bytes, RowSummary]
 
 
-class Streamed(msgspec.Struct):
+class StreamCheckpoint(msgspec.Struct):
     """How far one node is in one epoch; a restart goes on from here."""
 
     epoch: int
@@ -82,103 +82,109 @@ class Streamed(msgspec.Struct):
     bytes: int = 0
 
 
-class _Waits(Exception):
+class _StreamBlocked(Exception):
     """A partition can't go on at the moment; says for whom."""
 
 
 _decode_states = msgspec.msgpack.Decoder(list[ReplicaState | None]).decode
 
 
-class Stream:
+class PartitionStream:
     """What one node streams in one epoch."""
 
-    def __init__(self, parts: NodeServices, pace: Pace) -> None:
-        self._parts = parts
-        self._pace = pace
-        self._topology = parts.topology()
-        self._roster = parts.context.peer_health
-        noted = parts.engine.metadata.get(STREAMED)
-        streamed = msgspec.msgpack.decode(noted, type=Streamed) if noted else Streamed(0)
-        self.streamed = streamed if streamed.epoch == self._topology.epoch else Streamed(self._topology.epoch)
-        self.waits = ""
+    def __init__(self, services: NodeServices, throttle: Throttle) -> None:
+        self._services = services
+        self._throttle = throttle
+        self._topology = services.topology()
+        self._peer_health = services.context.peer_health
+        stored = services.engine.metadata.get(STREAMED)
+        checkpoint = msgspec.msgpack.decode(stored, type=StreamCheckpoint) if stored else StreamCheckpoint(0)
+        self.checkpoint = (
+            checkpoint if checkpoint.epoch == self._topology.epoch else StreamCheckpoint(self._topology.epoch)
+        )
+        self.wait_reason = ""
 
     @property
-    def shares(self) -> dict[int, float]:
+    def fractions_done(self) -> dict[int, float]:
         """How much is done of each partition that it has begun: keys lie evenly in the key space."""
-        shares = dict.fromkeys(self.streamed.done, 1.0)
-        for partition, (place, _) in self.streamed.reached.items():
-            first, behind = self._parts.trees.partition_bounds(partition)
-            shares[partition] = (place - first) / (behind - first)
-        return shares
+        fractions = dict.fromkeys(self.checkpoint.done, 1.0)
+        for partition, (position, _) in self.checkpoint.reached.items():
+            first, end = self._services.trees.partition_bounds(partition)
+            fractions[partition] = (position - first) / (end - first)
+        return fractions
 
     async def run(self) -> None:
         """Streams the partitions that are this node's to stream, until it is cancelled."""
         while True:
             for partition in self._topology.moving_partitions:
                 try:
-                    while partition not in self.streamed.done and self._is_mine(partition):
-                        await self._page(partition)
-                        self._parts.commits.set_metadata(STREAMED, msgspec.msgpack.encode(self.streamed))
-                        self.waits = ""
-                except _Waits as reason:
-                    self.waits = str(reason)
+                    while partition not in self.checkpoint.done and self._is_responsible(partition):
+                        await self._transfer_page(partition)
+                        self._services.commits.set_metadata(STREAMED, msgspec.msgpack.encode(self.checkpoint))
+                        self.wait_reason = ""
+                except _StreamBlocked as reason:
+                    self.wait_reason = str(reason)
             await asyncio.sleep(RETRY_S)
 
-    def _is_mine(self, partition: int) -> bool:
+    def _is_responsible(self, partition: int) -> bool:
         """One who gains it does it, so that values travel once."""
         old, new = self._topology.replica_sets[partition]
         gaining = [node_id for node_id in new if node_id not in old]
-        streaming = gaining[partition % len(gaining)] if gaining else self._roster.primary_of(new)
-        return streaming == self._parts.node_id and self._roster.is_writable(self._parts.node_id, needs_space=False)
+        streaming = gaining[partition % len(gaining)] if gaining else self._peer_health.primary_of(new)
+        return streaming == self._services.node_id and self._peer_health.is_writable(
+            self._services.node_id, needs_space=False
+        )
 
-    async def _page(self, partition: int) -> None:
+    async def _transfer_page(self, partition: int) -> None:
         old, new = self._topology.replica_sets[partition]
-        surveys = await self._survey(partition)
-        end = end_of(surveys.values())
-        rows = {node_id: _rows_up_to(survey.rows, end) for node_id, survey in surveys.items()}
+        pages = await self._list_page(partition)
+        end = common_end(pages.values())
+        rows = {node_id: _rows_up_to(page.rows, end) for node_id, page in pages.items()}
         sources = {node_id: rows[node_id] for node_id in old if node_id in rows}
         targets = {node_id: rows[node_id] for node_id in new if node_id in rows}
-        to_copy, to_settle = compare(sources, targets, partition)
+        to_copy, to_resolve = plan_copies(sources, targets, partition)
         for (source, lacking), agreed in to_copy.items():
-            to_settle += await self._copy(partition, source, lacking, agreed)
+            to_resolve += await self._copy(partition, source, lacking, agreed)
         losing = [node_id for node_id in sources if node_id not in new]
-        await for_each_concurrently(to_settle, partial(self._settle, losing), ROUNDS_AT_ONCE)
+        await for_each_concurrently(to_resolve, partial(self._resolve, losing), CONCURRENT_ROUNDS)
         if end is not None:
-            self.streamed.reached[partition] = end
+            self.checkpoint.reached[partition] = end
             return
-        floor = max(one.watermark for one in surveys.values())
-        promise = max(one.promise for one in surveys.values())
-        if floor != NONE or promise != NONE:  # last, for records as old are refused from then on
-            await self._ask_all(targets, RaiseWatermarks(partition, floor, promise), RebalancingAck)
-        self.streamed.reached.pop(partition, None)
-        self.streamed.done.add(partition)
+        watermark = max(page.watermark for page in pages.values())
+        promise = max(page.promise for page in pages.values())
+        if watermark != NONE or promise != NONE:  # last, for records as old are refused from then on
+            await self._require_replies(targets, RaiseWatermarks(partition, watermark, promise), RebalancingAck)
+        self.checkpoint.reached.pop(partition, None)
+        self.checkpoint.done.add(partition)
 
-    async def _survey(self, partition: int) -> dict[int, ListPartitionReply]:
+    async def _list_page(self, partition: int) -> dict[int, ListPartitionReply]:
         """The next page of all replicas that are there. Raises _Waits where these are too few."""
         node_ids = self._topology.replica_ids[partition]
-        there = self._roster.readable(node_ids)
-        if not self.suffice(partition, there):
-            absent = ", ".join(self._topology.names(set(node_ids) - set(there)))
-            raise _Waits(f"{absent}: away or unfit, and needed for partitions that move")
-        survey = ListPartition(partition, self.streamed.reached.get(partition), self._pace.begin() * LISTED_PER_STEP)
-        surveys = await self._ask_all(there, survey, ListPartitionReply)
-        await self._pace.rest(max(len(one.rows) for one in surveys.values()) // LISTED_PER_STEP)
-        return surveys
+        available = self._peer_health.readable(node_ids)
+        if not self.has_required_replicas(partition, available):
+            absent = ", ".join(self._topology.names(set(node_ids) - set(available)))
+            raise _StreamBlocked(f"{absent}: away or unfit, and needed for partitions that move")
+        request = ListPartition(
+            partition, self.checkpoint.reached.get(partition), self._throttle.begin_step() * LISTED_PER_STEP
+        )
+        pages = await self._require_replies(available, request, ListPartitionReply)
+        await self._throttle.end_step(max(len(page.rows) for page in pages.values()) // LISTED_PER_STEP)
+        return pages
 
-    def suffice(self, partition: int, node_ids: Collection[int]) -> bool:
+    def has_required_replicas(self, partition: int, node_ids: Collection[int]) -> bool:
         """Whether these are both majorities, with all who gain the partition, and all the living who give it up."""
         (old, new) = map(set, self._topology.replica_sets[partition])
         move = self._topology.change
         assert move is not None
-        are_majorities = all(len(one.intersection(node_ids)) >= majority(len(one)) for one in (old, new))
+        are_majorities = all(len(replicas.intersection(node_ids)) >= majority(len(replicas)) for replicas in (old, new))
         return are_majorities and (old ^ new).difference(move.given_up).issubset(node_ids)
 
     async def _copy(self, partition: int, source: int, lacking: tuple[int, ...], rows: list[RowSummary]) -> list[bytes]:
         """Brings what these rows of the source stand for to those who lack it; the keys with which that did not do."""
-        left: list[bytes] = []
-        bytes_max = min(COPY_BYTES, self._pace.bytes_per_s // 4)
+        not_copied: list[bytes] = []
+        bytes_max = min(COPY_BYTES, self._throttle.bytes_per_s // 4)
         while rows:
-            keys = [row.key for row in rows[: self._pace.begin()]]
+            keys = [row.key for row in rows[: self._throttle.begin_step()]]
             states = await self._fetch(source, FetchStates(partition, keys, bytes_max))
             accepts = []
             size = 0
@@ -187,60 +193,64 @@ class Stream:
                     accepts.append(Accept(row.key, state.record, state.promised))
                     size += size_of(row.key, state) * len(lacking)
                 else:
-                    left.append(row.key)
+                    not_copied.append(row.key)
             rows = rows[len(states) :]
-            taken = await self._ask_all(lacking, UnderEpoch(self._topology.epoch, AcceptMany(accepts)), AcceptedMany)
-            left += [accepts[at].key for at in sorted({at for one in taken.values() for at in one.skipped})]
-            self.streamed.keys += len(accepts) * len(lacking)
-            self.streamed.bytes += size
-            await self._pace.rest(len(states) * len(lacking), size)
-        return left
+            replies = await self._require_replies(
+                lacking, UnderEpoch(self._topology.epoch, AcceptMany(accepts)), AcceptedMany
+            )
+            not_copied += [
+                accepts[index].key for index in sorted({index for reply in replies.values() for index in reply.skipped})
+            ]
+            self.checkpoint.keys += len(accepts) * len(lacking)
+            self.checkpoint.bytes += size
+            await self._throttle.end_step(len(states) * len(lacking), size)
+        return not_copied
 
     async def _fetch(self, source: int, fetch: FetchStates) -> list[ReplicaState | None]:
-        fetched = (await self._ask_all([source], fetch, FetchStatesReply))[source]
+        fetched = (await self._require_replies([source], fetch, FetchStatesReply))[source]
         if crc32(fetched.states) != fetched.checksum:
-            raise _Waits(f"{self._topology.name_of(source)}: what it sent was changed on the way")
+            raise _StreamBlocked(f"{self._topology.name_of(source)}: what it sent was changed on the way")
         return _decode_states(fetched.states)
 
-    async def _settle(self, losing: list[int], key: bytes) -> None:
-        for held in (await self._ask_all(losing, ReadRecord(key, value=True), RecordReply)).values():
-            if held.record is not None and held.record.weak:
-                await self._propose(key, Merge(held.record))
+    async def _resolve(self, losing: list[int], key: bytes) -> None:
+        for reply in (await self._require_replies(losing, ReadRecord(key, value=True), RecordReply)).values():
+            if reply.record is not None and reply.record.weak:
+                await self._propose(key, Merge(reply.record))
         await self._propose(key, FORCED_READ_BACK)
 
     async def _propose(self, key: bytes, change: Change) -> None:
-        context = self._parts.context
-        ended: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
-        deadline_s = context.clock.monotonic_s() + ANSWER_S
-        context.submit(key, change, self._topology.majority, deadline_s, partial(set_result_once, ended))
-        if not isinstance(await ended, WriteOk | ReadBackResult):
+        context = self._services.context
+        outcome: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
+        deadline_s = context.clock.monotonic_s() + REPLY_TIMEOUT_S
+        context.submit(key, change, self._topology.majority, deadline_s, partial(set_result_once, outcome))
+        if not isinstance(await outcome, WriteOk | ReadBackResult):
             names = ", ".join(self._topology.names(self._topology.replicas_of(key)))
-            raise _Waits(f"{names}: too few of them take writes to settle a key on which they differ")
+            raise _StreamBlocked(f"{names}: too few of them take writes to settle a key on which they differ")
 
-    async def _ask_all(
-        self, node_ids: Iterable[int], request: PeerRequest, kind: type[Granting]
-    ) -> dict[int, Granting]:
+    async def _require_replies(
+        self, node_ids: Iterable[int], request: PeerRequest, reply_type: type[Reply]
+    ) -> dict[int, Reply]:
         """What each of them answers. Raises _Waits unless all grant it."""
-        answers = await broadcast(self._parts.context.transport, dict.fromkeys(node_ids, request), ANSWER_S)
-        granted: dict[int, Granting] = {}
-        for node_id, answer in answers.items():
-            if not isinstance(answer, kind):
-                why = answer.reason if isinstance(answer, Unhealthy) else "it does not answer"
-                raise _Waits(f"{self._topology.name_of(node_id)}: {why}")
-            granted[node_id] = answer
+        replies = await broadcast(self._services.context.transport, dict.fromkeys(node_ids, request), REPLY_TIMEOUT_S)
+        granted: dict[int, Reply] = {}
+        for node_id, reply in replies.items():
+            if not isinstance(reply, reply_type):
+                reason = reply.reason if isinstance(reply, Unhealthy) else "it does not answer"
+                raise _StreamBlocked(f"{self._topology.name_of(node_id)}: {reason}")
+            granted[node_id] = reply
         return granted
 
 
-def compare(
-    sources: Mapping[int, Rows], targets: Mapping[int, Rows], turn: int
+def plan_copies(
+    sources: Mapping[int, Rows], targets: Mapping[int, Rows], rotation: int
 ) -> tuple[dict[tuple[int, tuple[int, ...]], list[RowSummary]], list[bytes]]:
     """What is to be copied, by the slot that has it and those that lack it; and the keys that need a round.
 
     turn: any number; says which of several sources that are as good is taken.
     """
     to_copy: defaultdict[tuple[int, tuple[int, ...]], list[RowSummary]] = defaultdict(list)
-    to_settle: list[bytes] = []
-    first, *others = sorted(sources, key=lambda node_id: (node_id + turn) % len(sources))
+    to_resolve: list[bytes] = []
+    first, *others = sorted(sources, key=lambda node_id: (node_id + rotation) % len(sources))
     for key in {key: None for rows in sources.values() for key in rows}:
         source = first
         row = sources[first].get(key)
@@ -256,17 +266,17 @@ def compare(
                 source = node_id
                 row = other
         if row is None:
-            to_settle.append(key)
+            to_resolve.append(key)
         elif lacking := tuple([node_id for node_id, rows in targets.items() if not _covers(rows.get(key), row)]):
             to_copy[source, lacking].append(row)
-    return to_copy, to_settle
+    return to_copy, to_resolve
 
 
-def _covers(there: RowSummary | None, row: RowSummary) -> bool:
+def _covers(existing: RowSummary | None, row: RowSummary) -> bool:
     return (
-        there is not None
-        and (there.ballot, there.fences) == (row.ballot, row.fences)
-        and there.promised >= row.promised
+        existing is not None
+        and (existing.ballot, existing.fences) == (row.ballot, row.fences)
+        and existing.promised >= row.promised
     )
 
 

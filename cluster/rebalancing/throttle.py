@@ -21,7 +21,7 @@ BUSY_S = 1.0
 """How long after the last request applications count as being at work."""
 
 
-class Pace:
+class Throttle:
     """One node's."""
 
     def __init__(self, clock: Clock, bytes_per_s: int) -> None:
@@ -29,10 +29,10 @@ class Pace:
         self.bytes_per_s = bytes_per_s
         self.requests = 0
         """Counted by the node: the messages by which applications read and write."""
-        self._seen = 0
+        self._requests_seen = 0
         self._busy_until_s = float("-inf")
-        self._began_s = self._now_s()
-        self._took_s = 0.0
+        self._step_started_s = self._now_s()
+        self._step_duration_s = 0.0
         self.share = 1.0
         """This node's of the rows: less where others stream from the same replicas, or drop rows beside it."""
 
@@ -42,19 +42,19 @@ class Pace:
 
     @property
     def _is_busy(self) -> bool:
-        if self.requests != self._seen:
-            self._seen, self._busy_until_s = self.requests, self._now_s() + BUSY_S
+        if self.requests != self._requests_seen:
+            self._requests_seen, self._busy_until_s = self.requests, self._now_s() + BUSY_S
         return self._now_s() < self._busy_until_s
 
-    def begin(self) -> int:
+    def begin_step(self) -> int:
         """A step begins; how many rows it may have. Where everything takes long, a larger one is not felt more."""
-        self._began_s = self._now_s()
-        rows = max(BUSY_STEP_ROWS, int(self._took_s * self._rows_per_s / 2)) if self._is_busy else STEP_ROWS
+        self._step_started_s = self._now_s()
+        rows = max(BUSY_STEP_ROWS, int(self._step_duration_s * self._rows_per_s / 2)) if self._is_busy else STEP_ROWS
         return min(rows, STEP_ROWS)
 
-    async def rest(self, rows: int, size_bytes: int = 0) -> None:
+    async def end_step(self, rows: int, size_bytes: int = 0) -> None:
         """The step has ended, and done so much."""
-        took_s = self._now_s() - self._began_s
-        self._took_s = min(took_s, 1.5 * self._took_s + 0.001)  # one slow step says little
+        took_s = self._now_s() - self._step_started_s
+        self._step_duration_s = min(took_s, 1.5 * self._step_duration_s + 0.001)  # one slow step says little
         due_s = max(size_bytes / self.bytes_per_s, rows / self._rows_per_s if self._is_busy else 0)
         await asyncio.sleep(max(due_s - took_s, 0))

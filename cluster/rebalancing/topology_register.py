@@ -41,14 +41,14 @@ from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 
-CELL = "next_topology"
+VOTES = "next_topology"
 """The fact with this member's votes: the epoch, and its state as an acceptor of that epoch's cell."""
-FORGOTTEN = "next_topology_forgotten"
+VOTES_LOST = "next_topology_forgotten"
 """The fact that is not empty while they have to be learned anew."""
-DECIDE_S = 4.0
+PROPOSAL_TIMEOUT_S = 4.0
 
 
-class Cell(msgspec.Struct, frozen=True):
+class RegisterValue(msgspec.Struct, frozen=True):
     """What the electorate of one epoch has agreed on."""
 
     staged: tuple[MembershipStep, ...] = ()
@@ -60,42 +60,48 @@ class EpochEnded(Exception):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_cell = msgspec.msgpack.Decoder(Cell).decode
+_decode_value = msgspec.msgpack.Decoder(RegisterValue).decode
 _decode_votes = msgspec.msgpack.Decoder(tuple[int, ReplicaState]).decode
 
 
 class TopologyRegister:
     """One member's side of it, as acceptor and as proposer."""
 
-    def __init__(self, parts: NodeServices, learn: Callable[[Topology], None]) -> None:
+    def __init__(self, services: NodeServices, adopt_topology: Callable[[Topology], None]) -> None:
         """learn is told of a topology that is chosen."""
-        self._parts = parts
-        self._learn = learn
+        self._services = services
+        self._adopt_topology = adopt_topology
         self._acceptor = Acceptor()
-        usual = parts.context
-        self._context = ProtocolContext(_ToCells(usual), usual.ballots, usual.clock, usual.random, usual.peer_health)
-        noted = parts.engine.metadata.get(CELL)
-        self._epoch, self._state = _decode_votes(noted) if noted else (0, ReplicaState())
-        self.is_forgotten = bool(parts.engine.metadata.get(FORGOTTEN))
+        node_context = services.context
+        self._context = ProtocolContext(
+            _RegisterTransport(node_context),
+            node_context.ballots,
+            node_context.clock,
+            node_context.random,
+            node_context.peer_health,
+        )
+        stored = services.engine.metadata.get(VOTES)
+        self._epoch, self._state = _decode_votes(stored) if stored else (0, ReplicaState())
+        self.has_lost_votes = bool(services.engine.metadata.get(VOTES_LOST))
 
     # -- voting ------------------------------------------------------------------------------------------------
 
     @property
     def state(self) -> ReplicaState:
         """What this member has promised and accepted in its epoch."""
-        return self._state if self._epoch == self._parts.topology().epoch else ReplicaState()
+        return self._state if self._epoch == self._services.topology().epoch else ReplicaState()
 
     @property
-    def is_open(self) -> bool:
+    def has_undecided_topology(self) -> bool:
         """Whether it has accepted a next topology, and does not know what became of that."""
-        return _cell_of(self.state.record).following is not None
+        return _value_of(self.state.record).following is not None
 
     def handle(self, message: TopologyRequest, respond: Respond, token: int) -> None:
         """Decides; respond(token, reply) follows when that is on disk."""
         request = message.request
-        commits = self._parts.commits
+        commits = self._services.commits
         reply: PeerReply
-        if (reason := self._why_not(request.key)) is not None:
+        if (reason := self._rejection_reason(request.key)) is not None:
             reply = Unhealthy(reason)
         elif isinstance(request, ReadRecord):
             reply = RecordReply(self.state.record, False)
@@ -107,126 +113,128 @@ class TopologyRegister:
             )
             reply = decision.reply
             if decision.state is not state:
-                self._keep(decision.state)
+                self._store_votes(decision.state)
         commits.on_durable(commits.ticket, partial(respond, token, reply))
 
-    def _why_not(self, key: bytes) -> str | None:
-        if key != _key_of(self._parts.topology()):
+    def _rejection_reason(self, key: bytes) -> str | None:
+        if key != _key_of(self._services.topology()):
             return "it is in another epoch"
-        if self.is_forgotten:
+        if self.has_lost_votes:
             return "it lost its memory, and has not learned its votes anew"
-        return self._parts.health.write_rejection(needs_space=False)
+        return self._services.health.write_rejection(needs_space=False)
 
-    def _keep(self, state: ReplicaState) -> None:
-        self._epoch = self._parts.topology().epoch
+    def _store_votes(self, state: ReplicaState) -> None:
+        self._epoch = self._services.topology().epoch
         self._state = state
         self._context.ballots.absorb(state.promised)
-        self._parts.commits.set_metadata(CELL, _encode((self._epoch, state)))
+        self._services.commits.set_metadata(VOTES, _encode((self._epoch, state)))
 
     # -- proposing ---------------------------------------------------------------------------------------------
 
-    async def change(self, topology: Topology, function: Callable[[Cell], Cell] = lambda cell: cell) -> Cell:
+    async def update(
+        self, topology: Topology, function: Callable[[RegisterValue], RegisterValue] = lambda current: current
+    ) -> RegisterValue:
         """The cell of that epoch, once a majority has what the function makes of it; that may be applied twice.
 
         Raises EpochEnded where it holds a topology, ChangeUnavailable or ChangeUnknown.
         """
-        if (reason := self._parts.health.write_rejection(needs_space=False)) is not None:
+        if (reason := self._services.health.write_rejection(needs_space=False)) is not None:
             raise ChangeUnavailable(f"This node can't propose anything: {reason}. Nothing was changed; ask another")
 
         def applied(value: bytes | None, _: int) -> bytes | None:
-            before = _decode_cell(value) if value else Cell()
-            after = self.changed(before, function)
+            before = _decode_value(value) if value else RegisterValue()
+            after = self.apply_update(before, function)
             return None if after == before else _encode(after)
 
         node_ids = topology.voters
         was_sent = False
-        deadline_s = self._context.clock.monotonic_s() + DECIDE_S
+        deadline_s = self._context.clock.monotonic_s() + PROPOSAL_TIMEOUT_S
         while self._context.clock.monotonic_s() < deadline_s:
             proposer = self._proposer(topology, Compute(applied, 0, ""), majority(len(node_ids)))
-            end = await self._run(topology, proposer, node_ids, deadline_s)
-            if isinstance(end, Chosen | ChangeRejected):
-                return self._chosen(end.record)
+            result = await self._run(topology, proposer, node_ids, deadline_s)
+            if isinstance(result, Chosen | ChangeRejected):
+                return self._on_chosen(result.record)
             was_sent = was_sent or proposer.sent is not None
         names = ", ".join(topology.names(node_ids))
-        few = f"No majority of the members ({majority(len(node_ids))} of {names}) has answered"
+        problem = f"No majority of the members ({majority(len(node_ids))} of {names}) has answered"
         if was_sent:
-            raise ChangeUnknown(f"{few} in time. It may take effect, now or later; `kvstore cluster plan` tells")
+            raise ChangeUnknown(f"{problem} in time. It may take effect, now or later; `kvstore cluster plan` tells")
         raise ChangeUnavailable(
-            f"{few}. Nothing was changed; bring them back, or, if they or their folders are gone for good, see "
+            f"{problem}. Nothing was changed; bring them back, or, if they or their folders are gone for good, see "
             "`kvstore cluster recover`"
         )
 
-    def changed(self, cell: Cell, function: Callable[[Cell], Cell]) -> Cell:
+    def apply_update(self, current: RegisterValue, function: Callable[[RegisterValue], RegisterValue]) -> RegisterValue:
         """A cell that holds a topology stays as it is."""
-        return cell if cell.following is not None else function(cell)
+        return current if current.following is not None else function(current)
 
-    def _chosen(self, record: Record | None) -> Cell:
-        cell = _cell_of(record)
-        if cell.following is not None:
-            self._learn(cell.following)
+    def _on_chosen(self, record: Record | None) -> RegisterValue:
+        current = _value_of(record)
+        if current.following is not None:
+            self._adopt_topology(current.following)
             raise EpochEnded
-        return cell
+        return current
 
     def _proposer(self, topology: Topology, change: Compute | ReadBack, needed: int, above: int = NONE) -> Proposer:
         ballots = self._context.ballots
-        nothing = PreparedBallots(lambda _: None)
+        no_prepared_ballots = PreparedBallots(lambda _: None)
         return Proposer(
             _key_of(topology),
             change,
             majority=needed,
             new_ballot=lambda low: ballots.next_ballot(max(low, above)),
-            prepared=nothing,
+            prepared=no_prepared_ballots,
         )
 
     async def _run(
         self, topology: Topology, proposer: Proposer, node_ids: tuple[int, ...], deadline_s: float
     ) -> Chosen | ChangeRejected | Uncertain | None:
         """None where the time is up. Raises EpochEnded."""
-        ended: asyncio.Future[Chosen | ChangeRejected | Uncertain | None] = asyncio.get_running_loop().create_future()
-        if self._parts.topology() is topology:
-            on_end = partial(set_result_once, ended)
+        outcome: asyncio.Future[Chosen | ChangeRejected | Uncertain | None] = asyncio.get_running_loop().create_future()
+        if self._services.topology() is topology:
+            on_end = partial(set_result_once, outcome)
             ProtocolDriver(
                 self._context, proposer.key, proposer.run(), node_ids, deadline_s, on_end, partial(on_end, None)
             ).start()
-            await ended
-        if self._parts.topology() is not topology:
+            await outcome
+        if self._services.topology() is not topology:
             raise EpochEnded
-        return ended.result()
+        return outcome.result()
 
-    def entered(self) -> None:
+    def on_new_topology(self) -> None:
         """The next epoch has begun: what is proposed for the last one is in vain."""
-        for conversation in self._context.deadlines:
-            conversation.deadline_s = self._context.clock.monotonic_s()
+        for run in self._context.deadlines:
+            run.deadline_s = self._context.clock.monotonic_s()
 
     # -- losing one's memory -----------------------------------------------------------------------------------
 
-    def forget(self) -> None:
+    def mark_votes_lost(self) -> None:
         """This node has lost its memory."""
-        self.is_forgotten = True
-        self._parts.commits.set_metadata(FORGOTTEN, b"yes")
+        self.has_lost_votes = True
+        self._services.commits.set_metadata(VOTES_LOST, b"yes")
 
-    async def relearn(self, above_all: Callable[[], int]) -> None:
+    async def recover_votes(self, ballot_upper_bound: Callable[[], int]) -> None:
         """Tries a round without this member, as repair/amnesia/rounds.py does for a key. Raises EpochEnded."""
-        topology = self._parts.topology()
-        own = self._parts.node_id
-        roster = self._context.peer_health
+        topology = self._services.topology()
+        own = self._services.node_id
+        peer_health = self._context.peer_health
         size = len(topology.voters)
         others = tuple(node_id for node_id in topology.voters if node_id != own)
         needed = size - majority(size) + 1 if own in topology.voters else majority(size)
         if others:
-            if sum(map(roster.supports_rebalancing, roster.writable(others, needs_space=False))) < needed:
+            if sum(map(peer_health.supports_rebalancing, peer_health.writable(others, needs_space=False))) < needed:
                 return
-            proposer = self._proposer(topology, READ_BACK, needed, above_all())
-            end = await self._run(topology, proposer, others, self._context.clock.monotonic_s() + DECIDE_S)
-            if not isinstance(end, ChangeRejected):
+            proposer = self._proposer(topology, READ_BACK, needed, ballot_upper_bound())
+            result = await self._run(topology, proposer, others, self._context.clock.monotonic_s() + PROPOSAL_TIMEOUT_S)
+            if not isinstance(result, ChangeRejected):
                 return
-            self._keep(self._acceptor.restore(self.state, end.record, self._context.ballots.highest).state)
-            self._chosen(end.record)
-        self.is_forgotten = False
-        self._parts.commits.set_metadata(FORGOTTEN, b"")
+            self._store_votes(self._acceptor.restore(self.state, result.record, self._context.ballots.highest).state)
+            self._on_chosen(result.record)
+        self.has_lost_votes = False
+        self._services.commits.set_metadata(VOTES_LOST, b"")
 
 
-class _ToCells:
+class _RegisterTransport:
     """The Transport by which a proposer's requests come to cells, and not to replicas."""
 
     def __init__(self, context: ProtocolContext) -> None:
@@ -247,5 +255,5 @@ def _key_of(topology: Topology) -> bytes:
     return b"%d" % topology.epoch
 
 
-def _cell_of(record: Record | None) -> Cell:
-    return _decode_cell(record.value) if record is not None and record.value else Cell()
+def _value_of(record: Record | None) -> RegisterValue:
+    return _decode_value(record.value) if record is not None and record.value else RegisterValue()

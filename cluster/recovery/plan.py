@@ -20,7 +20,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 
 
-class Copy(NamedTuple):
+class RecordIdentity(NamedTuple):
     """What one replica holds of a key."""
 
     ballot: int
@@ -29,51 +29,53 @@ class Copy(NamedTuple):
     requests: int = 0
 
 
-_ABSENT = Copy(NONE)
+_ABSENT = RecordIdentity(NONE)
 
 
 @dataclass(slots=True)
-class Findings:
+class RecoveryPlan:
     """What has to be done about a stretch of keys."""
 
     to_fetch: dict[bytes, int] = field(default_factory=dict)
     """Settled, and newer than here, or with other fences: key -> the ballot that all witnesses hold it under."""
-    to_settle: list[bytes] = field(default_factory=list)
+    to_resolve: list[bytes] = field(default_factory=list)
     """The witnesses differ."""
-    covered: list[bytes] = field(default_factory=list)
+    to_drop: list[bytes] = field(default_factory=list)
     """Only here, and a floor covers it: deleted for good."""
-    kept: list[bytes] = field(default_factory=list)
+    to_keep: list[bytes] = field(default_factory=list)
     """Only here, and true: no majority holds it, but it was accepted."""
 
 
-def end_of(pages: Iterable[InventoryReply | ListPartitionReply]) -> RowPosition | None:
+def common_end(pages: Iterable[InventoryReply | ListPartitionReply]) -> RowPosition | None:
     """Up to where all pages tell everything; None when nobody has more."""
     return min((position_of(page.rows[-1]) for page in pages if not page.complete and page.rows), default=None)
 
 
-def compare(witnesses: Sequence[Mapping[bytes, Copy]], own: Mapping[bytes, Copy], floor: int) -> Findings:
+def plan_recovery(
+    sources: Sequence[Mapping[bytes, RecordIdentity]], own: Mapping[bytes, RecordIdentity], watermark: int
+) -> RecoveryPlan:
     """What to do about the keys of one stretch.
 
     witnesses: for each of them, what it holds by key. own: the same of this replica, from before it was barred. floor:
     the highest that any witness told.
     """
-    findings = Findings()
-    for key in sorted({key for copies in (*witnesses, own) for key in copies}):
-        seen = {copies.get(key, _ABSENT) for copies in witnesses}
-        mine = own.get(key, _ABSENT)
+    plan = RecoveryPlan()
+    for key in sorted({key for records in (*sources, own) for key in records}):
+        seen = {records.get(key, _ABSENT) for records in sources}
+        local = own.get(key, _ABSENT)
         if len(seen) > 1:
-            findings.to_settle.append(key)
-        elif (copy := seen.pop()).ballot == NONE:
-            (findings.covered if mine.ballot <= floor else findings.kept).append(key)
-        elif copy.ballot >= mine.ballot and copy != mine:
-            findings.to_fetch[key] = copy.ballot
-    return findings
+            plan.to_resolve.append(key)
+        elif (agreed := seen.pop()).ballot == NONE:
+            (plan.to_drop if local.ballot <= watermark else plan.to_keep).append(key)
+        elif agreed.ballot >= local.ballot and agreed != local:
+            plan.to_fetch[key] = agreed.ballot
+    return plan
 
 
-def copies_of(rows: Sequence[RowSummary], end: RowPosition | None) -> dict[bytes, Copy]:
+def record_identities(rows: Sequence[RowSummary], end: RowPosition | None) -> dict[bytes, RecordIdentity]:
     """What the rows with a record say, by key, up to that place."""
     return {
-        row.key: Copy(row.ballot, row.fences, row.requests)
+        row.key: RecordIdentity(row.ballot, row.fences, row.requests)
         for row in rows
         if row.ballot != NONE and (end is None or position_of(row) <= end)
     }

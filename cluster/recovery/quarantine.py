@@ -23,14 +23,14 @@ import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.recovery.partition_recovery import Recovery
-from kvstore.cluster.recovery.rounds import Rounds
+from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
+from kvstore.cluster.recovery.rounds import RecoveryRounds
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.storage.engine import CorruptRow, RepairFailed, StorageEngine, StorageError
 
 QUARANTINE = "quarantine"
 """The fact that lists the keys whose damaged rows were removed and that are not settled yet."""
-AT_ONCE = 8
+CONCURRENT_KEYS = 8
 INTERVAL_S = 0.5
 RETRY_S = 5.0
 """Pause after a round that could not settle a key."""
@@ -48,61 +48,69 @@ class Quarantine:
     """The damaged keys of one replica, and the task that recovers them."""
 
     def __init__(
-        self, parts: NodeServices, rounds: Rounds, recovery: Recovery, lose_all: Callable[[str], None]
+        self,
+        services: NodeServices,
+        rounds: RecoveryRounds,
+        recovery: PartitionRecovery,
+        on_state_lost: Callable[[str], None],
     ) -> None:
         """lose_all(reason) sends the whole node into recovery: a row was lost, and nobody can say of which key."""
         self._rounds = rounds
         self._recovery = recovery
-        self._lose_all = lose_all
-        self._engine = parts.engine
-        self._commits = parts.commits
-        self._states = parts.replica.states
-        self._relearning = parts.replica.restorer
-        self._trees = parts.trees
-        self._fitness = parts.health
-        self._tasks = parts.tasks
-        self._topology = parts.topology
-        self._others = parts.other_replicas
-        self._holds = parts.holds_partition
-        noted = parts.engine.metadata.get(QUARANTINE)
-        self._noted: dict[bytes, str] = _decode(noted) if noted else {}
-        self._under_way: set[bytes] = set()
-        self._passed_over: set[int] = {0}
-        for key, reason in self._noted.items():
+        self._on_state_lost = on_state_lost
+        self._engine = services.engine
+        self._commits = services.commits
+        self._states = services.replica.states
+        self._restorer = services.replica.restorer
+        self._trees = services.trees
+        self._health = services.health
+        self._tasks = services.tasks
+        self._topology = services.topology
+        self._other_replicas = services.other_replicas
+        self._holds_partition = services.holds_partition
+        stored = services.engine.metadata.get(QUARANTINE)
+        self._stored_keys: dict[bytes, str] = _decode(stored) if stored else {}
+        self._in_progress: set[bytes] = set()
+        self._ignored_rows: set[int] = {0}
+        for key, reason in self._stored_keys.items():
             self._states.mark_corrupt(key, reason)
 
-    async def found(self, rotten: list[CorruptRow]) -> None:
+    async def handle_corrupt_rows(self, corrupt: list[CorruptRow]) -> None:
         """A scrub has found damaged rows: their keys take part in nothing from now on, and the rows go."""
-        for rot in rotten:
-            if rot.row == 0:  # kept aside, or a hint: no acceptor's memory
-                log.error("a weak write that waited on this disk has rotted", reason=rot.reason)
-        rotten = [rot for rot in rotten if rot.row not in self._passed_over]
-        unreadable = [rot for rot in rotten if rot.row < 0]
+        for corrupt_row in corrupt:
+            if corrupt_row.row == 0:  # kept aside, or a hint: no acceptor's memory
+                log.error("a weak write that waited on this disk has rotted", reason=corrupt_row.reason)
+        corrupt = [corrupt_row for corrupt_row in corrupt if corrupt_row.row not in self._ignored_rows]
+        unreadable = [corrupt_row for corrupt_row in corrupt if corrupt_row.row < 0]
         if unreadable:
-            await self._bar_for_good(unreadable[0].reason)
+            await self._block_permanently(unreadable[0].reason)
             return
-        keyless = [rot for rot in rotten if rot.key is None]
+        keyless = [corrupt_row for corrupt_row in corrupt if corrupt_row.key is None]
         if keyless:
-            async with self._recovery.gate:
-                self._lose_all(f"the key of a row has rotted, and nothing tells whose it was: {keyless[0].reason}")
-                await self._remove([rot.row for rot in keyless])
-        keys = {rot.key: rot for rot in rotten if rot.key is not None and not self._is_in_hand(rot.key)}
+            async with self._recovery.start_lock:
+                self._on_state_lost(f"the key of a row has rotted, and nothing tells whose it was: {keyless[0].reason}")
+                await self._remove([corrupt_row.row for corrupt_row in keyless])
+        keys = {
+            corrupt_row.key: corrupt_row
+            for corrupt_row in corrupt
+            if corrupt_row.key is not None and not self._is_being_rewritten(corrupt_row.key)
+        }
         if keys:
-            self._under_way |= keys.keys()  # the row that is removed must not be one that was restored meanwhile
+            self._in_progress |= keys.keys()  # the row that is removed must not be one that was restored meanwhile
             try:
-                await self._exclude(keys)
+                await self._quarantine(keys)
             finally:
-                self._under_way -= keys.keys()
+                self._in_progress -= keys.keys()
 
-    async def _exclude(self, keys: Mapping[bytes, CorruptRow]) -> None:
-        for key, rot in keys.items():
+    async def _quarantine(self, keys: Mapping[bytes, CorruptRow]) -> None:
+        for key, corrupt_row in keys.items():
             if key not in self._states.corrupt:
                 log.error("a record is damaged; this replica takes no part for its key until it is settled anew",
-                          key=repr(key), reason=rot.reason)  # fmt: skip
-            self._states.mark_corrupt(key, rot.reason)
-            self._noted[key] = rot.reason
-        self._note()
-        await self._remove([rot.row for rot in keys.values()])
+                          key=repr(key), reason=corrupt_row.reason)  # fmt: skip
+            self._states.mark_corrupt(key, corrupt_row.reason)
+            self._stored_keys[key] = corrupt_row.reason
+        self._store_keys()
+        await self._remove([corrupt_row.row for corrupt_row in keys.values()])
 
     async def _remove(self, rows: list[int]) -> None:
         """Removes rows once it is on disk that something is to be recovered for them."""
@@ -111,57 +119,59 @@ class Quarantine:
             await self._commits.run_exclusive(lambda: self._engine.repair_rows(rows))
         except RepairFailed as error:
             # They stay, and what is written anew for their keys is another row. Only a new folder is without them.
-            self._passed_over.update(rows)
+            self._ignored_rows.update(rows)
             log.error("damaged rows can't be removed; let this node start with a new folder soon", error=str(error))
 
-    async def _bar_for_good(self, reason: str) -> None:
+    async def _block_permanently(self, reason: str) -> None:
         """Pages can't be read, so nobody knows what was on them, and what is written beside them may fail."""
-        self._passed_over.add(_UNREADABLE)
+        self._ignored_rows.add(_UNREADABLE)
         advice = "move this folder away and start with a new one"
-        if self._topology().n > 1 and condemn(self._engine, reason):
+        if self._topology().n > 1 and mark_database_corrupt(self._engine, reason):
             advice = "start this node again, which sets the database aside and learns all anew from the others"
-        await self._recovery.gate.acquire()  # and never lets go: on this folder there is no recovery
-        self._lose_all(f"{reason}; {advice}")
+        await self._recovery.start_lock.acquire()  # and never lets go: on this folder there is no recovery
+        self._on_state_lost(f"{reason}; {advice}")
 
-    def _is_in_hand(self, key: bytes) -> bool:
+    def _is_being_rewritten(self, key: bytes) -> bool:
         """Whether the key is written anew just now; if it turns out not to be, the next sweep finds it again."""
-        is_recovering = self._trees.partition_of(key) in self._fitness.recovering
-        return is_recovering or key in self._under_way or self._states.is_being_written(key)
+        is_recovering = self._trees.partition_of(key) in self._health.recovering
+        return is_recovering or key in self._in_progress or self._states.is_being_written(key)
 
     async def run(self) -> None:
         """Recovers what is damaged, for ever."""
         while True:
             await asyncio.sleep(INTERVAL_S)
-            if self._fitness.flags & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING):
+            if self._health.flags & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING):
                 continue  # it learns all of its keys anew then
-            if any(key not in self._states.corrupt for key in self._noted):
-                self._noted = {key: reason for key, reason in self._noted.items() if key in self._states.corrupt}
-                self._note()
-            waiting = [key for key in self._states.corrupt if key not in self._under_way]
-            for key in waiting[: AT_ONCE - len(self._under_way)]:
-                self._under_way.add(key)
+            if any(key not in self._states.corrupt for key in self._stored_keys):
+                self._stored_keys = {
+                    key: reason for key, reason in self._stored_keys.items() if key in self._states.corrupt
+                }
+                self._store_keys()
+            waiting = [key for key in self._states.corrupt if key not in self._in_progress]
+            for key in waiting[: CONCURRENT_KEYS - len(self._in_progress)]:
+                self._in_progress.add(key)
                 self._tasks.spawn(self._recover(key), "recover a damaged key")
 
     async def _recover(self, key: bytes) -> None:
         try:
             partition = self._trees.partition_of(key)
-            settled = None
-            if self._holds(partition) and (others := self._others(partition)):
-                settled = await self._rounds.settle(key, others, self._rounds.above_all(margin=False))
-            if settled is None:
+            resolved = None
+            if self._holds_partition(partition) and (others := self._other_replicas(partition)):
+                resolved = await self._rounds.resolve(key, others, self._rounds.ballot_upper_bound(margin=False))
+            if resolved is None:
                 await asyncio.sleep(RETRY_S)
                 return
-            await self._commits.wait(await self._relearning.restore({key: settled.record}, settled.promised))
+            await self._commits.wait(await self._restorer.restore({key: resolved.record}, resolved.promised))
             log.warning("a damaged record was settled without this replica and is sound again", key=repr(key),
-                        found="nothing" if settled.record is None else "a record")  # fmt: skip
+                        found="nothing" if resolved.record is None else "a record")  # fmt: skip
         finally:
-            self._under_way.discard(key)
+            self._in_progress.discard(key)
 
-    def _note(self) -> int:
-        return self._commits.set_metadata(QUARANTINE, _encode(self._noted))
+    def _store_keys(self) -> int:
+        return self._commits.set_metadata(QUARANTINE, _encode(self._stored_keys))
 
 
-def condemn(engine: StorageEngine, reason: str) -> bool:
+def mark_database_corrupt(engine: StorageEngine, reason: str) -> bool:
     """Has a damaged database set aside at the next start; whether that could be noted."""
     try:
         engine.mark_corrupt(reason)
@@ -171,7 +181,7 @@ def condemn(engine: StorageEngine, reason: str) -> bool:
     return True
 
 
-class Scrubbing:
+class Scrubber:
     """The sweeps over one node's rows: once a period, and slowly, so that requests don't feel it.
 
     A large database takes longer than a period, and the next sweep begins when one has ended.
@@ -182,27 +192,27 @@ class Scrubbing:
         engine: StorageEngine,
         clock: Clock,
         period_s: float,
-        on_rot: Callable[[list[CorruptRow]], Awaitable[None]],
+        on_corrupt: Callable[[list[CorruptRow]], Awaitable[None]],
     ) -> None:
         """on_rot is told of damaged rows, and awaited before the sweep goes on."""
         self._engine = engine
         self._clock = clock
         self._period_s = period_s
-        self._on_rot = on_rot
+        self._on_corrupt = on_corrupt
         self.rows = 0
         """Rows looked at since the start."""
 
     async def run(self) -> None:
         """Sweeps, for ever."""
         while True:
-            began_s = self._clock.monotonic_s()
+            started_s = self._clock.monotonic_s()
             try:
                 await self.sweep()
             except StorageError as error:
                 log.error("the scrub could not read; it tries again with its next sweep", error=str(error))
             except Exception:
                 log.exception("a scrub failed; it tries again with its next sweep")
-            await asyncio.sleep(max(self._period_s - (self._clock.monotonic_s() - began_s), self._period_s / 10))
+            await asyncio.sleep(max(self._period_s - (self._clock.monotonic_s() - started_s), self._period_s / 10))
 
     async def sweep(self) -> None:
         """Looks at every row once."""
@@ -211,7 +221,7 @@ class Scrubbing:
             page = await self._engine.scrub(last, STEP_ROWS)
             self.rows += page.checked
             if page.corrupt:
-                await self._on_rot(page.corrupt)
+                await self._on_corrupt(page.corrupt)
             last = page.last
             if last is not None:
                 await asyncio.sleep(STEP_ROWS / ROWS_PER_S)

@@ -21,7 +21,7 @@ from kvstore.cluster.membership.topology import (
 )
 from kvstore.cluster.model.placement import rebalance_replica_sets, replica_set
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply, RememberedState
-from kvstore.cluster.rebalancing.outcomes import Plan, Share, Transfer
+from kvstore.cluster.rebalancing.outcomes import ChangePlan, MemberShare, Transfer
 from kvstore.storage.ballot import BALLOT_MAX, EPOCH_MS
 
 REPLICAS = 3
@@ -112,7 +112,7 @@ def _moved(before: Sets, after: Sets) -> int:
     return sum(len(set(new) - set(old)) for old, new in zip(before, after, strict=True))
 
 
-def _plan(names: list[str], before: Sets, after: Sets) -> Plan:
+def _plan(names: list[str], before: Sets, after: Sets) -> ChangePlan:
     """Of the last one's join."""
     given: dict[str, list[int]] = defaultdict(list)
     for partition, (old, new) in enumerate(zip(before, after, strict=True)):
@@ -120,9 +120,11 @@ def _plan(names: list[str], before: Sets, after: Sets) -> Plan:
             given[source].append(partition)
     had = _held(before)
     has = _held(after)
-    shares = tuple(Share(name, "", "stays", True, had[name], has[name]) for name in names)
+    shares = tuple(MemberShare(name, "", "stays", True, had[name], has[name]) for name in names)
     transfers = tuple(Transfer(source, names[-1], tuple(some), LARGE, LARGE) for source, some in given.items())
-    return Plan(ID, EPOCH, (f"join {names[-1]}",), REPLICAS, REPLICAS, shares, transfers, has[names[-1]], LARGE, LARGE)
+    return ChangePlan(
+        ID, EPOCH, (f"join {names[-1]}",), REPLICAS, REPLICAS, shares, transfers, has[names[-1]], LARGE, LARGE
+    )
 
 
 def _topology(names: list[str], before: Sets, after: Sets) -> Topology:

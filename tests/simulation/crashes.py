@@ -19,7 +19,7 @@ from kvstore.cluster.membership.steps import Join, Leave, MembershipStep, Replac
 from kvstore.cluster.membership.topology import ChangePhase, Member, Topology, decode_topology
 from kvstore.cluster.rebalancing.epoch_metadata import TOPOLOGY
 from kvstore.cluster.rebalancing.stream import STREAMED
-from kvstore.cluster.rebalancing.topology_register import CELL, _cell_of, _decode_votes
+from kvstore.cluster.rebalancing.topology_register import VOTES, _decode_votes, _value_of
 from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.storage.engine import StorageBatch
 from tests.simulation.campaign import VIOLATED
@@ -172,7 +172,7 @@ class Crash:
     def _moments(self, machine: Machine, batch: StorageBatch) -> set[str]:
         facts = batch.metadata
         moments = set()
-        if CELL in facts and (following := _cell_of(_decode_votes(facts[CELL])[1].record).following):
+        if VOTES in facts and (following := _value_of(_decode_votes(facts[VOTES])[1].record).following):
             moments.add(f"{following.last_change.phase}-proposed")
         if TOPOLOGY in facts and machine in self._victims:
             moments.add(f"{decode_topology(facts[TOPOLOGY]).last_change.phase}-entered")

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from math import inf
 
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
-from kvstore.cluster.rebalancing.outcomes import Plan, Progress
+from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeProgress
 from kvstore.storage.keyspace import partition_of
 from tests.simulation.journal import Violation
 
@@ -33,14 +33,14 @@ class Epochs:
         if topology.epoch > self.newest.epoch:
             self.newest = topology
 
-    def committed(self, plan: Plan) -> None:
+    def committed(self, plan: ChangePlan) -> None:
         """An operator was told that it has begun."""
         if not any(
             (move.number, move.steps) == (plan.epoch + 1, plan.steps) for move in self._moves(ChangePhase.ADMITTING)
         ):
             self._broken.append(f"{plan.steps} is said to be committed in epoch {plan.epoch}, and is not")
 
-    def aborted(self, progress: Progress) -> None:
+    def aborted(self, progress: ChangeProgress) -> None:
         """An operator was told this of an abort."""
         is_turned = any(move.number == progress.change for move in self._moves(ChangePhase.RETURNING))
         if progress.state in ("returning", "aborted") and not is_turned:

@@ -38,10 +38,10 @@ from kvstore.cluster.protocol.proposer import Proposer
 from kvstore.cluster.protocol.quorum import JointVotes
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Replies
-from kvstore.cluster.rebalancing.topology_register import Cell, TopologyRegister
-from kvstore.cluster.recovery.startup_check import Verification
-from kvstore.cluster.recovery.state_loss import Recollection
-from kvstore.cluster.repair.tombstone_gc.collector import Floors
+from kvstore.cluster.rebalancing.topology_register import RegisterValue, TopologyRegister
+from kvstore.cluster.recovery.startup_check import StartupCheck
+from kvstore.cluster.recovery.state_loss import StateLossDetector
+from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
 from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
@@ -191,11 +191,11 @@ async def _find_nothing(self: KeyFilter, engine: Any) -> None:
     self.is_complete = True
 
 
-def _nothing_contradicts(self: Verification, node_id: int, remembered: Any) -> None:
+def _nothing_contradicts(self: StartupCheck, node_id: int, remembered: Any) -> None:
     return None
 
 
-async def _compare_nothing(self: Floors, node_id: int, partition: int, floor: int) -> None:
+async def _compare_nothing(self: TombstoneCollector, node_id: int, partition: int, floor: int) -> None:
     return None
 
 
@@ -261,13 +261,15 @@ def _old_set_alone(self: JointVotes, node_ids: Collection[int]) -> int:
     return len(self.sets[0].intersection(node_ids))
 
 
-async def _commit_unasked(self: TopologyRegister, topology: Topology, function: Any = lambda cell: cell) -> Cell:
+async def _commit_unasked(
+    self: TopologyRegister, topology: Topology, function: Any = lambda cell: cell
+) -> RegisterValue:
     if topology.change is None and (following := function(await _change(self, topology)).following):
-        self._learn(following)
+        self._adopt_topology(following)
     return await _change(self, topology, function)
 
 
-_change = TopologyRegister.change
+_change = TopologyRegister.update
 
 
 def _is_not_over(self: MembershipChange) -> bool:
@@ -543,21 +545,21 @@ FAULTS = (
         "purge-before-all-hold-it",
         "all replicas are compared before a tombstone goes",
         "a value comes back that one of them had kept, or an acknowledged one counts as deleted",
-        lambda: [patch.object(Floors, "_compare", _compare_nothing)],
+        lambda: [patch.object(TombstoneCollector, "_compare", _compare_nothing)],
         _FLOORS,
     ),
     Fault(
         "vote-after-amnesia",
         "a replica that has lost its memory does not vote",
         "an acknowledged write is lost",
-        lambda: [patch.object(Verification, "_contradiction", _nothing_contradicts)],
+        lambda: [patch.object(StartupCheck, "_loss_reason", _nothing_contradicts)],
         _AMNESIA,
     ),
     Fault(
         "old-folder-asks-only-a-majority",
         "a folder that was copied hears one of every majority that it was part of",
         "what it forgot while one node was down is lost once only that one is up",
-        lambda: [patch.object(Recollection, "_sets_if_copied", lambda *_: None)],
+        lambda: [patch.object(StateLossDetector, "_replica_sets_if_copied", lambda *_: None)],
         replace(ROUGH, travels_rate=2.0, down_s=0.7, duration_s=12.0, lost=0.0, tail=0.0, clock_offset_max_s=1.0),
     ),
     Fault(
@@ -631,7 +633,7 @@ FAULTS = (
         "two-commits-at-once",
         "a majority of the members decides which change begins",
         "two topologies have one epoch",
-        lambda: [patch.object(TopologyRegister, "change", _commit_unasked)],
+        lambda: [patch.object(TopologyRegister, "update", _commit_unasked)],
         scenes.THREE,
         scenes.commit_twice,
     ),
@@ -650,7 +652,7 @@ FAULTS = (
         "abort-beside-the-last-step",
         "a topology that may have been chosen is not overwritten",
         "some nodes go on, and others go back",
-        lambda: [patch.object(TopologyRegister, "changed", lambda _, cell, function: function(cell))],
+        lambda: [patch.object(TopologyRegister, "apply_update", lambda _, cell, function: function(cell))],
         scenes.THREE,
         scenes.abort_beside_the_last_step,
     ),
@@ -731,7 +733,7 @@ FAULTS = (
         "dropped-requests-not-remembered",
         "a request that may have been dropped from the log has an unknown outcome",
         "a retry on a busy key is applied a second time",
-        lambda: [patch.object(retries, "ENTRIES_MAX", 2), patch.object(retries, "is_forgotten", lambda *_: False)],
+        lambda: [patch.object(retries, "ENTRIES_MAX", 2), patch.object(retries, "has_lost_votes", lambda *_: False)],
         _LOGGED,
     ),
     Fault(

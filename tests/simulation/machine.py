@@ -164,7 +164,7 @@ class Process:
             check_peer=lambda name, zone: None,
             on_request=self.node.on_request,
             rejection_reason=self._why_refuse,
-            commit_position=self.node.state_loss.mark,
+            commit_position=self.node.state_loss.commit_position,
             on_replies=self.node.state_loss.peers.note_commit_sequence,
             on_topology=self.node.adopt_topology,
             on_discovery=self._on_knock,
@@ -199,7 +199,7 @@ class Process:
     def _on_knock(self, cluster: str, candidate: Member | None) -> HandshakeRejected | None:
         reason = self._standing.why_not_of(cluster)
         if reason is None and candidate is not None:
-            self.node.admin.called(candidate)
+            self.node.admin.note_candidate(candidate)
         return reason
 
     def _why_refuse(self, name: str) -> str | None:

@@ -334,7 +334,7 @@ class Connection:
         source = self._source.process.life
         if not source.is_alive or not self.is_up:
             return
-        frame = encode(ReplyFrame(self._target.topology.epoch, items, *self._target.node.state_loss.mark()))
+        frame = encode(ReplyFrame(self._target.topology.epoch, items, *self._target.node.state_loss.commit_position()))
         weather = network.weather
         random = network.random
         if weather.lost and random.random() < weather.lost:

@@ -8,8 +8,8 @@ from typing import Any
 
 from kvstore.cluster.membership.steps import Balance, Join, Leave, MembershipStep, Replace, SetReplicas, SetZone
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.rebalancing.admin import Admin
-from kvstore.cluster.rebalancing.outcomes import ChangeError, Loss, Plan, Progress
+from kvstore.cluster.rebalancing.admin import MembershipAdmin
+from kvstore.cluster.rebalancing.outcomes import ChangeError, ChangePlan, ChangeProgress, DataLoss
 from kvstore.cluster.runtime.tasks import poll_until
 from tests.simulation.clients import Client
 from tests.simulation.machine import Machine
@@ -39,27 +39,27 @@ class Operator(Client):
         plan = None
         for step in steps:
             told = await self._ask(host, f"stages {step}", lambda admin, step=step: admin.stage(step))
-            plan = told if isinstance(told, Plan) else plan
+            plan = told if isinstance(told, ChangePlan) else plan
         if plan is None or (self.options.forgets and plan.n_after < min(2, plan.n_before)):
             return False  # an only copy is not promised to outlive its disk
         plan_id = plan.id if self.options.forgets else None
         told = await self._ask(host, "commits", lambda admin: admin.commit(plan_id))
-        if isinstance(told, Plan):
+        if isinstance(told, ChangePlan):
             self.world.epochs.committed(told)
-        return isinstance(told, Plan)
+        return isinstance(told, ChangePlan)
 
     async def abort(self, host: int) -> bool:
         """Whether it was told that the change goes back, or that nothing is staged any more."""
         told = await self._ask(host, "aborts", lambda admin: admin.abort())
-        if isinstance(told, Progress):
+        if isinstance(told, ChangeProgress):
             self.world.epochs.aborted(told)
-        return isinstance(told, Progress)
+        return isinstance(told, ChangeProgress)
 
     async def recover(self, host: int) -> bool:
         """Whether it was told that the cluster goes on without its lost majority."""
-        return isinstance(await self._ask(host, "recovers", lambda admin: admin.recover(accept=True)), Loss)
+        return isinstance(await self._ask(host, "recovers", lambda admin: admin.recover(accept=True)), DataLoss)
 
-    async def _ask(self, host: int, what: str, work: Callable[[Admin], Awaitable[Any]]) -> Any:
+    async def _ask(self, host: int, what: str, work: Callable[[MembershipAdmin], Awaitable[Any]]) -> Any:
         async def answer(node: ClusterNode) -> Any:
             try:
                 return await work(node.admin)
@@ -67,7 +67,7 @@ class Operator(Client):
                 return error
 
         told = await self.ask(host, answer, ANSWER_S)
-        said = (told.steps, told.refusals) if isinstance(told, Plan) else told
+        said = (told.steps, told.refusals) if isinstance(told, ChangePlan) else told
         self.world.trace.note(self.loop.time(), f"-- {self.name} at n{host} {what}: {said!r}")
         return told
 

@@ -163,7 +163,7 @@ class World:
         process = machine.process
         if process is None or not process.is_serving or process.life.is_paused:
             return False
-        if process.node_id not in self.topology.by_node_id or process.node.topology_register.is_forgotten:
+        if process.node_id not in self.topology.by_node_id or process.node.topology_register.has_lost_votes:
             return False
         fitness = process.node.health
         damaged = process.node.replica.states.corrupt
@@ -343,7 +343,9 @@ class World:
             is_member = machine in self.members
             if process.is_member != is_member or (is_member and process.topology.epoch != topology.epoch):
                 return f"{machine.name} is in epoch {process.topology.epoch} of {topology.epoch}"
-            if is_member and (process.node.topology_register.is_open or process.node.topology_register.is_forgotten):
+            if is_member and (
+                process.node.topology_register.has_undecided_topology or process.node.topology_register.has_lost_votes
+            ):
                 return f"{machine.name} does not know whether there is a next epoch"
             strays = [key for key in machine.folder.states if process.node_id not in topology.replicas_of(key)]
             if strays and process.node_id not in given_up:
@@ -433,8 +435,8 @@ def run_seed(seed: int, options: Options | None = None, *, tells: bool = False, 
         stack.enter_context(patch("kvstore.cluster.transactions.service.SWEEP_EVERY_S", options.sweep_every_s))
         stack.enter_context(patch.object(priority_lock, "IN_ORDER_KEYS_MAX", options.in_order_keys_max))
         if options.hasty_floors:
-            stack.enter_context(patch("kvstore.cluster.repair.tombstone_gc.collector.PASS_S", 1.0))
-            stack.enter_context(patch("kvstore.cluster.repair.tombstone_gc.collector.ASK_OTHERS_EVERY", 3))
+            stack.enter_context(patch("kvstore.cluster.repair.tombstone_gc.collector.PASS_INTERVAL_S", 1.0))
+            stack.enter_context(patch("kvstore.cluster.repair.tombstone_gc.collector.FULL_PASS_EVERY", 3))
             stack.enter_context(
                 patch("kvstore.cluster.repair.tombstone_gc.collector.shortest_purge_after_s", lambda _: 0.0)
             )

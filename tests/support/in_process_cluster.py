@@ -193,7 +193,7 @@ class FakeTransport:
                 if rule.fate is Fate.ANSWER_LOST:
                     loop.call_later(rule.answer_after_s, on_answer, node_id, NoReply(sent=True))
                 else:
-                    loop.call_later(rule.answer_after_s, arrive, node.state_loss.mark(), reply)
+                    loop.call_later(rule.answer_after_s, arrive, node.state_loss.commit_position(), reply)
 
             def arrive(mark: tuple[int, int], reply: PeerReply) -> None:
                 self._network.nodes[self._node_id].state_loss.peers.note_commit_sequence(node_id, *mark)

@@ -93,7 +93,7 @@ def _in_place_repair_steps(diagnosis: Diagnosis, others: OtherReplicas) -> Itera
         yield RemedyStep(f"Make sure that these members are running: {unavailable}.")
     yield _start_step(diagnosis)
     scan_s = 2 * diagnosis.rows / quarantine.ROWS_PER_S  # The scan spends about as long reading as pausing.
-    wait_s = STARTUP_ALLOWANCE_S + scan_s + len(diagnosis.keys) / quarantine.AT_ONCE * quarantine.INTERVAL_S
+    wait_s = STARTUP_ALLOWANCE_S + scan_s + len(diagnosis.keys) / quarantine.CONCURRENT_KEYS * quarantine.INTERVAL_S
     yield RemedyStep(
         f"Give the node {wait_s:.0f} seconds to scan its rows. Then wait until it is ready with nothing quarantined:",
         _command_line("status", others),

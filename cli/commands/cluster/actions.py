@@ -17,7 +17,7 @@ from kvstore.cli.common import signals
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.membership_progress import is_in_progress
 from kvstore.cli.common.output import note
-from kvstore.cluster.rebalancing.outcomes import Loss, Plan, Progress
+from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeProgress, DataLoss
 from kvstore.errors import ConditionFailed, KvstoreError, NotAllowed, OutcomeUnknown
 
 UNKNOWN_OUTCOME_TIMEOUT_S = 60.0
@@ -41,14 +41,14 @@ class ClusterActions:
 
     async def stage(self, step: str, **fields: object) -> ExitCode:
         """Add one step, such as "join" or "leave", to the staged membership change."""
-        staging = _retry_until_known(lambda: self._client.post(f"{CLUSTER}/{step}", Plan, **fields))
+        staging = _retry_until_known(lambda: self._client.post(f"{CLUSTER}/{step}", ChangePlan, **fields))
         show_staged(await signals.track_change("staging the step", staging), self._output)
         return ExitCode.DONE
 
     async def plan(self) -> ExitCode:
         """Show the plan for the staged steps, or the progress of the membership change if one is running."""
         current = await self._fetch_plan_or_progress()
-        if isinstance(current, Plan):
+        if isinstance(current, ChangePlan):
             show_plan(current, self._output)
         else:
             show_progress(current, self._output)
@@ -57,7 +57,7 @@ class ClusterActions:
     async def commit(self, plan_id: str | None) -> ExitCode:
         """Start the staged membership change, unless a change is already running, and wait until it ends."""
         current = await self._fetch_plan_or_progress()
-        if isinstance(current, Progress):
+        if isinstance(current, ChangeProgress):
             return await self._resume_waiting(current)
         try:
             await self._commit(current, plan_id)
@@ -65,7 +65,7 @@ class ClusterActions:
             # The same steps produce a different plan if a leaving member has just become reachable or unreachable.
             latest = None if plan_id else await self._fetch_plan_or_progress()
             if (
-                not isinstance(latest, Plan)
+                not isinstance(latest, ChangePlan)
                 or (latest.epoch, latest.steps) != (current.epoch, current.steps)
                 or latest.id == current.id
             ):
@@ -86,7 +86,9 @@ class ClusterActions:
     async def abort(self) -> ExitCode:
         """Discard the staged steps, or roll back the running membership change and wait for the rollback to end."""
         before = await self._fetch_progress()
-        after = await signals.track_change("the abort", _retry_until_known(lambda: self._client.post(ABORT, Progress)))
+        after = await signals.track_change(
+            "the abort", _retry_until_known(lambda: self._client.post(ABORT, ChangeProgress))
+        )
         was_in_progress = is_in_progress(before) or is_in_progress(after)
         if is_in_progress(after):
             after = await wait_for_change(self._client, after.change)
@@ -103,7 +105,7 @@ class ClusterActions:
 
     async def recover(self, *, accept_data_loss: bool, loss_id: str | None) -> ExitCode:
         """Show what a recovery from a lost majority would lose. If the loss is accepted, recover and wait."""
-        loss = await self._client.post(RECOVER, Loss)
+        loss = await self._client.post(RECOVER, DataLoss)
         if not accept_data_loss:
             show_loss(loss, self._output)
             alternative = f"restart {', '.join(loss.forgotten)}" if loss.forgotten else "restore the data directories"
@@ -112,39 +114,39 @@ class ClusterActions:
                 f"is lost. Otherwise run: kvstore cluster recover --accept-data-loss --loss {loss.id}",
                 ExitCode.USAGE,
             )
-        recovery = self._client.post(RECOVER, Loss, accept_data_loss=True, loss_id=loss_id or loss.id)
+        recovery = self._client.post(RECOVER, DataLoss, accept_data_loss=True, loss_id=loss_id or loss.id)
         show_loss(await signals.track_change("the recovery", recovery), self._output)
         await wait_for_change(self._client, (await self._fetch_progress()).change)
         return ExitCode.DONE
 
-    async def _fetch_progress(self) -> Progress:
-        return await self._client.get(PROGRESS, Progress)
+    async def _fetch_progress(self) -> ChangeProgress:
+        return await self._client.get(PROGRESS, ChangeProgress)
 
-    async def _fetch_plan_or_progress(self) -> Plan | Progress:
+    async def _fetch_plan_or_progress(self) -> ChangePlan | ChangeProgress:
         """Return the progress of the running membership change, or the staged plan if no change is running."""
         # The progress is fetched first, because a node can report it without a majority. A plan needs a majority.
         if is_in_progress(before := await self._fetch_progress()):
             return before
         try:
-            return await self._client.get(PLAN, Plan)
+            return await self._client.get(PLAN, ChangePlan)
         except ConditionFailed:
             if (after := await self._fetch_progress()).change > before.change:
                 return after
             raise
 
-    async def _commit(self, plan: Plan, plan_id: str | None) -> None:
+    async def _commit(self, plan: ChangePlan, plan_id: str | None) -> None:
         for warning in plan.warnings:
             note(f"Warning: {warning}")
         commit = _retry_until_known(lambda: self._send_commit(plan, plan_id or plan.id))
         await signals.track_change("the commit", commit)
 
-    async def _send_commit(self, plan: Plan, plan_id: str) -> None:
+    async def _send_commit(self, plan: ChangePlan, plan_id: str) -> None:
         """Send the request that commits a plan. A retry is safe, because a plan id is valid for one epoch only.
 
         An error is ignored if an earlier attempt or another operator has already started this very plan.
         """
         try:
-            await self._client.post(COMMIT, Plan, plan_id=plan_id)
+            await self._client.post(COMMIT, ChangePlan, plan_id=plan_id)
         except KvstoreError:
             with suppress(KvstoreError):
                 progress = await self._fetch_progress()
@@ -152,7 +154,7 @@ class ClusterActions:
                     return
             raise
 
-    async def _resume_waiting(self, progress: Progress) -> ExitCode:
+    async def _resume_waiting(self, progress: ChangeProgress) -> ExitCode:
         """Wait for a membership change that was started before this command ran."""
         note(f"In progress: {', '.join(progress.steps)}")
         return await self._wait_and_report(progress.change)

@@ -9,18 +9,18 @@ import msgspec
 
 from kvstore.cli.common.membership_progress import describe_change, format_size
 from kvstore.cli.common.output import note, print_table, show_fields, wants_json
-from kvstore.cluster.rebalancing.outcomes import Loss, Plan, Progress
+from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeProgress, DataLoss
 
 _CANNOT_COMMIT = "Cannot commit this plan"
 
 
-def show_progress(progress: Progress, output: str | None) -> None:
+def show_progress(progress: ChangeProgress, output: str | None) -> None:
     """Print the state of the current or last membership change."""
     if not _print_if_json(progress, output):
         print(describe_change(progress))
 
 
-def show_staged(plan: Plan, output: str | None) -> None:
+def show_staged(plan: ChangePlan, output: str | None) -> None:
     """Print the staged steps. The text form omits the details of the plan, because more steps may follow."""
     if not _print_if_json(plan, output):
         print(f"Staged: {', '.join(plan.steps) or 'nothing'}.")
@@ -29,7 +29,7 @@ def show_staged(plan: Plan, output: str | None) -> None:
         note(f"{_CANNOT_COMMIT}: {refusal}")
 
 
-def show_plan(plan: Plan, output: str | None) -> None:
+def show_plan(plan: ChangePlan, output: str | None) -> None:
     """Print a plan in full: the members, the data transfers, the totals and any warnings."""
     if _print_if_json(plan, output):
         return
@@ -68,7 +68,7 @@ def show_plan(plan: Plan, output: str | None) -> None:
         print(f"{_CANNOT_COMMIT}: {refusal}")
 
 
-def show_loss(loss: Loss, output: str | None) -> None:
+def show_loss(loss: DataLoss, output: str | None) -> None:
     """Print which members and which data a recovery from a lost majority gives up."""
     if _print_if_json(loss, output):
         return

@@ -15,7 +15,7 @@ from kvstore.cli.common import signals
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.membership_progress import describe_phase, is_in_progress
 from kvstore.cli.common.progress import ProgressDisplay
-from kvstore.cluster.rebalancing.outcomes import Progress
+from kvstore.cluster.rebalancing.outcomes import ChangeProgress
 from kvstore.errors import KvstoreError, NotAllowed
 
 POLL_INTERVAL_S = 0.3
@@ -29,7 +29,7 @@ BLOCKER_DELAY_S = 1.0
 RESUME_ADVICE = "run `kvstore cluster progress` to follow it"
 
 
-async def wait_for_change(client: MembershipClient, change_number: int) -> Progress:
+async def wait_for_change(client: MembershipClient, change_number: int) -> ChangeProgress:
     """Wait until a membership change ends, and return its final state. Raises CommandFailed if that stays unknown."""
     signals.set_change_status(
         f"the membership change continues in the background; {RESUME_ADVICE}, or `kvstore cluster abort` to roll it "
@@ -45,11 +45,11 @@ async def wait_for_change(client: MembershipClient, change_number: int) -> Progr
     return result
 
 
-async def _poll_until_ended(client: MembershipClient, change_number: int, display: ProgressDisplay) -> Progress:
+async def _poll_until_ended(client: MembershipClient, change_number: int, display: ProgressDisplay) -> ChangeProgress:
     epoch = change_number
     last_report_s = time.monotonic()
     blockers = _BlockerPrinter(display)
-    shown = Progress("none", 0)
+    shown = ChangeProgress("none", 0)
     while True:
         progress = await _fetch_progress(client, epoch)
         if isinstance(progress, str):
@@ -81,10 +81,10 @@ async def _poll_until_ended(client: MembershipClient, change_number: int, displa
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _fetch_progress(client: MembershipClient, min_epoch: int) -> Progress | str:
+async def _fetch_progress(client: MembershipClient, min_epoch: int) -> ChangeProgress | str:
     """Return the progress from a node that has reached `min_epoch`, or a text that explains why there is none."""
     try:
-        progress = await client.get(PROGRESS, Progress, POLL_TIMEOUT_S)
+        progress = await client.get(PROGRESS, ChangeProgress, POLL_TIMEOUT_S)
     except NotAllowed as error:
         raise CommandFailed(
             f"{error.detail} The membership change continues in the background; with a valid token, {RESUME_ADVICE}.",

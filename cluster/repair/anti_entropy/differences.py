@@ -28,18 +28,18 @@ class Difference(NamedTuple):
     """A key whose record is not the same here and there; None where there is no record."""
 
     key: bytes
-    here: RowSummary | None
-    there: RowSummary | None
+    local: RowSummary | None
+    remote: RowSummary | None
 
     @property
-    def is_newer_here(self) -> bool:
+    def is_local_newer(self) -> bool:
         """Whether the other side is the one that lacks something."""
-        return ballot_of(self.here) > ballot_of(self.there)
+        return ballot_of(self.local) > ballot_of(self.remote)
 
     @property
-    def is_of_fences(self) -> bool:
+    def only_fences_differ(self) -> bool:
         """Whether it is the same write on both sides, and only its fences are not."""
-        return self.here is not None and self.there is not None and self.here.ballot == self.there.ballot
+        return self.local is not None and self.remote is not None and self.local.ballot == self.remote.ballot
 
 
 def ballot_of(row: RowSummary | None) -> int:
@@ -47,34 +47,34 @@ def ballot_of(row: RowSummary | None) -> int:
     return row.ballot if row is not None else NONE
 
 
-def digests_of(rows: Iterable[RowSummary]) -> dict[int, RowSummary]:
+def rows_by_digest(rows: Iterable[RowSummary]) -> dict[int, RowSummary]:
     """Digest -> row. A promise alone is no entry."""
     return {digest(row.key, row.ballot, row.fences): row for row in rows if row.ballot != NONE}
 
 
-def differences(
-    own: Mapping[int, RowSummary], missing: Iterable[int], theirs: Iterable[RowSummary]
+def find_differing_rows(
+    own: Mapping[int, RowSummary], missing: Iterable[int], peer_rows: Iterable[RowSummary]
 ) -> list[Difference]:
     """What differs, given the digests that the other side lacks, and its rows that this side did not name."""
-    here = {row.key: row for row in (own.get(number) for number in missing) if row is not None}
-    there = {row.key: row for row in theirs if row.ballot != NONE}
-    return [Difference(key, here.get(key), there.get(key)) for key in sorted(here.keys() | there.keys())]
+    local = {row.key: row for row in (own.get(row_digest) for row_digest in missing) if row is not None}
+    remote = {row.key: row for row in peer_rows if row.ballot != NONE}
+    return [Difference(key, local.get(key), remote.get(key)) for key in sorted(local.keys() | remote.keys())]
 
 
-def is_covered(difference: Difference, floor: int, now_ms: int) -> bool:
+def is_awaiting_purge(difference: Difference, watermark: int, now_ms: int) -> bool:
     """Whether the key is gone for good on one side, and only not yet on the other.
 
     floor: the higher of both sides'. Sent across it would be a deletion risen from the dead, to be purged once more.
     """
-    row = difference.here or difference.there
-    if row is None or (difference.here is not None and difference.there is not None) or row.ballot > floor:
+    row = difference.local or difference.remote
+    if row is None or (difference.local is not None and difference.remote is not None) or row.ballot > watermark:
         return False
     if row.fences:
         return False
     return row.tombstone or 0 < row.expires_at_ms <= now_ms
 
 
-def runs(leaves: Iterable[int]) -> list[tuple[int, int]]:
+def leaf_runs(leaves: Iterable[int]) -> list[tuple[int, int]]:
     """Leaves that differ, put together to be compared with few messages: (first leaf, how many), within a partition."""
     found: list[tuple[int, int]] = []
     for leaf in sorted(leaves):

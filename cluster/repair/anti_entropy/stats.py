@@ -10,7 +10,7 @@ from kvstore.cluster.membership.topology import Topology
 
 
 @dataclass(slots=True)
-class Totals:
+class RepairTotals:
     """What comparisons found and did."""
 
     keys_differed: int = 0
@@ -26,31 +26,31 @@ class Totals:
     record_bytes: int = 0
     """Of records and what asks for them, both ways: keys, values, and an estimate of what is around them."""
 
-    def add(self, others: Totals) -> None:
+    def add(self, other: RepairTotals) -> None:
         """One more comparison has ended."""
-        for one in fields(Totals):
-            setattr(self, one.name, getattr(self, one.name) + getattr(others, one.name))
+        for counter in fields(RepairTotals):
+            setattr(self, counter.name, getattr(self, counter.name) + getattr(other, counter.name))
 
 
 @dataclass(slots=True)
-class Tally(Totals):
+class ComparisonCounters(RepairTotals):
     """What one comparison found and did."""
 
     differed: set[bytes] = field(default_factory=set)
     """The keys."""
 
-    def note(self, key: bytes) -> None:
+    def note_difference(self, key: bytes) -> None:
         """The key differs."""
         self.differed.add(key)
         self.keys_differed = len(self.differed)
 
     @property
-    def moved(self) -> int:
+    def keys_repaired(self) -> int:
         """Records that found their way."""
         return self.keys_fetched + self.keys_sent + self.keys_cleared
 
 
-class Standing(NamedTuple):
+class SyncStatus(NamedTuple):
     """How many of this node's partitions were equal with all their replicas when they were last compared."""
 
     in_sync: int
@@ -59,38 +59,40 @@ class Standing(NamedTuple):
     """With some replica they were not compared yet since this node started."""
 
 
-class Ledger:
+class AntiEntropyStats:
     """One node's."""
 
     def __init__(self, topology: Callable[[], Topology], own_id: int) -> None:
         self._topology = topology
         self._own_id = own_id
-        self.totals = Totals()
+        self.totals = RepairTotals()
         self.differing: dict[int, set[int]] = {}
         """By the peer's slot: the partitions that differed when they were last compared; absent before the first."""
         self.compared_s: dict[int, float] = {}
         """By the peer's slot: when that was, by the monotonic clock."""
-        self.asked_s: dict[int, float] = {}
+        self.last_request_s: dict[int, float] = {}
         """By the peer's slot: when it last compared itself with this node."""
 
-    def shared_with(self, node_id: int) -> list[int]:
+    def shared_partitions(self, node_id: int) -> list[int]:
         """The partitions that this node and that one hold."""
-        sets = self._topology().owners
-        return [number for number, node_ids in enumerate(sets) if node_id in node_ids and self._own_id in node_ids]
+        owners = self._topology().owners
+        return [
+            partition for partition, node_ids in enumerate(owners) if node_id in node_ids and self._own_id in node_ids
+        ]
 
-    def compared(self, node_id: int, differing: set[int], now_s: float) -> None:
+    def record_comparison(self, node_id: int, differing: set[int], now_s: float) -> None:
         """All partitions shared with that peer were compared."""
         self.differing[node_id] = differing
         self.compared_s[node_id] = now_s
 
-    def standing(self) -> Standing:
+    def sync_status(self) -> SyncStatus:
         """How this node's partitions stand."""
         counts = [0, 0, 0]
-        for partition in self.shared_with(self._own_id):
-            counts[self._standing_of(partition)] += 1
-        return Standing(*counts)
+        for partition in self.shared_partitions(self._own_id):
+            counts[self._status_index(partition)] += 1
+        return SyncStatus(*counts)
 
-    def _standing_of(self, partition: int) -> int:
+    def _status_index(self, partition: int) -> int:
         others = self._topology().owners[partition]
         seen = [self.differing.get(node_id) for node_id in others if node_id != self._own_id]
         if any(differing is not None and partition in differing for differing in seen):
@@ -100,7 +102,7 @@ class Ledger:
     @property
     def last_round_s(self) -> float | None:
         """When all peers that share partitions had last been compared with; None before the first time."""
-        peers = {node_id for member in self._topology().members if self.shared_with(node_id := member.node_id)}
-        moments = [self.compared_s.get(node_id) for node_id in peers - {self._own_id}]
-        known = [moment for moment in moments if moment is not None]
-        return min(known) if known and len(known) == len(moments) else None
+        peers = {node_id for member in self._topology().members if self.shared_partitions(node_id := member.node_id)}
+        times = [self.compared_s.get(node_id) for node_id in peers - {self._own_id}]
+        known = [time_s for time_s in times if time_s is not None]
+        return min(known) if known and len(known) == len(times) else None

@@ -17,320 +17,337 @@ from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.monitors.disk import SpaceReclaimer
 from kvstore.cluster.protocol.messages import PeerReply, PeerRequest, PeerResult, Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
-from kvstore.cluster.repair.anti_entropy.comparison import Comparing
-from kvstore.cluster.repair.anti_entropy.peer_session import Asking
-from kvstore.cluster.repair.anti_entropy.stats import Tally
-from kvstore.cluster.repair.tombstone_gc.safe_watermark import holds_back, shortest_purge_after_s
+from kvstore.cluster.repair.anti_entropy.comparison import ReplicaComparer
+from kvstore.cluster.repair.anti_entropy.peer_session import PeerSession
+from kvstore.cluster.repair.anti_entropy.stats import ComparisonCounters
+from kvstore.cluster.repair.tombstone_gc.safe_watermark import blocks_watermark, shortest_purge_after_s
 from kvstore.storage.ballot import EPOCH_MS, NONE, ballot_of, unix_ms_of
 from kvstore.storage.engine import StorageError
 
 PURGE_AFTER_S = 180.0
 """How old a deletion is when it is purged, unless it is set."""
-PASS_S = 10.0
+PASS_INTERVAL_S = 10.0
 """Between two passes over the partitions."""
-ANSWER_S = 5.0
-PURGED_S = 30.0
+REPLY_TIMEOUT_S = 5.0
+PURGE_TIMEOUT_S = 30.0
 """A replica may have thousands of rows to drop before it answers."""
-ASK_OTHERS_EVERY = 30
+FULL_PASS_EVERY = 30
 """A partition of which this node has nothing to purge may be different elsewhere: it is asked about in one of so many
 passes."""
-CHANGING = "the members are changing"
-Oldest = Mapping[str, Callable[[int], int | None]]
+MEMBERSHIP_CHANGING = "the members are changing"
+OldestVersions = Mapping[str, Callable[[int], int | None]]
 """What a member may still owe to somebody, in words -> the lowest origin of it in a partition, None for nothing."""
 log = structlog.get_logger()
 
 
-class _HeldBack(Exception):
+class _GcBlocked(Exception):
     """The floor can't be raised this time; says why."""
 
 
-class Floors:
+class TombstoneCollector:
     """One node's part in deleting for good."""
 
     def __init__(
-        self, parts: NodeServices, comparing: Comparing, purge_after_s: float, clock_offset_max_s: float
+        self, services: NodeServices, comparer: ReplicaComparer, purge_after_s: float, clock_offset_max_s: float
     ) -> None:
         """Raises ValueError when deletions would be purged sooner than is sensible."""
         shortest_s = shortest_purge_after_s(clock_offset_max_s)
         if purge_after_s < shortest_s:
             raise ValueError(f"deletions must be at least {shortest_s:g} s old when they are purged")
-        self._parts = parts
-        self._comparing = comparing
+        self._services = services
+        self._comparer = comparer
         self._purge_after_s = purge_after_s
         self._passes = 0
-        self._purgeable_at_start_s = parts.context.clock.monotonic_s() - max(purge_after_s - clock_offset_max_s, 0.0)
-        self.held_back_by: dict[int, str] = {}
+        self._purgeable_at_start_s = services.context.clock.monotonic_s() - max(purge_after_s - clock_offset_max_s, 0.0)
+        self.blocked_by: dict[int, str] = {}
         """Partition -> why its floor could not be raised, when that was last tried; only those led by this node."""
 
     async def run(self) -> None:
         """Raises floors, for ever."""
         while True:
-            await asyncio.sleep(PASS_S * (0.75 + self._parts.context.random.random() / 2))
+            await asyncio.sleep(PASS_INTERVAL_S * (0.75 + self._services.context.random.random() / 2))
             try:
-                await self.pass_over()
+                await self.run_pass()
             except Exception:
                 log.exception("a pass over the floors failed")
 
-    async def pass_over(self) -> None:
+    async def run_pass(self) -> None:
         """Looks once at all partitions of which this node is the first fit replica."""
-        parts = self._parts
-        parts.replica.barriers.expire(parts.context.clock.monotonic_s())
+        services = self._services
+        services.replica.barriers.expire(services.context.clock.monotonic_s())
         self._passes += 1
-        asks_others = self._passes % ASK_OTHERS_EVERY == 0
+        is_full_pass = self._passes % FULL_PASS_EVERY == 0
         purged = 0
-        for partition, node_ids in enumerate(parts.topology().replica_ids):
-            leader = next(iter(parts.context.peer_health.writable(node_ids, needs_space=False)), None)
-            if leader != parts.node_id:
-                self.held_back_by.pop(partition, None)
+        for partition, node_ids in enumerate(services.topology().replica_ids):
+            leader = next(iter(services.context.peer_health.writable(node_ids, needs_space=False)), None)
+            if leader != services.node_id:
+                self.blocked_by.pop(partition, None)
                 continue
             try:
-                purged += await self._raise(partition, node_ids, asks_others)
-                self.held_back_by.pop(partition, None)
-            except _HeldBack as why:
-                self.held_back_by[partition] = str(why)
+                purged += await self._raise_watermark(partition, node_ids, is_full_pass)
+                self.blocked_by.pop(partition, None)
+            except _GcBlocked as blocked:
+                self.blocked_by[partition] = str(blocked)
             except StorageError as error:
-                self.held_back_by[partition] = str(error)
+                self.blocked_by[partition] = str(error)
                 log.error("a floor can't be raised", partition=partition, error=str(error))
         if purged:
             log.info("deleted for good", rows=purged)
 
-    def age_s(self, partition: int) -> float | None:
+    def watermark_age_s(self, partition: int) -> float | None:
         """How long ago lies what the floor of a partition covers; None where nothing was purged yet."""
-        floor = self._parts.watermarks.gc_watermarks.get(partition)
-        return None if floor is None else max(self._parts.context.ballots.now_ms() - unix_ms_of(floor), 0) / 1000
+        watermark = self._services.watermarks.gc_watermarks.get(partition)
+        return (
+            None
+            if watermark is None
+            else max(self._services.context.ballots.now_ms() - unix_ms_of(watermark), 0) / 1000
+        )
 
     def highest_before_start(self) -> int:
         """Return an upper bound of the floors that this node can have confirmed before it started.
 
         A restart forgets the seals, but the other replicas may still purge up to such a floor.
         """
-        context = self._parts.context
+        context = self._services.context
         return context.ballots.ballot_at_age(int((context.clock.monotonic_s() - self._purgeable_at_start_s) * 1000))
 
-    def _floor(self) -> int | None:
+    def _next_watermark(self) -> int | None:
         """The ballot to raise a floor to: no two nodes ever take the same."""
-        ms = self._parts.context.ballots.now_ms() - int(self._purge_after_s * 1000)
-        return ballot_of(ms, 0, self._parts.node_id) if ms > EPOCH_MS else None
+        ms = self._services.context.ballots.now_ms() - int(self._purge_after_s * 1000)
+        return ballot_of(ms, 0, self._services.node_id) if ms > EPOCH_MS else None
 
-    async def _raise(self, partition: int, node_ids: tuple[int, ...], asks_others: bool) -> int:
+    async def _raise_watermark(self, partition: int, node_ids: tuple[int, ...], is_full_pass: bool) -> int:
         """Raises the floor of one partition, if there is anything to purge; how many rows went here.
 
-        Raises _HeldBack.
+        Raises _GcBlocked.
         """
-        parts = self._parts
-        floor = self._floor()
-        if floor is None or floor <= parts.watermarks.gc_watermarks.get(partition, 0):
+        services = self._services
+        watermark = self._next_watermark()
+        if watermark is None or watermark <= services.watermarks.gc_watermarks.get(partition, 0):
             return 0
-        places = parts.trees.partition_bounds(partition)
-        if not asks_others and not await parts.engine.purgeable(*places, floor, unix_ms_of(floor)):
+        bounds = services.trees.partition_bounds(partition)
+        if not is_full_pass and not await services.engine.purgeable(*bounds, watermark, unix_ms_of(watermark)):
             return 0
-        topology = parts.topology()
+        topology = services.topology()
         if topology.change is not None or topology.replica_ids[partition] != node_ids:
-            raise _HeldBack(CHANGING)
+            raise _GcBlocked(MEMBERSHIP_CHANGING)
         members = list(topology.by_node_id)
-        self._refuse_without(members)
-        if not await self._gate(members, RaiseBarrier(partition, floor)):
+        self._require_healthy(members)
+        if not await self._send_barrier_request(members, RaiseBarrier(partition, watermark)):
             return 0
         for node_id in node_ids:
-            if node_id != parts.node_id:
-                await self._compare(node_id, partition, floor)
-        await self._gate(members, ConfirmBarrier(partition, floor))
-        if parts.topology() is not topology:
-            raise _HeldBack(CHANGING)
-        return await self._purge(node_ids, Purge(partition, floor))
+            if node_id != services.node_id:
+                await self._compare(node_id, partition, watermark)
+        await self._send_barrier_request(members, ConfirmBarrier(partition, watermark))
+        if services.topology() is not topology:
+            raise _GcBlocked(MEMBERSHIP_CHANGING)
+        return await self._purge(node_ids, Purge(partition, watermark))
 
-    def _refuse_without(self, members: Iterable[int]) -> None:
-        is_fit = partial(self._parts.context.peer_health.is_writable, needs_space=False)
-        away = [self._name(node_id) for node_id in members if not is_fit(node_id)]
-        if away:
-            raise _HeldBack(f"{', '.join(away)} can't be asked: away, or unfit")
+    def _require_healthy(self, members: Iterable[int]) -> None:
+        is_healthy = partial(self._services.context.peer_health.is_writable, needs_space=False)
+        unavailable = [self._name(node_id) for node_id in members if not is_healthy(node_id)]
+        if unavailable:
+            raise _GcBlocked(f"{', '.join(unavailable)} can't be asked: away, or unfit")
 
-    async def _gate(self, members: list[int], request: RaiseBarrier | ConfirmBarrier) -> int:
+    async def _send_barrier_request(self, members: list[int], request: RaiseBarrier | ConfirmBarrier) -> int:
         """Puts the gate up everywhere, or asks whether it has held; how many rows would go."""
         purgeable = 0
-        for node_id, answer in (await self._ask(members, request, ANSWER_S)).items():
-            if not isinstance(answer, BarrierReply):
-                raise _HeldBack(f"{self._name(node_id)} {_words(answer)}")
-            if not answer.is_clear:
-                raise _HeldBack(f"{self._name(node_id)}: {answer.reason}")
-            purgeable += answer.purgeable
+        for node_id, reply in (await self._broadcast(members, request, REPLY_TIMEOUT_S)).items():
+            if not isinstance(reply, BarrierReply):
+                raise _GcBlocked(f"{self._name(node_id)} {_describe_failure(reply)}")
+            if not reply.is_clear:
+                raise _GcBlocked(f"{self._name(node_id)}: {reply.reason}")
+            purgeable += reply.purgeable
         return purgeable
 
-    async def _compare(self, node_id: int, partition: int, floor: int) -> None:
+    async def _compare(self, node_id: int, partition: int, watermark: int) -> None:
         """Compares this replica with another, down to the last key."""
-        parts = self._parts
+        services = self._services
         name = self._name(node_id)
-        found = await self._comparing.find(Asking(parts.context, node_id, parts.node_id, Tally()), [partition])
+        found = await self._comparer.find_differences(
+            PeerSession(services.context, node_id, services.node_id, ComparisonCounters()), [partition]
+        )
         if found is None:
-            raise _HeldBack(f"{name} can't be compared with")
-        old = [one for one in found.differences if holds_back([one.here, one.there], floor)]
+            raise _GcBlocked(f"{name} can't be compared with")
+        old = [
+            difference
+            for difference in found.differences
+            if blocks_watermark([difference.local, difference.remote], watermark)
+        ]
         if old:
-            raise _HeldBack(f"{name} differs in {len(old)} keys that are as old as the floor")
-        if found.left_out:
-            raise _HeldBack(f"{name} differs too much to be compared to the end")
+            raise _GcBlocked(f"{name} differs in {len(old)} keys that are as old as the floor")
+        if found.incomplete:
+            raise _GcBlocked(f"{name} differs too much to be compared to the end")
 
     async def _purge(self, node_ids: tuple[int, ...], purge: Purge) -> int:
         """Who does not answer has kept its seal, and will hear of the floor when roots are compared."""
         rows = 0
-        for node_id, answer in (await self._ask(node_ids, purge, PURGED_S)).items():
-            if not isinstance(answer, Purged):
+        for node_id, reply in (await self._broadcast(node_ids, purge, PURGE_TIMEOUT_S)).items():
+            if not isinstance(reply, Purged):
                 log.info(
-                    "a replica purges later", peer=self._name(node_id), partition=purge.partition, why=_words(answer)
+                    "a replica purges later",
+                    peer=self._name(node_id),
+                    partition=purge.partition,
+                    why=_describe_failure(reply),
                 )
-            elif node_id == self._parts.node_id:
-                rows = answer.rows
+            elif node_id == self._services.node_id:
+                rows = reply.rows
         return rows
 
-    async def _ask(self, node_ids: Iterable[int], request: PeerRequest, timeout_s: float) -> dict[int, PeerResult]:
+    async def _broadcast(
+        self, node_ids: Iterable[int], request: PeerRequest, timeout_s: float
+    ) -> dict[int, PeerResult]:
         """Sends one request to all of them at once; what has not come in time is lost."""
-        return await broadcast(self._parts.context.transport, dict.fromkeys(node_ids, request), timeout_s)
+        return await broadcast(self._services.context.transport, dict.fromkeys(node_ids, request), timeout_s)
 
     def _name(self, node_id: int) -> str:
-        return self._parts.topology().name_of(node_id)
+        return self._services.topology().name_of(node_id)
 
 
-def _words(answer: PeerResult) -> str:
+def _describe_failure(reply: PeerResult) -> str:
     """What an answer that was not hoped for says."""
-    return f"can't take part: {answer.reason}" if isinstance(answer, Unhealthy) else "did not answer"
+    return f"can't take part: {reply.reason}" if isinstance(reply, Unhealthy) else "did not answer"
 
 
-class FloorMember:
+class GcParticipant:
     """A member's side: it keeps still below the ballot, says whether it has, and purges.
 
     Every answer leaves after the commit of all that was decided before it: what a replica was compared with must not be
     gone after a power cut.
     """
 
-    def __init__(self, parts: NodeServices, oldest: Oldest) -> None:
-        self._parts = parts
-        self._oldest = oldest
-        self._gates = parts.replica.barriers
-        self._reclaiming = SpaceReclaimer(parts.engine, parts.commits, parts.tasks)
+    def __init__(self, services: NodeServices, oldest_versions: OldestVersions) -> None:
+        self._services = services
+        self._oldest_versions = oldest_versions
+        self._barriers = services.replica.barriers
+        self._space_reclaimer = SpaceReclaimer(services.engine, services.commits, services.tasks)
         self._purging: set[int] = set()
         self.purged = 0
         """Rows that went for good since this node started."""
 
     def handle(self, request: RaiseBarrier | ConfirmBarrier | Purge, respond: Respond, token: int) -> None:
         """Answers one step; respond(token, reply) follows."""
-        reason = self._why_not(request)
+        reason = self._rejection_reason(request)
         if reason is not None:
             respond(token, Unhealthy(reason))
         elif isinstance(request, RaiseBarrier):
-            self._gate(request, respond, token)
+            self._open_barrier(request, respond, token)
         elif isinstance(request, ConfirmBarrier):
-            commits = self._parts.commits  # what is being kept aside is noted once it is on disk
-            commits.on_durable(commits.ticket, lambda: respond(token, self._confirm(request)))
+            commits = self._services.commits  # what is being kept aside is noted once it is on disk
+            commits.on_durable(commits.ticket, lambda: respond(token, self._confirm_barrier(request)))
         elif not self._may_purge(request.partition, request.watermark):
             respond(token, Unhealthy("it can't say any more that it holds what it was compared with"))
         else:
-            self._parts.tasks.spawn(self._purge(request, respond, token), "purge")
+            self._services.tasks.spawn(self._purge(request, respond, token), "purge")
 
-    def adopt(self, partition: int, floor: int) -> None:
+    def adopt_watermark(self, partition: int, watermark: int) -> None:
         """Another replica of the partition has this floor.
 
         If what is held here is what was compared, it is purged as if it had been asked for. Else only the floor rises,
         and says no more than that what is absent here is absent for good: tombstones wait for the next floor.
         """
-        if floor <= self._parts.watermarks.gc_watermarks.get(partition, NONE) or partition in self._purging:
+        if watermark <= self._services.watermarks.gc_watermarks.get(partition, NONE) or partition in self._purging:
             return
-        if self._parts.node_id not in self._parts.topology().owners[partition]:
+        if self._services.node_id not in self._services.topology().owners[partition]:
             return  # the floor of a partition that moves here comes after its keys
-        if self._may_purge(partition, floor):
-            self._parts.tasks.spawn(self._purge(Purge(partition, floor), _ignore, 0), "purge")
+        if self._may_purge(partition, watermark):
+            self._services.tasks.spawn(self._purge(Purge(partition, watermark), _ignore_reply, 0), "purge")
         else:
-            self._parts.replica.partitions.raise_watermark(partition, floor)
+            self._services.replica.partitions.raise_watermark(partition, watermark)
 
-    def note(self, partition: int, version: int) -> None:
+    def note_undelivered_write(self, partition: int, version: int) -> None:
         """A weak write is kept from now on, for somebody or aside."""
-        if self._gates.is_active:
-            self._gates.note_write(partition, version, "a write as old as the floor is being kept")
+        if self._barriers.is_active:
+            self._barriers.note_write(partition, version, "a write as old as the floor is being kept")
 
-    def _why_not(self, request: RaiseBarrier | ConfirmBarrier | Purge) -> str | None:
-        parts = self._parts
-        if not 0 <= request.partition < parts.topology().partitions:
+    def _rejection_reason(self, request: RaiseBarrier | ConfirmBarrier | Purge) -> str | None:
+        services = self._services
+        if not 0 <= request.partition < services.topology().partitions:
             return f"there is no partition {request.partition}"
-        if unix_ms_of(request.watermark) >= parts.context.ballots.now_ms():
+        if unix_ms_of(request.watermark) >= services.context.ballots.now_ms():
             return "the floor lies ahead of this node's clock"
-        if parts.topology().change is not None and not isinstance(request, Purge):
-            return CHANGING
-        return parts.health.write_rejection(needs_space=False)
+        if services.topology().change is not None and not isinstance(request, Purge):
+            return MEMBERSHIP_CHANGING
+        return services.health.write_rejection(needs_space=False)
 
     # -- the gate ----------------------------------------------------------------------------------------------------
 
-    def _gate(self, gate: RaiseBarrier, respond: Respond, token: int) -> None:
-        parts = self._parts
-        now_s = parts.context.clock.monotonic_s()
-        parts.context.ballots.absorb(gate.watermark)
-        self._gates.expire(now_s)
-        self._gates.open(gate.partition, gate.watermark, now_s)
-        parts.tasks.spawn(self._answer_gate(gate, respond, token), "answer at a gate")
+    def _open_barrier(self, request: RaiseBarrier, respond: Respond, token: int) -> None:
+        services = self._services
+        now_s = services.context.clock.monotonic_s()
+        services.context.ballots.absorb(request.watermark)
+        self._barriers.expire(now_s)
+        self._barriers.open(request.partition, request.watermark, now_s)
+        services.tasks.spawn(self._report_barrier(request, respond, token), "answer at a gate")
 
-    async def _answer_gate(self, gate: RaiseBarrier, respond: Respond, token: int) -> None:
+    async def _report_barrier(self, request: RaiseBarrier, respond: Respond, token: int) -> None:
         # What is being kept aside at this moment is known of only once it is on disk.
-        await self._parts.commits.wait(self._parts.commits.ticket)
-        await self._parts.ballots_durable()
-        partition = gate.partition
-        floor = gate.watermark
-        reason = self._why_not_clear(partition, floor)
+        await self._services.commits.wait(self._services.commits.ticket)
+        await self._services.ballots_durable()
+        partition = request.partition
+        watermark = request.watermark
+        reason = self._blocking_reason(partition, watermark)
         purgeable = 0
-        if reason is None and self._parts.holds_partition(partition):
+        if reason is None and self._services.holds_partition(partition):
             try:
-                places = self._parts.trees.partition_bounds(partition)
-                purgeable = len(await self._parts.engine.purgeable(*places, floor, unix_ms_of(floor)))
+                bounds = self._services.trees.partition_bounds(partition)
+                purgeable = len(await self._services.engine.purgeable(*bounds, watermark, unix_ms_of(watermark)))
             except StorageError as error:
                 reason = str(error)
         respond(token, BarrierReply(reason is None, reason or "", purgeable))
 
-    def _confirm(self, confirm: ConfirmBarrier) -> PeerReply:
-        partition = confirm.partition
-        floor = confirm.watermark
-        reason = self._why_not_clear(partition, floor)
+    def _confirm_barrier(self, request: ConfirmBarrier) -> PeerReply:
+        partition = request.partition
+        watermark = request.watermark
+        reason = self._blocking_reason(partition, watermark)
         if reason is not None:
             return BarrierReply(False, reason)
-        if self._parts.holds_partition(partition):
-            self._gates.commit(partition, floor)
+        if self._services.holds_partition(partition):
+            self._barriers.commit(partition, watermark)
         else:
-            self._gates.cancel(partition)
+            self._barriers.cancel(partition)
         return BarrierReply(True)
 
-    def _why_not_clear(self, partition: int, floor: int) -> str | None:
+    def _blocking_reason(self, partition: int, watermark: int) -> str | None:
         """Why this member can't say that the gate has held and nothing as old is owed to anybody."""
-        parts = self._parts
-        reason = self._gates.failure_reason(partition, floor)
+        services = self._services
+        reason = self._barriers.failure_reason(partition, watermark)
         if reason is not None:
             return reason
-        for what, oldest in self._oldest.items():
-            version = oldest(partition)
-            if version is not None and version <= floor:
-                return f"{what} is as old as the floor"
-        if any(parts.trees.partition_of(key) == partition for key in parts.replica.states.corrupt):
+        for description, oldest_version in self._oldest_versions.items():
+            version = oldest_version(partition)
+            if version is not None and version <= watermark:
+                return f"{description} is as old as the floor"
+        if any(services.trees.partition_of(key) == partition for key in services.replica.states.corrupt):
             return "a record is damaged"
-        return "it is recovering the partition" if partition in parts.health.recovering else None
+        return "it is recovering the partition" if partition in services.health.recovering else None
 
     # -- the purge ---------------------------------------------------------------------------------------------------
 
-    def _may_purge(self, partition: int, floor: int) -> bool:
-        is_known = self._gates.may_purge(partition, floor) and partition not in self._parts.health.recovering
-        return is_known and partition not in self._purging
+    def _may_purge(self, partition: int, watermark: int) -> bool:
+        is_verified = (
+            self._barriers.may_purge(partition, watermark) and partition not in self._services.health.recovering
+        )
+        return is_verified and partition not in self._purging
 
     async def _purge(self, purge: Purge, respond: Respond, token: int) -> None:
         partition = purge.partition
-        floor = purge.watermark
+        watermark = purge.watermark
         self._purging.add(partition)
         try:
-            rows, _ = await self._parts.replica.partitions.purge(partition, floor, unix_ms_of(floor))
+            rows, _ = await self._services.replica.partitions.purge(partition, watermark, unix_ms_of(watermark))
         except StorageError as error:
             log.error("a partition can't be purged", partition=partition, error=str(error))
             respond(token, Unhealthy(str(error)))
             return
         finally:
             self._purging.discard(partition)
-        self._gates.note_purged(partition, floor)
+        self._barriers.note_purged(partition, watermark)
         self.purged += rows
         if rows:
-            self._reclaiming.start()
+            self._space_reclaimer.start()
         respond(token, Purged(rows))
 
 
-def _ignore(token: int, reply: PeerReply) -> None:
+def _ignore_reply(token: int, reply: PeerReply) -> None:
     """Nobody asked."""

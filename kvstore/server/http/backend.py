@@ -21,7 +21,7 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.locks.register import Register
 from kvstore.cluster.model.requests import ListOutcome, ListRequest, ReadRequest, WriteOutcomes, WriteRequest
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
-from kvstore.cluster.rebalancing.admin import Admin
+from kvstore.cluster.rebalancing.admin import MembershipAdmin
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.snapshots.restore import Restoring
 from kvstore.cluster.snapshots.service import Snapshots
@@ -66,7 +66,7 @@ class NodeBackend(Protocol):
     """
 
     @property
-    def admin(self) -> Admin:
+    def admin(self) -> MembershipAdmin:
         """Changes the members."""
 
     @property

@@ -20,7 +20,7 @@ from kvstore.cluster.membership.membership import (
 from kvstore.cluster.membership.peer_history import PEERS, keep_only_incarnations
 from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, TOPOLOGY
-from kvstore.cluster.recovery.startup_check import PLACE, RECOVERY, UNVERIFIED_FROM
+from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
 from kvstore.server.config.node_config import NodeConfig
@@ -88,7 +88,11 @@ async def _of_copies(
             f"{config.data} is of no use for this new cluster: {reason}. Nothing was touched"
         ) from None
     if topology is not known:
-        if place and engine.metadata.get(PLACE) == place.encode() and address_mismatch(known, told) is None:
+        if (
+            place
+            and engine.metadata.get(DIRECTORY_IDENTITY) == place.encode()
+            and address_mismatch(known, told) is None
+        ):
             raise DataDirectoryUnusable(
                 f"{config.data} is no copy, and its members are where they were: with --new-cluster this node would "
                 "leave them for good. Nothing was touched; start it without that"
@@ -99,7 +103,7 @@ async def _of_copies(
 
 def _is_copy(facts: Mapping[str, bytes], place: str) -> bool:
     """Return whether the database is known to be a copy. Some file systems, and older releases, do not record that."""
-    recorded = facts.get(PLACE, b"").split()[:1]
+    recorded = facts.get(DIRECTORY_IDENTITY, b"").split()[:1]
     return bool(place and recorded) and recorded != [place.encode()]
 
 
@@ -191,7 +195,7 @@ async def _take_over(
             PEERS: keep_only_incarnations(facts.get(PEERS)),
             UNVERIFIED_FROM: b"",
             RECOVERY: b"",
-            PLACE: b"",
+            DIRECTORY_IDENTITY: b"",
             CLOCK_CEILING: str(ceiling_ms).encode(),
         }
     )

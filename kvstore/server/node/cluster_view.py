@@ -133,8 +133,8 @@ class NodeView:
     def convergence(self) -> dict[str, object]:
         """See ClusterView."""
         cluster = self._cluster
-        ledger = self._cluster.anti_entropy.ledger
-        standing = ledger.standing()
+        ledger = self._cluster.anti_entropy.stats
+        standing = ledger.sync_status()
         last_s = ledger.last_round_s
         return {
             "unfit": self._against_this_node(),
@@ -148,7 +148,7 @@ class NodeView:
             "anti_entropy_age_s": None if last_s is None else round(self._clock.monotonic_s() - last_s, 1),
             "quarantined": len(cluster.replica.states.corrupt),
             "recovering_partitions": len(cluster.health.recovering),
-            "purge_held_back_by": sorted(set(cluster.tombstone_gc.held_back_by.values())),
+            "purge_held_back_by": sorted(set(cluster.tombstone_gc.blocked_by.values())),
         }
 
     def not_ready_reasons(self) -> Sequence[str]:

@@ -12,7 +12,7 @@ from kvstore.cluster.link.tls import TlsProvider
 from kvstore.cluster.membership.membership import FORMING, Membership
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
-from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, facts_of, facts_of_admission
+from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, admission_metadata, epoch_metadata
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.node.cluster_identity import CLUSTER, MEMBER, known_topology
@@ -59,7 +59,7 @@ class Standing:
         config = self._config
         engine = self._engine
         if admitted_to is not None:
-            facts = facts_of_admission(admitted_to, admitted_to.by_name[config.name].node_id)
+            facts = admission_metadata(admitted_to, admitted_to.by_name[config.name].node_id)
             await engine.write(StorageBatch(metadata=self._ownership | facts))
         known = await known_topology(config, engine, place, now_ms, self._ask_members)
         self.is_joining = known is None and bool(config.join)
@@ -159,7 +159,7 @@ class Standing:
         self._note(topology)
 
     def _note(self, topology: Topology) -> None:
-        for fact in (self._ownership | facts_of(topology, self.node_id)).items():
+        for fact in (self._ownership | epoch_metadata(topology, self.node_id)).items():
             self._commits.set_metadata(*fact)
         self._look()
 

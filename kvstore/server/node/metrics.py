@@ -50,8 +50,8 @@ class Measures:
         disk = cluster.disk_monitor
         hints = cluster.hints
         merge_back = cluster.displaced_writes
-        standing = cluster.anti_entropy.ledger.standing
-        held_back = cluster.tombstone_gc.held_back_by
+        standing = cluster.anti_entropy.stats.sync_status
+        held_back = cluster.tombstone_gc.blocked_by
         gauge("kvstore_epoch", "Number of the topology", lambda: self._topology().epoch)
         gauge("kvstore_partitions_moving", "Of a change of members", lambda: len(self._topology().moving_partitions))
         gauge("kvstore_commits_backlog_rows", "Rows not yet durable", lambda: self._commits.backlog)
@@ -90,11 +90,11 @@ class Measures:
         counter = metrics.counter
         cluster = self._cluster
         hints = self._cluster.hints
-        totals = self._cluster.anti_entropy.ledger.totals
+        totals = self._cluster.anti_entropy.stats.totals
         counter("kvstore_commits", "Transactions of this folder", lambda: self._engine.commit_sequence)
         counter("kvstore_handed_over", "Changes of which a peer is primary", lambda: cluster.coordinator.forwarded)
         counter("kvstore_transactions_resolved", "Ended for their coordinator", lambda: cluster.transactions.resolved)
-        counter("kvstore_scrubbed_rows", "Rows looked at", lambda: cluster.state_loss.scrubbing.rows)
+        counter("kvstore_scrubbed_rows", "Rows looked at", lambda: cluster.state_loss.scrubber.rows)
         counter("kvstore_hints_delivered", "Hints that a replica was done with", lambda: hints.delivered)
         counter("kvstore_hints_dropped", "Hints dropped unsent for want of room", lambda: hints.dropped)
         counter("kvstore_anti_entropy_keys_differed", "Keys found differing", lambda: totals.keys_differed)
@@ -111,12 +111,13 @@ class Measures:
         return {("key",): cluster.primary.rejected, ("deadline",): cluster.forward_handler.admission.rejected}
 
     def _round_age_s(self) -> float:
-        last_s = self._cluster.anti_entropy.ledger.last_round_s
+        last_s = self._cluster.anti_entropy.stats.last_round_s
         return float("nan") if last_s is None else self._clock.monotonic_s() - last_s
 
     def _floor_ages(self) -> Labelled:
         ages = {
-            partition: self._cluster.tombstone_gc.age_s(partition) for partition in range(self._topology().partitions)
+            partition: self._cluster.tombstone_gc.watermark_age_s(partition)
+            for partition in range(self._topology().partitions)
         }
         return {(str(partition),): age_s for partition, age_s in ages.items() if age_s is not None}
 

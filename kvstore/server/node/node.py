@@ -41,7 +41,7 @@ from kvstore.cluster.node import ClusterNode, version_of
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
 from kvstore.cluster.protocol.messages import PeerRequest, Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
-from kvstore.cluster.recovery.quarantine import condemn
+from kvstore.cluster.recovery.quarantine import mark_database_corrupt
 from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK, SkewedClock
@@ -133,7 +133,7 @@ class Node:
             check_peer=self._membership.check_peer,
             on_request=self._on_request,
             rejection_reason=self._why_refuse,
-            commit_position=lambda: self._cluster.state_loss.mark(),  # noqa: PLW0108 - it is made with the transport
+            commit_position=lambda: self._cluster.state_loss.commit_position(),  # noqa: PLW0108 - it is made with the transport
             on_replies=lambda *told: self._cluster.state_loss.peers.note_commit_sequence(*told),  # noqa: PLW0108
             on_topology=self._learn,
             on_discovery=self._on_knock,
@@ -227,7 +227,7 @@ class Node:
 
     def condemn(self, reason: str) -> bool:
         """Has a damaged database set aside at the next start; False where nobody else holds anything, or it can't."""
-        return self._is_held_elsewhere and condemn(self._engine, reason)
+        return self._is_held_elsewhere and mark_database_corrupt(self._engine, reason)
 
     async def _begin_anew(self, damage: engine.DataDirectoryCorrupt) -> None:
         """Sets a damaged database aside and makes a new one, which is filled from the others before it takes part.
@@ -273,7 +273,7 @@ class Node:
     def _on_knock(self, cluster: str, candidate: Member | None) -> HandshakeRejected | None:
         reason = self.standing.why_not_of(cluster)
         if reason is None and candidate is not None:
-            self.admin.called(candidate)
+            self.admin.note_candidate(candidate)
         return reason
 
     def _why_refuse(self, name: str) -> str | None:

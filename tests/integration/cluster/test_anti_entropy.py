@@ -105,7 +105,7 @@ def kinds(said: Iterable[tuple[int, int, PeerRequest]], *wanted: type) -> Counte
 
 
 def totals(cluster: Cluster, name: str) -> int:
-    return sum(getattr(node.anti_entropy.ledger.totals, name) for node in cluster.nodes)
+    return sum(getattr(node.anti_entropy.stats.totals, name) for node in cluster.nodes)
 
 
 async def answer_of(node: Node, request: PeerRequest) -> PeerReply:
@@ -143,8 +143,8 @@ async def test_what_a_comparison_of_many_keys_moves() -> None:
     cluster = await form_cluster(2, partitions=64, anti_entropy_interval_s=INTERVAL_S, folders=folders)
     for node in cluster.nodes:
         index(node, keys)
-    totals = cluster.nodes[0].anti_entropy.ledger.totals
-    await until(lambda: cluster.nodes[0].anti_entropy.ledger.last_round_s)
+    totals = cluster.nodes[0].anti_entropy.stats.totals
+    await until(lambda: cluster.nodes[0].anti_entropy.stats.last_round_s)
     assert totals.keys_differed == 0
     assert 64 * 8 < totals.comparing_bytes < 2_000
 
@@ -254,7 +254,7 @@ def promise_soon(cluster: Cluster, node_id: int, below: Record) -> None:
     prepare = Prepare(b"key", state.promised + 1)
     assert prepare.ballot < below.ballot
     asyncio.get_running_loop().call_later(
-        reconciler.SECOND_LOOK_S / 2, node.on_request, prepare, 0, lambda _, reply: None, 0
+        reconciler.REPAIR_DELAY_S / 2, node.on_request, prepare, 0, lambda _, reply: None, 0
     )
 
 
@@ -404,7 +404,7 @@ async def test_a_peer_that_becomes_unfit_in_the_middle_is_asked_no_more() -> Non
     said = watch(cluster)
     await until(lambda: kinds(said, ReadRecord), 20)
     await asyncio.sleep(0.1)
-    assert 1 <= kinds(said, ReadRecord)["ReadRecord"] <= 2 * reconciler.KEYS_AT_ONCE
+    assert 1 <= kinds(said, ReadRecord)["ReadRecord"] <= 2 * reconciler.BATCH_KEYS_MAX
 
 
 async def test_an_answer_that_never_comes_ends_nothing() -> None:
@@ -474,7 +474,7 @@ async def test_a_replica_without_room_is_not_pressed_and_gives_what_it_has() -> 
     assert [request for _, target, request in said if target == 2 and isinstance(request, Accept)] == []
     asked = kinds((one for one in said if one[:2] == (0, 2)), CompareRoots)["CompareRoots"]
     assert asked >= 3
-    assert all(node.anti_entropy.ledger.standing().differing == 1 for node in cluster.nodes[::2])
+    assert all(node.anti_entropy.stats.sync_status().differing == 1 for node in cluster.nodes[::2])
     cluster.nodes[2].engine.folder.bytes_free = 1 << 40
     await until(partial(all_hold, cluster, {b"here": newer_here}), 60)
 
@@ -532,15 +532,15 @@ async def test_what_arrives_between_the_two_looks_needs_no_help(late: int) -> No
 def arrive_soon(cluster: Cluster, node_id: int, record: Record) -> None:
     accept = Accept(b"key", record, NONE)
     asyncio.get_running_loop().call_later(
-        reconciler.SECOND_LOOK_S / 2, cluster.nodes[node_id].on_request, accept, 0, lambda _, reply: None, 0
+        reconciler.REPAIR_DELAY_S / 2, cluster.nodes[node_id].on_request, accept, 0, lambda _, reply: None, 0
     )
 
 
 async def test_clients_go_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """While many requests are under way on a node, its repairs are spread over time."""
-    monkeypatch.setattr(reconciler, "BUSY", 0)
+    monkeypatch.setattr(reconciler, "BUSY_PROTOCOL_RUNS", 0)
     monkeypatch.setattr(reconciler, "BUSY_PAUSE_S", 3.0)
-    monkeypatch.setattr(reconciler, "KEYS_AT_ONCE", 10)
+    monkeypatch.setattr(reconciler, "BATCH_KEYS_MAX", 10)
     cluster = await form()
     records = {}
     for key in MANY_KEYS[:50]:
@@ -552,7 +552,7 @@ async def test_clients_go_first(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_large_values_move_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reconciler, "WAVE_BYTES", 64 * 100)
+    monkeypatch.setattr(reconciler, "BATCH_BYTES_MAX", 64 * 100)
     cluster = await form()
     records = {}
     for key in MANY_KEYS[:200]:
@@ -623,7 +623,7 @@ async def test_a_tombstone_that_can_t_go_yet_does_not_rise_from_the_dead(behind:
     assert kinds(said, CompareEntries), "it was seen"
     assert kinds(said, Accept, Prepare, Forward) == {}
     assert all(node.watermarks.gc_watermarks.get(partition) == tombstone.ballot for node in cluster.nodes)
-    assert cluster.nodes[behind].anti_entropy.ledger.standing() == (8, 0, 0), "there is nothing to be done about it"
+    assert cluster.nodes[behind].anti_entropy.stats.sync_status() == (8, 0, 0), "there is nothing to be done about it"
 
 
 # -- by hand -------------------------------------------------------------------------------------------------------
@@ -809,28 +809,28 @@ async def test_a_leaf_whose_sum_is_wrong_is_summed_up_anew() -> None:
 
 async def test_the_ledger_says_how_partitions_stand() -> None:
     cluster = await form()
-    first = cluster.nodes[0].anti_entropy.ledger
-    last = cluster.nodes[2].anti_entropy.ledger
+    first = cluster.nodes[0].anti_entropy.stats
+    last = cluster.nodes[2].anti_entropy.stats
     cluster.network.treat(Fate.UNSENT, *COMPARING)
-    assert (first.standing(), first.last_round_s) == ((0, 0, 8), None)
+    assert (first.sync_status(), first.last_round_s) == ((0, 0, 8), None)
     cluster.network.heal()
     await asyncio.sleep(ROUNDS_S)
     now_s = asyncio.get_running_loop().time()
     for ledger in (first, last):  # the one only asks, the other is only asked
-        assert ledger.standing() == (8, 0, 0)
+        assert ledger.sync_status() == (8, 0, 0)
         assert ledger.last_round_s is not None
         assert 0 <= now_s - ledger.last_round_s < 2 * INTERVAL_S
     cluster.network.treat(Fate.UNSENT, Accept, target=2)
     await plant(cluster, b"key", new_record(cluster), [0])
-    await asyncio.sleep(ROUNDS_S + 3 * reconciler.SECOND_LOOK_S)
+    await asyncio.sleep(ROUNDS_S + 3 * reconciler.REPAIR_DELAY_S)
     for ledger in (first, last):
-        assert ledger.standing() == (7, 1, 0)
+        assert ledger.sync_status() == (7, 1, 0)
     cluster.network.cut_off(2)
     await asyncio.sleep(2 * ROUNDS_S)
     assert first.last_round_s is not None
     assert asyncio.get_running_loop().time() - first.last_round_s > ROUNDS_S, "it did not reach all peers since"
     cluster.network.heal()
-    await until(lambda: first.standing() == last.standing() == (8, 0, 0), 60)
+    await until(lambda: first.sync_status() == last.sync_status() == (8, 0, 0), 60)
     assert first.totals.keys_sent >= 1
     assert first.totals.comparing_bytes > 1_000
     assert first.totals.record_bytes > 100
@@ -846,4 +846,4 @@ async def test_a_peer_with_which_nothing_can_be_done_is_asked_less_and_less() ->
     await asyncio.sleep(100 * INTERVAL_S)
     assert 3 <= kinds((one for one in said if one[:2] == (0, 2)), CompareRoots)["CompareRoots"] <= 20
     cluster.network.heal()
-    await until(lambda: are_equal(cluster), (loop.IDLE_TURNS_MAX + 3) * INTERVAL_S * 1.5)
+    await until(lambda: are_equal(cluster), (loop.SKIPPED_INTERVALS_MAX + 3) * INTERVAL_S * 1.5)

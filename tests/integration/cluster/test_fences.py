@@ -32,7 +32,7 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.cluster.protocol.messages import Accept, Prepare, ReadRecord
-from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
+from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
 from kvstore.cluster.replica.hash_trees import digest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptRow
@@ -42,7 +42,7 @@ from tests.integration.cluster.lock_clients import Locker
 from tests.support.in_process_cluster import Cluster, Fate, Node, form_cluster, until
 
 INTERVAL_S = 1.0
-LONG_AFTER_S = PURGE_AFTER_S + 4 * PASS_S
+LONG_AFTER_S = PURGE_AFTER_S + 4 * PASS_INTERVAL_S
 KEY = b"key"
 MINE = FencingToken("lock", 7)
 STALE = FencingToken("lock", 6)
@@ -186,11 +186,11 @@ async def test_a_fenced_deletion_is_not_purged_and_keeps_no_floor_busy() -> None
     assert held(cluster, neighbour) == [None] * 3
     assert all(record is not None and record.fences == {"lock": 7} for record in held(cluster))
     assert is_refused(await cluster.put(2, KEY, b"late", fence=STALE))
-    await until(lambda: not any(node.tombstone_gc.held_back_by for node in cluster.nodes))
+    await until(lambda: not any(node.tombstone_gc.blocked_by for node in cluster.nodes))
     partition = cluster.nodes[0].trees.partition_of(KEY)
     floors = [node.watermarks.gc_watermarks[partition] for node in cluster.nodes]
     for _ in range(3):  # nothing there to purge: the floor stays where it is, but for the rare look at the others
-        await cluster.nodes[0].tombstone_gc.pass_over()
+        await cluster.nodes[0].tombstone_gc.run_pass()
         places = cluster.nodes[0].trees.partition_bounds(partition)
         assert await cluster.nodes[0].engine.purgeable(*places, floors[0], 0) == []
     assert_trees_are_right(cluster)
@@ -308,9 +308,9 @@ async def test_anti_entropy_joins_fences_of_one_ballot(weak: bool, value: bytes 
     assert fences(cluster) == [{"lock": 7, "other": 3}] * 3
     assert {(record.ballot, record.weak, record.value) for record in held(cluster) if record} == {(ballot, weak, value)}
     assert_trees_are_right(cluster)
-    moved = [node.anti_entropy.ledger.totals.keys_differed for node in cluster.nodes]
+    moved = [node.anti_entropy.stats.totals.keys_differed for node in cluster.nodes]
     await asyncio.sleep(5 * INTERVAL_S)
-    assert [node.anti_entropy.ledger.totals.keys_differed for node in cluster.nodes] == moved
+    assert [node.anti_entropy.stats.totals.keys_differed for node in cluster.nodes] == moved
 
 
 async def test_anti_entropy_joins_fences_past_a_promise() -> None:
@@ -408,7 +408,7 @@ async def test_a_damaged_record_comes_back_with_all_fences(damaged: int) -> None
     node = cluster.nodes[damaged]
     row = node.engine.folder.number_of(KEY)
     node.engine.damage(KEY, "its checksum is wrong")
-    await node.state_loss.quarantine.found([CorruptRow(row, KEY, "its checksum is wrong")])
+    await node.state_loss.quarantine.handle_corrupt_rows([CorruptRow(row, KEY, "its checksum is wrong")])
     await until(lambda: KEY not in node.replica.states.corrupt and KEY in node.engine.folder.states)
     of_the_others = ({"lock": 5, "other": 3}, {"lock": 7, "other": 1}, {"lock": 7, "other": 3})
     assert fences(cluster)[damaged] == of_the_others[damaged]

@@ -25,10 +25,10 @@ from kvstore.cluster.protocol.messages import (
 )
 from kvstore.cluster.protocol.repair_messages import Inventory, PromiseRaised, RaisePromise
 from kvstore.cluster.recovery import partition_recovery as recovering
-from kvstore.cluster.recovery.partition_recovery import Recovery
-from kvstore.cluster.recovery.plan import Copy, compare
+from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
+from kvstore.cluster.recovery.plan import RecordIdentity, plan_recovery
 from kvstore.cluster.recovery.startup_check import RECOVERY
-from kvstore.cluster.recovery.state_loss import LOOK_S
+from kvstore.cluster.recovery.state_loss import PERSIST_CHECK_S
 from kvstore.cluster.replica.hash_trees import digest
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.engine import CorruptRow, DataDirectoryCorrupt, ScrubPage
@@ -109,15 +109,15 @@ def test_findings() -> None:
         copies({agreed: 5, newer: 5, differ: 5, half: 5, b"same": 5}),
         copies({agreed: 5, newer: 5, differ: 6, b"same": 5}),
     ]
-    found = compare(witnesses, copies({newer: 7, b"same": 5, old: 3, true: 4}), floor=3)
+    found = plan_recovery(witnesses, copies({newer: 7, b"same": 5, old: 3, true: 4}), watermark=3)
     assert found.to_fetch == {agreed: 5}
-    assert found.to_settle == [differ, half]
-    assert found.covered == [old]
-    assert found.kept == [true]
+    assert found.to_resolve == [differ, half]
+    assert found.to_drop == [old]
+    assert found.to_keep == [true]
 
 
-def copies(ballots: dict[bytes, int]) -> dict[bytes, Copy]:
-    return {key: Copy(ballot) for key, ballot in ballots.items()}
+def copies(ballots: dict[bytes, int]) -> dict[bytes, RecordIdentity]:
+    return {key: RecordIdentity(ballot) for key, ballot in ballots.items()}
 
 
 def test_findings_of_fences() -> None:
@@ -128,14 +128,31 @@ def test_findings_of_fences() -> None:
     same = b"same"
     newer = b"newer"
     witnesses = [
-        {differ: Copy(5, 111), lacks: Copy(5, 111), more: Copy(5, 111), same: Copy(5, 111), newer: Copy(5, 111)},
-        {differ: Copy(5), lacks: Copy(5, 111), more: Copy(5, 111), same: Copy(5, 111), newer: Copy(5, 111)},
+        {
+            differ: RecordIdentity(5, 111),
+            lacks: RecordIdentity(5, 111),
+            more: RecordIdentity(5, 111),
+            same: RecordIdentity(5, 111),
+            newer: RecordIdentity(5, 111),
+        },
+        {
+            differ: RecordIdentity(5),
+            lacks: RecordIdentity(5, 111),
+            more: RecordIdentity(5, 111),
+            same: RecordIdentity(5, 111),
+            newer: RecordIdentity(5, 111),
+        },
     ]
-    own = {lacks: Copy(5), more: Copy(5, 222), same: Copy(5, 111), newer: Copy(7, 222)}
-    found = compare(witnesses, own, floor=NONE)
-    assert found.to_settle == [differ]
+    own = {
+        lacks: RecordIdentity(5),
+        more: RecordIdentity(5, 222),
+        same: RecordIdentity(5, 111),
+        newer: RecordIdentity(7, 222),
+    }
+    found = plan_recovery(witnesses, own, watermark=NONE)
+    assert found.to_resolve == [differ]
     assert found.to_fetch == {lacks: 5, more: 5}
-    assert (found.covered, found.kept) == ([], [])
+    assert (found.to_drop, found.to_keep) == ([], [])
 
 
 # -- a folder that is gone, or old -------------------------------------------------------------------------------
@@ -194,7 +211,9 @@ async def test_a_weak_record_that_recovery_pushes_out_is_kept_aside_and_comes_ba
     settled = records(cluster.nodes[0])[key].with_ballot(cluster.nodes[0].ballots.next_ballot(ballot), weak=False)
     for node_id in (0, 1):
         assert isinstance(await cluster.ask(node_id, Accept(key, settled, NONE)), Accepted)
-    cluster.nodes[0].state_loss.peers.note_commit_sequence(2, cluster.nodes[2].state_loss.boot, old.commit_sequence + 1)
+    cluster.nodes[0].state_loss.peers.note_commit_sequence(
+        2, cluster.nodes[2].state_loss.boot_id, old.commit_sequence + 1
+    )
     node = await cluster.begin(2, old)
     await until(lambda: node.health.flags & HealthFlag.RECOVERING)
     await recovered(node)
@@ -244,16 +263,16 @@ async def test_the_folder_that_was_lost_and_comes_back_has_missed_what_was_voted
     cluster = await filled()
     trees = cluster.nodes[0].trees
     key = next(key for key in MANY_KEYS if trees.partition_of(key) == 0)
-    recover = Recovery._recover
+    recover = PartitionRecovery._recover
 
-    async def recover_the_first(self: Recovery, partition: int) -> None:
+    async def recover_the_first(self: PartitionRecovery, partition: int) -> None:
         if partition:
-            raise recovering._NotNow("for the test")
+            raise recovering._RecoveryBlocked("for the test")
         await recover(self, partition)
 
     unmounted = await cluster.end(2)
     with monkeypatch.context() as patch:
-        patch.setattr(Recovery, "_recover", recover_the_first)
+        patch.setattr(PartitionRecovery, "_recover", recover_the_first)
         node = await cluster.begin(2)
         await until(lambda: node.health.recovering and 0 not in node.health.recovering)
         cluster.network.cut_off(1)
@@ -280,7 +299,7 @@ async def test_an_old_folder_does_not_send_a_member_that_has_long_recovered_into
     cluster = await form_cluster()
     key = cluster.key_led_by(0)
     assert isinstance(await cluster.put(0, key, b"before", needed=3), WriteOk)
-    await asyncio.sleep(2 * LOOK_S)
+    await asyncio.sleep(2 * PERSIST_CHECK_S)
     folder = await cluster.end(2)
     copy = deepcopy(folder)
     await cluster.begin(2, folder)
@@ -363,7 +382,7 @@ async def test_a_sole_replica_goes_on_with_what_it_has() -> None:
 async def test_a_stretch_ends_where_the_shortest_page_does(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pages of few rows, and witnesses that hold different keys."""
     monkeypatch.setattr(recovering, "PAGE_ROWS", 2)
-    monkeypatch.setattr(recovering, "FETCHES_AT_ONCE", 3)
+    monkeypatch.setattr(recovering, "CONCURRENT_FETCHES", 3)
     cluster = await filled()
     for number in range(40):
         await cluster.leave_unsettled(number % 2, b"half-%d" % number, b"on one")
@@ -376,15 +395,15 @@ async def test_a_stretch_ends_where_the_shortest_page_does(monkeypatch: pytest.M
 # -- what may not be believed ------------------------------------------------------------------------------------
 
 
-class CopiesFromBoth(Recovery):
+class CopiesFromBoth(PartitionRecovery):
     """What looks like enough: the newest of what each of the others holds."""
 
     async def _recover(self, partition: int) -> None:
-        for node_id in self._parts.other_replicas(partition):
-            page = await self._rounds.ask(node_id, Inventory(partition, None, 1000))
+        for node_id in self._services.other_replicas(partition):
+            page = await self._rounds.send(node_id, Inventory(partition, None, 1000))
             for row in page.rows:  # type: ignore[union-attr]
-                held = await self._rounds.ask(node_id, ReadRecord(row.key, value=True))
-                await self._relearning.restore({row.key: held.record}, NONE)  # type: ignore[union-attr]
+                held = await self._rounds.send(node_id, ReadRecord(row.key, value=True))
+                await self._restorer.restore({row.key: held.record}, NONE)  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("naive", [False, True])
@@ -393,7 +412,7 @@ async def test_an_accept_granted_before_it_forgot_is_not_chosen_behind_its_back(
 ) -> None:
     """n0 proposes x: n2 accepts it, and forgets. The accept is late at n1, and reaches it after the recovery."""
     if naive:
-        monkeypatch.setattr("kvstore.cluster.recovery.state_loss.Recovery", CopiesFromBoth)
+        monkeypatch.setattr("kvstore.cluster.recovery.state_loss.PartitionRecovery", CopiesFromBoth)
     cluster = await form_cluster()
     key = cluster.key_led_by(0)
     await cluster.put(0, key, b"v", needed=3)
@@ -454,7 +473,7 @@ async def test_what_a_floor_covers_does_not_come_back_with_an_old_folder() -> No
         _, ticket = await node.replica.partitions.purge(partition, floor, 0)
         await node.commits.wait(ticket)
         assert gone not in node.engine.folder.states
-        node.state_loss.peers.note_commit_sequence(2, cluster.nodes[2].state_loss.boot, old.commit_sequence + 1)
+        node.state_loss.peers.note_commit_sequence(2, cluster.nodes[2].state_loss.boot_id, old.commit_sequence + 1)
     node = await cluster.begin(2, old)
     await until(lambda: node.health.flags & HealthFlag.RECOVERING)
     await recovered(node)
@@ -522,7 +541,7 @@ async def test_a_record_that_rots_unread_is_found_by_the_scrub() -> None:
     assert node.engine.folder.damaged == {}
     assert node.replica.states.corrupt == {}
     assert_equal(cluster)
-    assert node.state_loss.scrubbing.rows >= len(KEYS)
+    assert node.state_loss.scrubber.rows >= len(KEYS)
 
 
 async def test_a_record_that_was_removed_is_not_taken_for_an_absence_after_a_restart() -> None:
@@ -601,7 +620,7 @@ async def test_a_node_that_lost_some_key_knows_it_after_a_restart() -> None:
     """Its folder is as new as anybody remembers, and the row is gone by then."""
     cluster = await filled()
     node = cluster.nodes[2]
-    node.state_loss.lose("the key of a row has rotted")
+    node.state_loss.report_loss("the key of a row has rotted")
     cluster.network.treat(Fate.SILENT, Inventory)
     await asyncio.sleep(A_WHILE_S)
     folder = await cluster.end(2)
@@ -652,9 +671,9 @@ async def test_an_answer_to_a_question_from_before_the_bar_says_too_little() -> 
     cluster.network.treat(Fate.SILENT, Heartbeat, source=2)
     asked_s = asyncio.get_running_loop().time()
     await asyncio.sleep(A_WHILE_S)
-    cluster.nodes[2].state_loss.lose("some reason")
+    cluster.nodes[2].state_loss.report_loss("some reason")
     for node_id in (0, 1):
-        recovery.heard(node_id, 1, asked_s)
+        recovery.note_peer_ballot(node_id, 1, asked_s)
     await asyncio.sleep(A_WHILE_S)
     assert cluster.nodes[2].health.flags == HealthFlag.RECOVERING
     cluster.network.heal()
@@ -680,9 +699,9 @@ async def test_a_row_that_is_written_anew_at_this_moment_is_left_to_that() -> No
     node.disk.clear()
     accepting = asyncio.create_task(cluster.ask(2, Prepare(key, cluster.nodes[1].ballots.next_ballot())))
     await asyncio.sleep(A_WHILE_S)
-    await node.state_loss.scrubbing.sweep()
+    await node.state_loss.scrubber.sweep()
     assert node.replica.states.corrupt == {}
     node.disk.set()
     assert isinstance(await accepting, Promised)
-    await node.state_loss.scrubbing.sweep()
+    await node.state_loss.scrubber.sweep()
     assert node.engine.folder.damaged == {}

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.snapshot_messages import ResumeCommits
-from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
+from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
 from kvstore.cluster.snapshots.errors import TooFew
 from kvstore.cluster.snapshots.preimages import PAUSE_S_MAX, UNREAD_S_MAX
 from tests.support.in_process_cluster import TURN_S, Fate, form_cluster, until
@@ -40,7 +40,7 @@ async def test_a_snapshot_that_nobody_reads_is_dropped() -> None:
 async def test_a_key_that_is_deleted_meanwhile_stays_in_a_snapshot_however_long_that_is_read() -> None:
     cluster = await form_cluster()
     snapshots = cluster.nodes[0].snapshots
-    long_s = PURGE_AFTER_S + 4 * PASS_S
+    long_s = PURGE_AFTER_S + 4 * PASS_INTERVAL_S
     await cluster.put(0, b"key", b"value", needed=3)
     name = (await snapshots.take()).name
     await cluster.put(1, b"key", None, needed=3)

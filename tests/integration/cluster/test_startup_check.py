@@ -14,8 +14,8 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, WriteOk
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply, RememberedState
 from kvstore.cluster.protocol.messages import Accept, Forward, Prepare, ReadRecord, Unhealthy
-from kvstore.cluster.recovery.startup_check import UNVERIFIED_FROM, Recall, Standing, Verification
-from kvstore.cluster.recovery.state_loss import LOOK_S
+from kvstore.cluster.recovery.startup_check import UNVERIFIED_FROM, HistoryQuality, StartupCheck, StateIntegrity
+from kvstore.cluster.recovery.state_loss import PERSIST_CHECK_S
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.simulation.trouble import commits_heard
@@ -26,9 +26,9 @@ BARS = HealthFlag.UNVERIFIED | HealthFlag.RECOVERING
 LONG_S = 5.0
 
 
-def verification(members: int = 3, *, began_with: int = 100) -> Verification:
-    return Verification(
-        0, lambda: range(members), lambda node_id: f"n{node_id}", incarnation="mine", began_with=began_with
+def verification(members: int = 3, *, began_with: int = 100) -> StartupCheck:
+    return StartupCheck(
+        0, lambda: range(members), lambda node_id: f"n{node_id}", incarnation="mine", initial_sequence=began_with
     )
 
 
@@ -43,53 +43,53 @@ def remembered(commit_sequence: int, incarnation: str = "mine") -> RememberedSta
 def test_a_majority_has_to_answer(members: int, answers: int) -> None:
     asking = verification(members)
     for node_id in range(1, answers + 1):
-        assert asking.look() is Standing.UNVERIFIED
-        asking.answered(node_id, None)
-    assert asking.look() is Standing.WHOLE
+        assert asking.evaluate() is StateIntegrity.UNVERIFIED
+        asking.record_reply(node_id, None)
+    assert asking.evaluate() is StateIntegrity.INTACT
 
 
 def test_one_who_answers_twice_counts_once() -> None:
     asking = verification(5)
-    asking.answered(1, None)
-    assert asking.answered(1, None) is Standing.UNVERIFIED
-    assert "n2, n3, n4" in asking.question
+    asking.record_reply(1, None)
+    assert asking.record_reply(1, None) is StateIntegrity.UNVERIFIED
+    assert "n2, n3, n4" in asking.waiting_message
 
 
 @pytest.mark.parametrize(
     ("answer", "standing"),
     [
-        (None, Standing.WHOLE),
-        (remembered(100), Standing.WHOLE),
-        (remembered(101), Standing.LOST),
-        (remembered(1, "another's"), Standing.LOST),
-        (RememberedState("mine", 1, is_superseded=True), Standing.LOST),
-        (RememberedState("mine", 1, was_recovering=True), Standing.LOST),
+        (None, StateIntegrity.INTACT),
+        (remembered(100), StateIntegrity.INTACT),
+        (remembered(101), StateIntegrity.LOST),
+        (remembered(1, "another's"), StateIntegrity.LOST),
+        (RememberedState("mine", 1, is_superseded=True), StateIntegrity.LOST),
+        (RememberedState("mine", 1, was_recovering=True), StateIntegrity.LOST),
     ],
 )
-def test_who_remembers_more_contradicts(answer: RememberedState | None, standing: Standing) -> None:
-    assert verification().answered(1, answer) is standing
+def test_who_remembers_more_contradicts(answer: RememberedState | None, standing: StateIntegrity) -> None:
+    assert verification().record_reply(1, answer) is standing
 
 
 def test_a_contradiction_counts_however_late() -> None:
     asking = verification()
-    asking.answered(1, None)
-    assert asking.answered(2, remembered(101)) is Standing.LOST
+    asking.record_reply(1, None)
+    assert asking.record_reply(2, remembered(101)) is StateIntegrity.LOST
 
 
 def test_one_that_lost_its_memory_has_no_word_about_others() -> None:
     asking = verification()
-    assert asking.answered(1, remembered(101), HealthFlag.RECOVERING) is Standing.UNVERIFIED
-    assert asking.answered(1, None, HealthFlag.RECOVERING) is Standing.UNVERIFIED
-    assert asking.answered(2, None) is Standing.WHOLE
-    assert asking.answered(1, remembered(1, "another's"), HealthFlag.RECOVERING) is Standing.WHOLE
+    assert asking.record_reply(1, remembered(101), HealthFlag.RECOVERING) is StateIntegrity.UNVERIFIED
+    assert asking.record_reply(1, None, HealthFlag.RECOVERING) is StateIntegrity.UNVERIFIED
+    assert asking.record_reply(2, None) is StateIntegrity.INTACT
+    assert asking.record_reply(1, remembered(1, "another's"), HealthFlag.RECOVERING) is StateIntegrity.INTACT
 
 
 def test_one_that_may_have_gone_back_in_time_is_believed_once_it_is_whole() -> None:
     asking = verification()
-    assert asking.answered(1, remembered(101), HealthFlag.UNVERIFIED) is Standing.UNVERIFIED
-    assert "n1" in asking.question
-    assert asking.answered(1, remembered(101)) is Standing.LOST
-    assert verification().answered(1, remembered(100), HealthFlag.UNVERIFIED) is Standing.WHOLE, (
+    assert asking.record_reply(1, remembered(101), HealthFlag.UNVERIFIED) is StateIntegrity.UNVERIFIED
+    assert "n1" in asking.waiting_message
+    assert asking.record_reply(1, remembered(101)) is StateIntegrity.LOST
+    assert verification().record_reply(1, remembered(100), HealthFlag.UNVERIFIED) is StateIntegrity.INTACT, (
         "a cluster starts as one"
     )
 
@@ -97,40 +97,45 @@ def test_one_that_may_have_gone_back_in_time_is_believed_once_it_is_whole() -> N
 def test_nothing_from_one_that_may_forget_the_question_is_no_answer() -> None:
     """It would say the same to the next folder. What it does remember counts at once."""
     asking = verification()
-    assert asking.answered(1, None, is_noted=False) is Standing.UNVERIFIED
-    assert "n1" in asking.question
-    assert asking.answered(1, None, is_noted=True) is Standing.WHOLE
-    assert verification().answered(1, remembered(101), is_noted=False) is Standing.LOST
+    assert asking.record_reply(1, None, is_history_durable=False) is StateIntegrity.UNVERIFIED
+    assert "n1" in asking.waiting_message
+    assert asking.record_reply(1, None, is_history_durable=True) is StateIntegrity.INTACT
+    assert verification().record_reply(1, remembered(101), is_history_durable=False) is StateIntegrity.LOST
 
 
 @pytest.mark.parametrize(
     ("recalls", "standing"),
     [
-        ((Recall.EXACT, Recall.EXACT), Standing.WHOLE),
-        ((Recall.EXACT, Recall.AT_LEAST), Standing.LOST),
-        ((Recall.FAINT, Recall.AT_LEAST), Standing.WHOLE),  # too few could do without it
-        ((Recall.AT_LEAST,), Standing.WHOLE),
+        ((HistoryQuality.EXACT, HistoryQuality.EXACT), StateIntegrity.INTACT),
+        ((HistoryQuality.EXACT, HistoryQuality.LOWER_BOUND), StateIntegrity.LOST),
+        ((HistoryQuality.UNRELIABLE, HistoryQuality.LOWER_BOUND), StateIntegrity.INTACT),  # too few could do without it
+        ((HistoryQuality.LOWER_BOUND,), StateIntegrity.INTACT),
     ],
 )
 def test_a_copied_folder_is_older_unless_the_others_know_how_far_it_was(
-    recalls: tuple[Recall, ...], standing: Standing
+    recalls: tuple[HistoryQuality, ...], standing: StateIntegrity
 ) -> None:
     members = range(len(recalls) + 1)
-    asking = Verification(
-        0, lambda: members, lambda node_id: f"n{node_id}", incarnation="mine", began_with=100, sets=lambda: [members]
+    asking = StartupCheck(
+        0,
+        lambda: members,
+        lambda node_id: f"n{node_id}",
+        incarnation="mine",
+        initial_sequence=100,
+        replica_sets=lambda: [members],
     )
     for node_id, recall in enumerate(recalls, 1):
-        asking.answered(node_id, remembered(100), recall=recall)
-    assert asking.standing is standing
+        asking.record_reply(node_id, remembered(100), history_quality=recall)
+    assert asking.integrity is standing
 
 
 def test_after_a_recovery_only_another_process_counts() -> None:
     asking = verification()
-    asking.answered(1, remembered(1, "another's"))
-    asking.recovered()
-    assert asking.answered(2, remembered(1, "another's")) is Standing.WHOLE
-    assert asking.answered(2, RememberedState("mine", 1, was_recovering=True)) is Standing.WHOLE
-    assert asking.answered(2, RememberedState("mine", 1, is_superseded=True)) is Standing.LOST
+    asking.record_reply(1, remembered(1, "another's"))
+    asking.mark_recovered()
+    assert asking.record_reply(2, remembered(1, "another's")) is StateIntegrity.INTACT
+    assert asking.record_reply(2, RememberedState("mine", 1, was_recovering=True)) is StateIntegrity.INTACT
+    assert asking.record_reply(2, RememberedState("mine", 1, is_superseded=True)) is StateIntegrity.LOST
 
 
 # -- what is remembered ------------------------------------------------------------------------------------------
@@ -343,7 +348,7 @@ async def test_what_an_unverified_run_commits_does_not_hide_that_the_folder_is_o
     assert int(old.metadata[UNVERIFIED_FROM]) < highest
     await cluster.end(2)
     node = await cluster.begin(2, old)
-    assert node.state_loss.verification.standing is Standing.UNVERIFIED
+    assert node.state_loss.startup_check.integrity is StateIntegrity.UNVERIFIED
     cluster.network.heal()
     await until(lambda: node.health.flags & HealthFlag.RECOVERING)
 
@@ -355,7 +360,7 @@ async def test_a_contradiction_that_comes_after_the_majority_bars_the_node_at_on
     await cluster.end(4)
     for node_id in (0, 1):  # these two have forgotten it
         cluster.nodes[node_id].state_loss.peers = PeerHistory(None)
-    cluster.nodes[2].state_loss.peers.note_commit_sequence(4, cluster.nodes[4].state_loss.boot, 10_000)
+    cluster.nodes[2].state_loss.peers.note_commit_sequence(4, cluster.nodes[4].state_loss.boot_id, 10_000)
     cluster.network.cut_off(2)
     cluster.network.cut_off(3)
     node = await cluster.begin(4, old)
@@ -371,7 +376,7 @@ async def test_who_lost_its_memory_does_not_overwrite_what_is_remembered_of_it()
     cluster = await form_cluster()
     for number in range(10):
         await cluster.put(0, b"key-%d" % number, b"value", needed=3)
-    boot, sequence = cluster.nodes[2].state_loss.mark()
+    boot, sequence = cluster.nodes[2].state_loss.commit_position()
     await cluster.end(2)
     cluster.network.cut_off(1)  # a recovery needs both
     node = await cluster.begin(2)
@@ -400,7 +405,7 @@ async def test_what_is_remembered_is_on_disk_and_idle_nodes_come_to_rest() -> No
     cluster = await form_cluster()
     for number in range(3 * PERSIST_AFTER_COMMITS):
         await cluster.put(0, b"key-%d" % number, b"value", needed=3)
-    await asyncio.sleep(3 * LOOK_S)
+    await asyncio.sleep(3 * PERSIST_CHECK_S)
     for node in cluster.nodes:
         written = PeerHistory(node.engine.folder.metadata[PEERS])
         for other in cluster.nodes:
@@ -413,11 +418,11 @@ async def test_what_is_remembered_is_on_disk_and_idle_nodes_come_to_rest() -> No
 
 async def test_one_that_goes_away_is_written_down() -> None:
     cluster = await form_cluster()
-    await asyncio.sleep(2 * LOOK_S)
+    await asyncio.sleep(2 * PERSIST_CHECK_S)
     await cluster.put(0, b"key", b"value", needed=3)
     highest = cluster.nodes[2].engine.commit_sequence
     await cluster.end(2)
-    await asyncio.sleep(2 * LOOK_S)
+    await asyncio.sleep(2 * PERSIST_CHECK_S)
     assert commits_heard(PeerHistory(cluster.nodes[0].engine.folder.metadata[PEERS]), 2) >= highest
 
 
@@ -507,10 +512,10 @@ async def test_the_answer_to_a_beat_from_before_a_recovery_says_nothing_of_the_r
     cluster = await form_cluster()
     await cluster.end(2)
     node = await cluster.begin(2)
-    before = node.state_loss.boot
-    await until(lambda: node.state_loss.boot != before and not node.health.flags)
+    before = node.state_loss.boot_id
+    await until(lambda: node.state_loss.boot_id != before and not node.health.flags)
     superseded = HeartbeatReply(node.clock.wall_ms(), 1, 0, RememberedState("other", 1, is_superseded=True))
-    node.state_loss.answered(0, superseded, node.clock.monotonic_s(), before)
+    node.state_loss.on_heartbeat_reply(0, superseded, node.clock.monotonic_s(), before)
     assert not node.health.flags
-    node.state_loss.answered(0, superseded, node.clock.monotonic_s(), node.state_loss.boot)
+    node.state_loss.on_heartbeat_reply(0, superseded, node.clock.monotonic_s(), node.state_loss.boot_id)
     assert node.health.flags & HealthFlag.RECOVERING

@@ -23,8 +23,8 @@ from kvstore.cluster.protocol.messages import (
     Unhealthy,
 )
 from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
-from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
-from kvstore.cluster.repair.tombstone_gc.safe_watermark import DEADLINE_S, shortest_purge_after_s
+from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
+from kvstore.cluster.repair.tombstone_gc.safe_watermark import REQUEST_TIMEOUT_S_MAX, shortest_purge_after_s
 from kvstore.cluster.replica.barriers import BARRIER_TIMEOUT_S
 from kvstore.cluster.replica.partition_operations import PURGE_KEYS
 from kvstore.server.http.parsing.parameters import TIMEOUT_S_MAX
@@ -35,7 +35,7 @@ from tests.support.in_process_cluster import Cluster, Fate, form_cluster, until
 
 pytestmark = pytest.mark.usefixtures("calm_nodes")
 
-LONG_AFTER_S = PURGE_AFTER_S + 4 * PASS_S
+LONG_AFTER_S = PURGE_AFTER_S + 4 * PASS_INTERVAL_S
 """Until what is deleted now is purged, if nothing holds it back."""
 
 
@@ -124,7 +124,7 @@ async def test_a_deletion_stays_for_as_long_as_something_as_old_may_be_under_way
     deletion = await delete(cluster, 0, b"key")
     await asyncio.sleep(PURGE_AFTER_S - 1)
     assert held(cluster, b"key") == [True] * 3
-    await asyncio.sleep(1 + 4 * PASS_S)
+    await asyncio.sleep(1 + 4 * PASS_INTERVAL_S)
     assert held(cluster, b"key") == [False] * 3
     assert min(floors(cluster, b"key")) > deletion
 
@@ -135,7 +135,7 @@ async def test_a_promise_alone_goes_too_wherever_it_is() -> None:
     key = cluster.key_led_by(0)
     await cluster.ask(2, Prepare(key, cluster.nodes[2].ballots.next_ballot()))
     await until(lambda: held(cluster, key)[2])
-    await asyncio.sleep(PURGE_AFTER_S + 32 * PASS_S * 1.3)
+    await asyncio.sleep(PURGE_AFTER_S + 32 * PASS_INTERVAL_S * 1.3)
     assert held(cluster, key) == [False] * 3
     assert floors(cluster, key)[2] > NONE
 
@@ -146,9 +146,9 @@ async def test_an_expired_value_goes_like_a_deletion() -> None:
     record = Record(ballot, ballot, False, b"short-lived", expires_at_ms=cluster.nodes[0].ballots.now_ms() + 60_000)
     for node_id in range(3):
         await cluster.ask(node_id, Accept(b"key", record, NONE))
-    await asyncio.sleep(PURGE_AFTER_S + 2 * PASS_S)
+    await asyncio.sleep(PURGE_AFTER_S + 2 * PASS_INTERVAL_S)
     assert held(cluster, b"key") == [True] * 3  # expired for two minutes only
-    await asyncio.sleep(60 + 2 * PASS_S)
+    await asyncio.sleep(60 + 2 * PASS_INTERVAL_S)
     assert held(cluster, b"key") == [False] * 3
 
 
@@ -262,7 +262,7 @@ async def test_a_floor_never_stands_against_a_record() -> None:
 
 def why(cluster: Cluster, key: bytes) -> str:
     """What the leader of the key's partition says."""
-    said = [node.tombstone_gc.held_back_by.get(partition_of(cluster, key)) for node in cluster.nodes]
+    said = [node.tombstone_gc.blocked_by.get(partition_of(cluster, key)) for node in cluster.nodes]
     return next(reason for reason in said if reason is not None)
 
 
@@ -275,7 +275,7 @@ async def test_a_member_that_is_away_holds_it_back_and_catches_up() -> None:
     assert held(cluster, b"key") == [True] * 3
     assert "n2" in why(cluster, b"key")
     cluster.network.rejoin(2)
-    await asyncio.sleep(4 * PASS_S)
+    await asyncio.sleep(4 * PASS_INTERVAL_S)
     assert held(cluster, b"key") == [False] * 3
     assert await is_absent(cluster, b"key")
 
@@ -291,7 +291,7 @@ async def test_a_member_that_holds_no_replica_holds_it_back_too() -> None:
     assert key in cluster.nodes[0].engine.folder.states
     assert "n3" in why(cluster, key)
     cluster.network.rejoin(3)
-    await asyncio.sleep(2 * PASS_S)
+    await asyncio.sleep(2 * PASS_INTERVAL_S)
     assert key not in cluster.nodes[0].engine.folder.states
 
 
@@ -313,7 +313,7 @@ async def test_a_replica_that_merely_missed_a_value_holds_it_back() -> None:
     read = await cluster.get(0, other)
     assert isinstance(read, ReadOk)
     await cluster.get(0, other, needed=3)  # brings them together
-    await asyncio.sleep(3 * PASS_S)
+    await asyncio.sleep(3 * PASS_INTERVAL_S)
     assert held(cluster, key) == [False] * 3
     assert cluster.values_on_disk(other) == [b"acknowledged"] * 3
 
@@ -330,7 +330,7 @@ async def test_a_weak_write_that_lies_aside_holds_it_back_until_it_is_merged() -
     assert held(cluster, b"key") == [True] * 3
     assert "displaced write" in why(cluster, b"key")
     cluster.network.heal()
-    await asyncio.sleep(3 * PASS_S)
+    await asyncio.sleep(3 * PASS_INTERVAL_S)
     assert cluster.values_on_disk(b"key") == [b"acknowledged"] * 3
 
 
@@ -365,10 +365,10 @@ async def sealed(cluster: Cluster, key: bytes) -> int:
 async def deleted_key(cluster: Cluster, key: bytes = b"key") -> None:
     await put(cluster, 0, key, b"old")
     await delete(cluster, 0, key)
-    await asyncio.sleep(PURGE_AFTER_S - PASS_S)
+    await asyncio.sleep(PURGE_AFTER_S - PASS_INTERVAL_S)
     for node in cluster.nodes:
-        node.tombstone_gc.pass_over = _nothing  # type: ignore[method-assign]  # from here on the test raises floors
-    await asyncio.sleep(4 * PASS_S)
+        node.tombstone_gc.run_pass = _nothing  # type: ignore[method-assign]  # from here on the test raises floors
+    await asyncio.sleep(4 * PASS_INTERVAL_S)
 
 
 async def _nothing() -> None:
@@ -494,7 +494,7 @@ async def test_a_leader_that_dies_half_way_leaves_nothing_that_stays_so() -> Non
 
 async def test_a_replica_that_restarts_before_it_could_purge_does_so_with_the_next_floor() -> None:
     cluster = await form_cluster(anti_entropy_interval_s=5.0)
-    passes = [node.tombstone_gc.pass_over for node in cluster.nodes]
+    passes = [node.tombstone_gc.run_pass for node in cluster.nodes]
     await deleted_key(cluster)
     partition = partition_of(cluster, b"key")
     floor = await sealed(cluster, b"key")
@@ -508,8 +508,8 @@ async def test_a_replica_that_restarts_before_it_could_purge_does_so_with_the_ne
     assert held(cluster, b"key") == [False, False, True]  # it does not know any more what was compared
     for number, pass_over in enumerate(passes[:2]):
         cluster.nodes[number].tombstone_gc._passes = 29
-        cluster.nodes[number].tombstone_gc.pass_over = pass_over  # type: ignore[method-assign]
-    await asyncio.sleep(3 * PASS_S)
+        cluster.nodes[number].tombstone_gc.run_pass = pass_over  # type: ignore[method-assign]
+    await asyncio.sleep(3 * PASS_INTERVAL_S)
     assert held(cluster, b"key") == [False] * 3
 
 
@@ -537,7 +537,7 @@ async def test_a_floor_ahead_of_the_clock_is_none() -> None:
 
 
 def test_a_deletion_is_never_purged_while_a_request_of_its_time_may_run() -> None:
-    assert DEADLINE_S == TIMEOUT_S_MAX
+    assert REQUEST_TIMEOUT_S_MAX == TIMEOUT_S_MAX
     assert shortest_purge_after_s(5.0) <= PURGE_AFTER_S
 
 
@@ -572,13 +572,13 @@ async def test_an_old_write_under_a_newer_ballot_is_still_old() -> None:
     early = cluster.nodes[1].ballots.next_ballot()
     await put(cluster, 0, b"key", b"old")
     await delete(cluster, 0, b"key")
-    await asyncio.sleep(PURGE_AFTER_S - PASS_S)
+    await asyncio.sleep(PURGE_AFTER_S - PASS_INTERVAL_S)
     other = b"other"
     while partition_of(cluster, other) != partition_of(cluster, b"key"):
         other += b"+"
     merged = Record(cluster.nodes[1].ballots.next_ballot(), early, True, b"acknowledged")
     await cluster.ask(2, Accept(other, merged, NONE))
-    await asyncio.sleep(5 * PASS_S)
+    await asyncio.sleep(5 * PASS_INTERVAL_S)
     assert held(cluster, b"key") == [True] * 3
     assert "differs in 1 key" in why(cluster, b"key")
 
@@ -634,14 +634,14 @@ async def test_a_paused_member_holds_a_floor_back_though_it_seems_alive() -> Non
     cluster = await form_cluster()
     await put(cluster, 0, b"key", b"old")
     await delete(cluster, 0, b"key")
-    await asyncio.sleep(PURGE_AFTER_S - PASS_S)
+    await asyncio.sleep(PURGE_AFTER_S - PASS_INTERVAL_S)
     cluster.network.treat(Fate.SILENT, RaiseBarrier, ConfirmBarrier, Purge, target=2)
-    await asyncio.sleep(5 * PASS_S)
+    await asyncio.sleep(5 * PASS_INTERVAL_S)
     assert held(cluster, b"key") == [True] * 3
     if cluster.topology.replica_ids[partition_of(cluster, b"key")][0] != 2:
         assert "n2 did not answer" in why(cluster, b"key")
     cluster.network.heal()
-    await asyncio.sleep(3 * PASS_S)
+    await asyncio.sleep(3 * PASS_INTERVAL_S)
     assert held(cluster, b"key") == [False] * 3
 
 

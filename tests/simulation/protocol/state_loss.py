@@ -19,7 +19,7 @@ from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import ChangeRejected
 from kvstore.cluster.protocol.repair_messages import Inventory, InventoryReply, PromiseRaised, RaisePromise
 from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest
-from kvstore.cluster.recovery.plan import Copy, compare, copies_of
+from kvstore.cluster.recovery.plan import RecordIdentity, plan_recovery, record_identities
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.fences import fences_digest
@@ -45,24 +45,26 @@ class Recovery:
         floor = max(answer.watermark for answer in floors)
         listed = yield from self._all(Inventory(0, None, 9), InventoryReply)
         state = self.replica.state
-        own = {KEY: Copy(state.ballot, fences_digest(state.record.fences))} if state.record is not None else {}
-        found = compare([self.copies(answer.rows) for answer in listed], own, max(floor, self.replica.floor))
+        own = (
+            {KEY: RecordIdentity(state.ballot, fences_digest(state.record.fences))} if state.record is not None else {}
+        )
+        found = plan_recovery([self.copies(answer.rows) for answer in listed], own, max(floor, self.replica.floor))
         record = None
-        if found.covered:
+        if found.to_drop:
             self.replica.state = ReplicaState(self.replica.state.promised)
         elif found.to_fetch:
             (held,) = yield from self._all(ReadRecord(KEY, value=True), RecordReply, self.others[:1])
             record = held.record
             if record is None or record.ballot != found.to_fetch[KEY]:
-                found.to_settle.append(KEY)
-        if found.to_settle:
+                found.to_resolve.append(KEY)
+        if found.to_resolve:
             record = yield from self._settle(ballot)
         self.restore(record, ballot)
         self.replica.raise_floor(max(floor, self.replica.floor))
         return "recovered", None
 
-    def copies(self, rows: list[RowSummary]) -> dict[bytes, Copy]:
-        return copies_of(rows, None)
+    def copies(self, rows: list[RowSummary]) -> dict[bytes, RecordIdentity]:
+        return record_identities(rows, None)
 
     def restore(self, record: Record | None, promised: int) -> None:
         decision = self.world.rules.acceptor.restore(self.replica.state, record, promised)
@@ -113,8 +115,8 @@ class VotesAfterAmnesia(Recovery):
 class CopiesWithoutFences(Recovery):
     """What bears one ballot is taken for the same, whatever its fences."""
 
-    def copies(self, rows: list[RowSummary]) -> dict[bytes, Copy]:
-        return {row.key: Copy(row.ballot) for row in rows}
+    def copies(self, rows: list[RowSummary]) -> dict[bytes, RecordIdentity]:
+        return {row.key: RecordIdentity(row.ballot) for row in rows}
 
 
 class CopiesFromOne(Recovery):

@@ -48,7 +48,7 @@ from kvstore.cluster.protocol.quorum import Quorum, VoteResult
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest
 from kvstore.cluster.protocol.weak_write import WeakWrite, WriteAcknowledged
-from kvstore.cluster.repair.tombstone_gc.safe_watermark import holds_back
+from kvstore.cluster.repair.tombstone_gc.safe_watermark import blocks_watermark
 from kvstore.cluster.replica.barriers import Barriers
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record, ReplicaState
@@ -517,7 +517,7 @@ class World:
             own = self.replicas[node].state.record
             yield
             its = self.replicas[node_id].state.record
-            if self.random.random() < loss or (_differ(own, its) and holds_back([own, its], floor)):
+            if self.random.random() < loss or (_differ(own, its) and blocks_watermark([own, its], floor)):
                 return
         for node_id in order:
             yield

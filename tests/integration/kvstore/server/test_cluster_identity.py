@@ -11,7 +11,7 @@ import pytest
 from kvstore.api.addresses import parse_address, parse_members
 from kvstore.cluster.membership.peer_history import PEERS, PeerHistory
 from kvstore.cluster.membership.topology import Member, encode_topology, initial_topology
-from kvstore.cluster.recovery.startup_check import PLACE, RECOVERY
+from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.node.cluster_identity import TOPOLOGY, known_topology
@@ -46,7 +46,7 @@ async def copy(*, is_torn: bool = False, place: bytes = b"here") -> MemoryEngine
     peers = PeerHistory(None)
     peers.note_full_member(0, "folder of n1", 7, 1_000)
     leaf, total = trees.replace_digest(hash_of(b"key"), 0, digest(b"key", RECORD.ballot))
-    facts = {TOPOLOGY: encode_topology(KNOWN), PEERS: peers.pack(), RECOVERY: b"it is older", PLACE: place}
+    facts = {TOPOLOGY: encode_topology(KNOWN), PEERS: peers.pack(), RECOVERY: b"it is older", DIRECTORY_IDENTITY: place}
     hints = {1: Hint(b"key", RECORD, (0, 2), True), 2: Hint(b"key", RECORD, (1,), False)}
     folder = MemoryFolder()
     states = {} if is_torn else {b"key": ReplicaState(RECORD.ballot, RECORD)}

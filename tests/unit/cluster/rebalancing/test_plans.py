@@ -20,8 +20,8 @@ from kvstore.cluster.membership.steps import (
 )
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.protocol.rebalancing_messages import MeasurePartitionReply
-from kvstore.cluster.rebalancing.outcomes import Plan
-from kvstore.cluster.rebalancing.plans import loss_of, plan_of
+from kvstore.cluster.rebalancing.outcomes import ChangePlan
+from kvstore.cluster.rebalancing.plans import assess_data_loss, build_plan
 
 WAITING = [Member("new", -1, "host", 99), Member("twin", -1, "host", 97), Member("twin", -1, "host", 98)]
 
@@ -31,9 +31,9 @@ def cluster(nodes: int, replicas: int = 3, zones: str = "") -> Topology:
     return initial_topology("c", addresses, dict(zip(addresses, zones, strict=False)), replicas, 64)
 
 
-def plan(topology: Topology, *steps: MembershipStep, dead: Collection[int] = ()) -> Plan:
+def plan(topology: Topology, *steps: MembershipStep, dead: Collection[int] = ()) -> ChangePlan:
     weights = dict.fromkeys(range(64), MeasurePartitionReply(10, 1_000))
-    return plan_of(topology, epochs.begin_change(topology, steps, WAITING, dead), dead, weights)
+    return build_plan(topology, epochs.begin_change(topology, steps, WAITING, dead), dead, weights)
 
 
 def ended(topology: Topology) -> Topology:
@@ -88,7 +88,7 @@ def test_a_loss_names_each_partition_and_what_is_left_is_spread_again() -> None:
     topology = cluster(5)
     left = {3, 4}
     forced = epochs.force_change(topology, left, left, sorted(left), by_node_id=3)
-    loss = loss_of(topology, forced, left)
+    loss = assess_data_loss(topology, forced, left)
     copies = [len(left.intersection(node_ids)) for node_ids in topology.owners]
     assert loss.forgotten == ("n0", "n1", "n2")
     assert loss.partitions_lost == tuple(partition for partition, count in enumerate(copies) if count == 0)

@@ -8,10 +8,10 @@ from kvstore.cluster.repair.anti_entropy.differences import (
     GAP_LEAVES,
     RUN_LEAVES,
     Difference,
-    differences,
-    digests_of,
-    is_covered,
-    runs,
+    find_differing_rows,
+    is_awaiting_purge,
+    leaf_runs,
+    rows_by_digest,
 )
 from kvstore.cluster.replica.hash_trees import LEAVES
 from kvstore.storage.engine import RowSummary
@@ -25,9 +25,11 @@ def row(key: bytes, ballot: int, *, tombstone: bool = False, expires_at_ms: int 
 
 
 def compared(mine: list[RowSummary], theirs: list[RowSummary]) -> list[Difference]:
-    own = digests_of(mine)
-    other = digests_of(theirs)
-    return differences(own, own.keys() - other.keys(), [row for number, row in other.items() if number not in own])
+    own = rows_by_digest(mine)
+    other = rows_by_digest(theirs)
+    return find_differing_rows(
+        own, own.keys() - other.keys(), [row for number, row in other.items() if number not in own]
+    )
 
 
 def test_only_what_differs_is_found_and_the_higher_ballot_is_newer() -> None:
@@ -38,7 +40,7 @@ def test_only_what_differs_is_found_and_the_higher_ballot_is_newer() -> None:
     only_there = row(b"there", 1)
     found = compared([same, newer, only_here], [only_there, older, same])
     assert found == [(b"both", newer, older), (b"here", only_here, None), (b"there", None, only_there)]
-    assert [one.is_newer_here for one in found] == [True, True, False]
+    assert [one.is_local_newer for one in found] == [True, True, False]
 
 
 def test_a_promise_alone_is_no_entry() -> None:
@@ -62,7 +64,7 @@ def test_a_promise_alone_is_no_entry() -> None:
 def test_what_is_gone_for_good_on_one_side_is_covered(
     here: RowSummary | None, there: RowSummary | None, covered: bool
 ) -> None:
-    assert is_covered(Difference(b"k", here, there), FLOOR, NOW_MS) is covered
+    assert is_awaiting_purge(Difference(b"k", here, there), FLOOR, NOW_MS) is covered
 
 
 @pytest.mark.parametrize(
@@ -78,4 +80,4 @@ def test_what_is_gone_for_good_on_one_side_is_covered(
     ],
 )
 def test_leaves_near_one_another_are_compared_together(leaves: list[int], expected: list[tuple[int, int]]) -> None:
-    assert runs(leaves) == expected
+    assert leaf_runs(leaves) == expected

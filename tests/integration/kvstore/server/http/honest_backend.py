@@ -34,7 +34,7 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
-from kvstore.cluster.rebalancing.outcomes import Plan
+from kvstore.cluster.rebalancing.outcomes import ChangePlan
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.snapshots.errors import TooFew
 from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
@@ -55,7 +55,7 @@ class NotingAdmin:
 
     def __init__(self) -> None:
         self.seen: list[tuple[Any, ...]] = []
-        self.outcome: Any = Plan("p", 4, (), 3, 3)
+        self.outcome: Any = ChangePlan("p", 4, (), 3, 3)
 
     def candidates(self) -> list[Member]:
         return [Member("n4", -1, "::1", 7104, "d")]
