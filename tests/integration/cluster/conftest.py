@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster import node
 from kvstore.cluster.locks import manager
 from kvstore.cluster.monitors import disk
 from tests.support.virtual_time import VirtualTimeLoop
@@ -24,7 +23,6 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 @pytest.fixture
 def calm_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes that do by the second what they do all the time: for tests in which minutes pass."""
-    monkeypatch.setattr(node, "HEARTBEAT_INTERVAL_S", 1.0)
     monkeypatch.setattr(manager, "TICK_S", 2.0)
     monkeypatch.setattr(disk, "INTERVAL_S", 2.0)
 
