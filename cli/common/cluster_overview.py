@@ -51,7 +51,7 @@ class ConvergenceOverview(msgspec.Struct, frozen=True):
 
 
 class ClusterOverview(msgspec.Struct, frozen=True):
-    """One node's view of its cluster."""
+    """The membership and the state of a cluster, as reported by one of its nodes."""
 
     node: str
     """The name of the responding node."""

@@ -69,8 +69,9 @@ def cluster_command() -> None:
     """Add, remove or replace members without downtime.
 
     First stage one or more steps, then review them with `plan`, and then apply them with `commit`. No data moves before
-    the commit. The exit code is 4 if the cluster rejects the request or the change was aborted. See
-    docs/change-a-cluster.md.
+    the commit. The exit code is 4 if the cluster rejects the request or the change was aborted.
+
+    See docs/change-a-cluster.md for a step-by-step guide.
     """
 
 
