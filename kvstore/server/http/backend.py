@@ -1,8 +1,7 @@
-"""What the HTTP layer needs of the node: written by its consumer, so that the two meet in this file alone.
+"""The interfaces through which the HTTP server uses the rest of the node.
 
-The node (kvstore/server/node/) brings both; the tests bring a small honest stand-in. Nothing here knows HTTP. Locks and
-votes
-are asked of cluster/locks/service.py directly.
+kvstore/server/node/ implements both NodeBackend and ClusterView. Nothing in this module depends on HTTP. Requests for
+locks and votes go directly to cluster/locks/service.py.
 """
 
 from __future__ import annotations
@@ -30,118 +29,119 @@ from kvstore.cluster.watching.events import Watcher
 from kvstore.cluster.watching.service import Watch
 
 MemberState = Literal["self", "alive", "suspect", "down"]
-"""How a node sees a member: itself, heard lately, not heard for a while, given up on for routing."""
+"""A member's state as one node sees it: the node itself, heard from recently, silent for a while, or considered down.
+"""
 
 Unreachable = Literal["unreachable"]
 T = TypeVar("T")
 
 
 class MemberView(msgspec.Struct, frozen=True):
-    """A member as one node sees it."""
+    """Describes one cluster member as this node sees it."""
 
     name: str
     node_id: int = msgspec.field(name="slot")
-    """Its number in the cluster: part of every ballot that it issues, never given twice."""
+    """The member's node id. It is part of every ballot that the member issues, and is never reused."""
     http: str | None
-    """HOST:PORT where applications reach it; None until it has told."""
+    """The HOST:PORT of the member's HTTP API, or None until the member has reported it."""
     peer: str
-    """HOST:PORT where nodes reach it."""
+    """The HOST:PORT at which other nodes reach the member."""
     zone: str
-    """Where it stands; empty when zones are not used."""
+    """The member's zone, or empty if zones are not used."""
     state: MemberState
     incarnation: str | None
-    """The id of its data folder, 32 hexadecimal digits; None until it has told."""
+    """The id of the member's data directory, as 32 hexadecimal digits, or None until the member has reported it."""
     unfit: tuple[str, ...] = ()
-    """What stands against its taking part, in words: what it said, and what this node sees of its clock."""
+    """The reasons why the member is unhealthy: those that it reported, and any clock skew that this node measured."""
     protocol: int | None = None
-    """The highest version of what nodes say to one another that it speaks; None until it has told."""
+    """The highest peer protocol version that the member supports, or None until the member has reported it."""
 
 
 class NodeBackend(Protocol):
-    """Coordinates requests, within their timeouts, give or take a turn of the loop. Outcomes are values; an exception
-    from here is a fault of ours, answered with 500.
+    """The cluster operations that HTTP handlers call. Each ends within its timeout, plus one event loop iteration.
 
-    Cancelling an awaited call does not undo what was sent. The level of a request is one of the three, `needed`
-    comes from levels.quorum_size with the view's n, keys and values are within their limits.
+    Failures are returned as outcome values. An unexpected exception is a bug and gives a 500 response. Cancelling a
+    call does not undo the messages that it has sent. The caller must have validated the consistency level, the quorum
+    size, and the sizes of keys and values.
     """
 
     @property
     def admin(self) -> MembershipAdmin:
-        """Changes the members."""
+        """The service that changes the cluster's membership."""
 
     @property
     def snapshots(self) -> Snapshots:
-        """Raises TooFew while this node is no member."""
+        """The service that takes snapshots. Accessing it raises an error while this node is not a member."""
 
     @property
     def restoring(self) -> Restoring:
-        """The same."""
+        """The service that restores backups. Accessing it raises an error while this node is not a member."""
 
     @property
     def copies(self) -> ReplicaInspector:
-        """Asks each replica what it holds."""
+        """The service that asks each replica of a key what it stores."""
 
     def register(self, key: bytes) -> Register:
-        """That of one of the cluster's own keys. Raises NotChanged while this node is no member."""
+        """Return the replicated register for an internal key. Raises an error while this node is not a member."""
 
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
-        """on_outcome is told the FencedReadOutcome, or a fault, once, maybe before this returns."""
+        """Start a read. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
 
     def begin_write(self, request: WriteRequest, on_outcome: Callable[[Any], None]) -> None:
-        """The same of a write, with its WriteOutcome."""
+        """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
 
     def begin_writes(
         self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
     ) -> None:
-        """The same of strong writes of different keys that need as many replicas each, for they cost less together.
+        """Start several strong writes to different keys with the same quorum size, which is cheaper than one by one.
 
-        Each is a write for itself: on_outcomes is told of those that have ended, until each was told of once. They have
-        timeout_s from now, whatever they say themselves.
+        The writes are independent. `on_outcomes` is called as they finish, and reports each write exactly once. All of
+        them time out `timeout_s` from now, regardless of their own timeouts.
         """
 
     async def transact(self, request: TransactionRequest) -> TransactionOutcome:
-        """Edits of one key or of several."""
+        """Run atomic operations on one or more keys as a transaction."""
 
     def known_size(self, key: bytes) -> int | None:
-        """See ValueSizes.cached_size."""
+        """Return the size of the key's stored value if this node has it in memory, or else None."""
 
     async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> SizeEntries:
-        """See ValueSizes.look_up."""
+        """Ask replicas for the sizes of the keys' stored values. With `quorum`, ask a majority of the replicas."""
 
     def write_above(self, version: int) -> None:
-        """Weak writes through this node are newer from now on, unless no clock that is right can have given that."""
+        """Give later weak writes through this node a version above `version`, unless it is implausibly far ahead."""
 
     async def list(self, request: ListRequest) -> ListOutcome:
-        """One page of keys."""
+        """Return one page of a key listing."""
 
     async def watch(self, prefix: bytes, after: str, watcher: Watcher, timeout_s: float) -> Watch:
-        """See Watches.begin."""
+        """Start sending changes under a prefix to `watcher`, resuming after the event id `after` if it is not empty."""
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
-        """The version that each replica of the key holds, by member name; None where it holds no value.
+        """Return the version of the key on each replica, by member name, or None for a replica that has no value.
 
-        A question to each replica, not a read: nothing is settled or repaired by it.
+        Unlike a read, this call only inspects the replicas. It does not complete pending writes or repair anything.
         """
 
     async def stats(self) -> StatsReport:
-        """How each member has been doing in the last seconds, and which is slow."""
+        """Return each member's statistics for the last few seconds, and which members are slow."""
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
-        """Compares the partition's replicas now and brings them together; why not, where none could be asked."""
+        """Repair the replicas of a partition now. Return a report, or the reason why no replica could be asked."""
 
 
 async def await_outcome(begin: Callable[[T, Callable[[Any], None]], None], request: T) -> Any:
-    """Awaits what a Backend begins."""
+    """Call a callback-based method of NodeBackend, such as begin_read, and wait for its outcome."""
     outcome: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     begin(request, partial(set_result_once, outcome))
     return await outcome
 
 
 class ClusterView(Protocol):
-    """The cluster as this node sees it now. All of it is at hand: nothing here waits."""
+    """This node's current view of the cluster. Every method returns from memory and never blocks."""
 
     node_name: str
-    """This node."""
+    """The name of this node."""
     cluster_name: str
 
     def supports_request_ids(self) -> bool:
@@ -156,18 +156,18 @@ class ClusterView(Protocol):
 
     @property
     def topology(self) -> Topology:
-        """The one that requests are served under."""
+        """The topology that this node currently uses to serve requests."""
 
     @property
     def members(self) -> Sequence[MemberView]:
-        """All members, this node too, by slot."""
+        """All cluster members, including this node, ordered by node id."""
 
     def primary(self, partition: int) -> str:
-        """The first live node of the replica set, through which strong writes go."""
+        """Return the name of a partition's primary: its first live replica, which coordinates all strong writes."""
 
     @property
     def convergence(self) -> Mapping[str, object]:
-        """How far this node is from agreeing with the others, as openapi.json describes it."""
+        """Statistics on how far this node's data is from agreeing with the other replicas; see openapi.json."""
 
     def not_ready_reasons(self) -> Sequence[str]:
-        """Why this node should get no requests now, in words; empty when it is ready."""
+        """Return the reasons why this node should not receive requests now. The list is empty if the node is ready."""

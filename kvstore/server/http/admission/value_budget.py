@@ -30,20 +30,24 @@ from kvstore.server.http.responses.problems import Problem, overloaded
 from kvstore.storage.record import is_intent
 
 BUDGET_BYTES = 16 << 20
-"""A node needs several times this much memory for the copies in messages, transactions and commits, and it also serves
-as a replica for the requests at other nodes."""
+"""The bytes of values that all requests at one node may reserve together.
+
+A node needs several times this much memory for the copies in messages, transactions and commits, and it also serves as
+a replica for the requests at other nodes.
+"""
 ASSUMED_BYTES = 8 << 20
-"""A separate budget for the requests that assume the largest value."""
+"""A separate budget for requests that do not know the size of a stored value, and so reserve the maximum size."""
 SMALL_BYTES = 16 << 10
-"""A request that costs no more than this is limited only by the number of requests in flight."""
+"""A request whose values total at most this size reserves nothing. Only the number of such requests is limited."""
 WAIT_SHARE = 0.7
-"""The share of its timeout that a request may spend in the queue."""
+"""The share of its timeout that a request may spend waiting for the value budget."""
 LOOKUP_SHARE = 0.25
-"""The share of its timeout that a request may spend to look up sizes."""
+"""The share of its timeout that a request may spend looking up the sizes of stored values."""
 SEND_CHECKS = 100
+"""How many times to check whether a client has read a large response, before its reservation is released anyway."""
 SEND_CHECK_S = 0.01
 NO_WAIT_S = 0.01
-"""A shorter wait is not taken off the timeout."""
+"""A wait for the value budget that is shorter than this is not subtracted from the request's timeout."""
 
 Sizes = dict[bytes, int]
 Edits = Sequence[tuple[bytes, AtomicOperation]]
@@ -59,7 +63,7 @@ class BudgetedRequest(Protocol):
 
 
 class ValueBudget:
-    """The budget of one node. A reservation is released when its request ends, or makes another reservation."""
+    """Limits the bytes of values in use at one node. A request keeps its reservation until it ends."""
 
     def __init__(
         self, backend: NodeBackend, view: ClusterView, value_bytes_max: int, wall_ms: Callable[[], int]
@@ -72,13 +76,13 @@ class ValueBudget:
         self._assumed = BytePool(ASSUMED_BYTES)
 
     def try_reserve(self, context: BudgetedRequest, key: bytes, sent: int = 0) -> bool:
-        """Reserve for a request on one key if that needs no wait. Return whether the request may start."""
+        """Reserve memory for a request on one key if that needs no wait. Return whether the request may start."""
         stored = self._backend.known_size(key)
         if stored is None:
-            return self._try(context, sent, unknown_keys=1)
-        return stored + sent <= SMALL_BYTES or self._try(context, stored + sent, unknown_keys=0)
+            return self._try_reserve_bytes(context, sent, unknown_keys=1)
+        return stored + sent <= SMALL_BYTES or self._try_reserve_bytes(context, stored + sent, unknown_keys=0)
 
-    def _try(self, context: BudgetedRequest, size: int, unknown_keys: int) -> bool:
+    def _try_reserve_bytes(self, context: BudgetedRequest, size: int, unknown_keys: int) -> bool:
         if not unknown_keys:
             reservation = self._pool.try_reserve(size)
         elif size <= SMALL_BYTES and (unknown_keys == 1 or unknown_keys * self._value_bytes_max <= ASSUMED_BYTES):
@@ -90,14 +94,14 @@ class ValueBudget:
         return reservation is not None
 
     async def reserve_key(self, context: BudgetedRequest, key: bytes, sent: int = 0) -> float:
-        """Reserve for a request on one key. Return the seconds that are left of its timeout. Raises Problem."""
+        """Reserve memory for a request on one key. Return the seconds left of the request's timeout. Raises Problem."""
         if self.try_reserve(context, key, sent):
             return context.params.timeout_s
         began_s = monotonic()
         return await self.reserve(context, sent + (await self._sizes(context, (key,)))[key], began_s)
 
     async def reserve_batch(self, context: BudgetedRequest, keys: Sequence[bytes], sent: int) -> tuple[Sizes, float]:
-        """Reserve for operations on these keys. Return the sizes of their values, and the seconds that are left."""
+        """Reserve memory for a batch. Return the stored size of each key, and the seconds left of the timeout."""
         began_s = monotonic()
         sizes = await self._sizes(
             context, keys, quorum=self._value_bytes_max > limits.VALUE_BYTES_MAX and len(keys) > 1
@@ -107,7 +111,10 @@ class ValueBudget:
     async def reserve_transaction(
         self, context: BudgetedRequest, edits: Edits, once: Once | None
     ) -> tuple[OperationFailed | None, float]:
-        """Reserve for a transaction. Return the edit that exceeds a size limit, if any, and the seconds left."""
+        """Reserve memory for a transaction.
+
+        Return the operation that exceeds a size limit, if any, and the seconds left of the request's timeout.
+        """
         began_s = monotonic()
         sent = bytes_sent(edit for _, edit in edits)
         if once is not None and any(
@@ -121,7 +128,11 @@ class ValueBudget:
         known = {key: self._backend.known_size(key) for key, _ in edits}
         may_exceed = isinstance(check_transaction(edits, lambda _: self._value_bytes_max), OperationFailed)
         unknown = list(known.values()).count(None)
-        if unknown and not may_exceed and self._try(context, sent + sum(filter(None, known.values())), unknown):
+        if (
+            unknown
+            and not may_exceed
+            and self._try_reserve_bytes(context, sent + sum(filter(None, known.values())), unknown)
+        ):
             return None, context.params.timeout_s
         sizes = await self._sizes(context, known, quorum=may_exceed)
         read = check_transaction(edits, sizes.__getitem__)
@@ -133,13 +144,13 @@ class ValueBudget:
         return None, await self.reserve(context, sent + max(read, sum(sizes.values())), began_s)
 
     async def reserve(self, context: BudgetedRequest, size: int, began_s: float | None = None) -> float:
-        """Wait for so many bytes. Return the seconds that are left of the timeout, counted from began_s or from now.
+        """Wait until `size` bytes can be reserved. Raises Problem overloaded if the wait takes too long.
 
-        Raises Problem overloaded.
+        Return the seconds left of the request's timeout, counted from `began_s` or else from now.
         """
         context.hold_reservation(None)
         began_s = monotonic() if began_s is None else began_s
-        if size > SMALL_BYTES and not self._try(context, size, unknown_keys=0):
+        if size > SMALL_BYTES and not self._try_reserve_bytes(context, size, unknown_keys=0):
             try:
                 async with asyncio.timeout(began_s + WAIT_SHARE * context.params.timeout_s - monotonic()):
                     context.hold_reservation(await self._pool.reserve(size))
@@ -162,7 +173,7 @@ class ValueBudget:
         return cast(Sizes, sizes)
 
     async def _live_sizes(self, context: BudgetedRequest, keys: Collection[bytes], began_s: float) -> Sizes:
-        """Return the sizes that a refusal may rest on: a majority confirms them, and expired values do not count."""
+        """Return value sizes that are reliable enough to reject a request: read from a majority, and not expired."""
         sizes = dict.fromkeys(keys, 0)
         for key, entry in (await self._look_up(context, keys, quorum=True)).items():
             if not (is_intent(entry.record) or entry.record.is_expired(self._wall_ms())):
@@ -187,7 +198,8 @@ def release_when_sent(
 ) -> None:
     """Release the reservation of a large response once the client has read it, or has had a second to do so.
 
-    Otherwise the node would produce such responses faster than clients read them, and would have to disconnect those.
+    Otherwise the node would produce large responses faster than clients read them, and would have to disconnect
+    clients.
     """
 
     def check() -> None:
@@ -206,4 +218,6 @@ def _left_s(context: BudgetedRequest, began_s: float) -> float:
 
 
 def _busy() -> Problem:
-    return overloaded("This node is busy with requests for large values; nothing was done. Try again later.")
+    return overloaded(
+        "Overloaded: this node is busy with requests for large values. Nothing was done. Try again later."
+    )

@@ -1,8 +1,8 @@
-"""Conditional requests as RFC 9110 (section 13) has them, and fences.
+"""Parses the conditional request headers of RFC 9110 (section 13), fencing tokens and queue tickets.
 
-What a write asks for is never ignored, for a condition that is ignored loses somebody's data. The store checks one
-version, or whether there is a value, in one step with the write; whatever else a request may ask for (several tags, a
-date) is asked of the version that is found, and the write then goes over exactly that one.
+The condition of a write is never ignored, because that could overwrite another client's data. The cluster can check two
+things atomically with a write: one exact version, or whether the key exists. Any other condition, such as several ETags
+or a date, is evaluated against the key's current version, and the write is then made conditional on that version.
 """
 
 from __future__ import annotations
@@ -31,43 +31,46 @@ IDEMPOTENCY_KEY = istr("Idempotency-Key")
 KV_TURN = istr("KV-Turn")
 
 _ELEMENT = r'[ \t]*(?:(W/)?"([^"]*)"[ \t]*)?'
-"""One of a list of ETags, which may be empty; there may be commas within its quotes."""
+"""Matches one element of a list of ETags. The element may be empty, and may contain commas inside its quotes."""
 _TAG = re.compile(rf"{_ELEMENT}(?:,|\Z)")
 _DATES = ("%a, %d %b %Y %H:%M:%S GMT", "%A, %d-%b-%y %H:%M:%S GMT", "%a %b %d %H:%M:%S %Y")
-"""The three forms of RFC 9110, section 5.6.7."""
+"""The three HTTP date formats of RFC 9110, section 5.6.7."""
 
-_TURN = re.compile(r"[0-9]{1,18}", re.ASCII)
+_TICKET = re.compile(r"[0-9]{1,18}", re.ASCII)
 _FENCE = re.compile(r"((?:[A-Za-z0-9._~!$&'()*+/:@-]|%[0-9A-Fa-f]{2})+)=([1-9][0-9]{0,18})")
-"""A lock's name in what a path segment may hold, but for what parts a list (RFC 3986), and a number."""
+"""Matches `<lock>=<number>`. The lock name may use the URL path characters of RFC 3986, except list separators."""
 
 IF_EXISTS = Condition(ConditionKind.IF_EXISTS)
 IF_ABSENT = Condition(ConditionKind.IF_ABSENT)
 NEVER = Condition(ConditionKind.IF_VERSION, NONE)
-"""No value has that version: a write on it is refused, and told the one that there is."""
+"""A write condition that always fails, because no value has this version. The failure reports the current version."""
 
 ETags = frozenset[int] | str
-"""The versions that a list of ETags names, or `*`."""
+"""The versions in a list of ETags, or the string `*`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Preconditions:
-    """What a request asks of the version that its key has (None: no value), in the order of section 13.2.2."""
+    """The conditional headers of a request, in the evaluation order of RFC 9110, section 13.2.2.
+
+    The methods take the key's current version, which is None if the key has no value.
+    """
 
     match: ETags | None
     unmodified_since_s: int | None
-    """In Unix seconds; None, too, where If-Match goes before it."""
+    """The If-Unmodified-Since date in Unix seconds. It is None if absent, or if If-Match takes precedence."""
     none_match: ETags | None
     modified_since_s: int | None
-    """Likewise, where If-None-Match does."""
+    """The If-Modified-Since date in Unix seconds. It is None if absent, or if If-None-Match takes precedence."""
 
     def is_met(self, version: int | None) -> bool:
-        """Whether If-Match holds, or else If-Unmodified-Since."""
+        """Return whether the version satisfies If-Match, or If-Unmodified-Since if the request has no If-Match."""
         if self.match is not None:
             return _matches(self.match, version)
         return self.unmodified_since_s is None or version is None or modified_s(version) <= self.unmodified_since_s
 
     def client_has_version(self, version: int | None) -> bool:
-        """Whether If-None-Match names it, or else has not changed by If-Modified-Since: the client has it already."""
+        """Return whether If-None-Match or If-Modified-Since shows that the client already has this version."""
         if self.none_match is not None:
             return _matches(self.none_match, version)
         return (
@@ -75,7 +78,7 @@ class Preconditions:
         )
 
     def as_write_condition(self) -> Condition | None:
-        """The same for the store to check, of a write; None where it has no word for it."""
+        """Return the equivalent condition that the cluster can check atomically, or None if there is none."""
         match = self.match
         none_match = self.none_match
         if match is None:
@@ -86,7 +89,7 @@ class Preconditions:
 
 
 def parse_preconditions(headers: Headers, *, is_read: bool) -> Preconditions | None:
-    """Those of a request, None when it has none. Raises BadRequest."""
+    """Parse the conditional headers of a request. Return None if it has none. Raises BadRequest."""
     match = _versions(headers, hdrs.IF_MATCH)
     none_match = _versions(headers, hdrs.IF_NONE_MATCH)
     unmodified_s = _date(headers, hdrs.IF_UNMODIFIED_SINCE) if match is None else None
@@ -97,36 +100,44 @@ def parse_preconditions(headers: Headers, *, is_read: bool) -> Preconditions | N
 
 
 def write_condition(headers: Headers, level: Level) -> tuple[Condition, Preconditions | None]:
-    """The condition of a PUT or DELETE, and what narrowed() needs where the store can't check it. Raises BadRequest."""
+    """Return the condition for a PUT or DELETE, and the preconditions if the cluster cannot check them atomically.
+
+    In that case the condition is NEVER, and the caller passes the failed outcome to retry_condition(). Raises
+    BadRequest.
+    """
     if hdrs.CONTENT_RANGE in headers:
-        raise invalid_parameter(hdrs.CONTENT_RANGE, "a value is written whole; nothing was written")
-    asked = parse_preconditions(headers, is_read=False)
-    if asked is None:
+        raise invalid_parameter(hdrs.CONTENT_RANGE, "partial writes are not supported, so nothing was written")
+    preconditions = parse_preconditions(headers, is_read=False)
+    if preconditions is None:
         return ALWAYS, None
-    exact = asked.as_write_condition()
-    return (validation.condition(NEVER, level), asked) if exact is None else (validation.condition(exact, level), None)
+    exact = preconditions.as_write_condition()
+    return (
+        (validation.condition(NEVER, level), preconditions)
+        if exact is None
+        else (validation.condition(exact, level), None)
+    )
 
 
-def retry_condition(asked: Preconditions, outcome: WriteOutcome) -> Condition | None:
-    """What a refused write is to be tried on once more: the version that was found, if it is one of those asked for.
+def retry_condition(preconditions: Preconditions, outcome: WriteOutcome) -> Condition | None:
+    """Return the condition for retrying a failed write once, or None if the key's version fails the preconditions.
 
-    Who comes between the two has changed the key, so that the second refusal is right.
+    If another client changes the key between the two attempts, the retry correctly fails with a conflict.
     """
     if not isinstance(outcome, Conflict) or outcome.fence is not None:
         return None
     version = outcome.version
-    if not asked.is_met(version) or asked.client_has_version(version):
+    if not preconditions.is_met(version) or preconditions.client_has_version(version):
         return None
     return IF_ABSENT if version is None else Condition(ConditionKind.IF_VERSION, version)
 
 
 def modified_s(version: int) -> int:
-    """When the version was written, in the seconds that HTTP counts in."""
+    """Return the time at which a version was written, in whole Unix seconds as HTTP dates use."""
     return unix_ms_of(version) // 1000
 
 
 def parse_if_match(text: str) -> Condition:
-    """One version, with or without the quotes of an ETag, or `*`. Raises ValueError."""
+    """Parse an `if_match` value: one version, with or without ETag quotes, or `*`. Raises ValueError."""
     if text == "*":
         return IF_EXISTS
     if text.startswith("W/"):
@@ -136,91 +147,103 @@ def parse_if_match(text: str) -> Condition:
 
 
 def fence_from_headers(headers: Headers, level: Level, *, is_read: bool) -> FencingToken | None:
-    """The fence of a request for one key, None when it has none. Raises BadFence or NeedsStrong."""
+    """Return the fencing token in the KV-Fence header, or None if there is none. Raises BadFence or NeedsStrong."""
     if KV_FENCE not in headers:
         return None
     found = headers.getall(KV_FENCE)
-    done = _done(is_read)
+    verb = _verb(is_read)
     if len(found) > 1:
-        raise BadFence(f"Header {KV_FENCE}: a request bears one fence, not several headers of it. Nothing was {done}.")
+        raise BadFence(f"Invalid fencing token: the {KV_FENCE} header occurs more than once. Nothing was {verb}.")
     return parse_fence(found[0], level, is_read=is_read)
 
 
 def parse_fence(text: str, level: Level, *, is_read: bool) -> FencingToken:
-    """`<lock>=<fence>`, the lock's name percent-encoded. Raises BadFence or NeedsStrong."""
+    """Parse a fencing token of the form `<percent-encoded lock name>=<number>`. Raises BadFence or NeedsStrong."""
     parts = _FENCE.fullmatch(text)
-    done = _done(is_read)
+    verb = _verb(is_read)
     if parts is None:
-        why = f"{text!a:.80} is no <lock>=<fence>, with the lock's name percent-encoded"
-        raise BadFence(f"The fence can't be used: {why}. Nothing was {done}.")
-    return validation.fence(percent_decode(parts[1], "fence"), int(parts[2]), level, done)
+        reason = f"{text!a:.80} does not have the form <lock>=<fence>, with the lock's name percent-encoded"
+        raise BadFence(f"Invalid fencing token: {reason}. Nothing was {verb}.")
+    return validation.fence(percent_decode(parts[1], "fence"), int(parts[2]), level, verb)
 
 
 def queue_ticket_from_headers(headers: Headers) -> int | None:
-    """What a 412 gave the client for its next try, 0 for its first; None where it does not say. Raises BadRequest."""
+    """Return the queue ticket in the KV-Turn header, or None if there is no such header. Raises BadRequest.
+
+    A client gets the ticket with a 412 response and sends it with its retry. It sends 0 with a first attempt.
+    """
     text = headers.get(KV_TURN)
     if text is None:
         return None
-    if not _TURN.fullmatch(text):
-        raise invalid_parameter(KV_TURN, f"{text!a:.40} is not what an answer gave")
+    if not _TICKET.fullmatch(text):
+        raise invalid_parameter(KV_TURN, f"{text!a:.40} is not a queue ticket from an earlier response")
     return int(text)
 
 
 def reject_fence(headers: Headers) -> None:
-    """For what bears none: ignored, it would let a paused holder believe that it is checked. Raises BadRequest."""
+    """Raise BadFence if a request has a KV-Fence header although its route cannot check a fencing token.
+
+    If the header were ignored, a client that has lost its lock would wrongly believe that its request is fenced.
+    """
     if KV_FENCE in headers:
         raise BadFence(
-            f"Header {KV_FENCE} is for requests for one key; in a batch the fence stands in its operation, and a "
-            "listing has none."
+            f"Unsupported header: {KV_FENCE} works only in requests for one key. In a batch, put the fencing token in "
+            "each operation. A listing cannot be fenced."
         )
 
 
 def reject_conditions(headers: Headers) -> None:
-    """For a write of several keys, which would go through whatever they say. Raises BadRequest."""
+    """Raise BadRequest if a write of several keys has a conditional header, which such a write cannot honor."""
     for name in (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH, hdrs.IF_UNMODIFIED_SINCE):
         if name in headers:
-            raise invalid_parameter(name, "it is for one key, and nothing was written; a transaction has `compare`")
+            raise invalid_parameter(
+                name, "this header works only for one key, so nothing was written; use `compare` in a transaction"
+            )
 
 
 def _versions(headers: Headers, name: str) -> ETags | None:
     if name not in headers:
         return None
     text = ",".join(headers.getall(name))
-    return "*" if text.strip() == "*" else frozenset(_listed(name, text))
+    return "*" if text.strip() == "*" else frozenset(_parse_etags(name, text))
 
 
-def _listed(name: str, text: str) -> Iterator[int]:
-    """The versions in a list of ETags. Those of something else match nothing here, and weak ones no If-Match. Raises
-    BadRequest."""
-    place = 0
-    while place < len(text):
-        tag = _TAG.match(text, place)
+def _parse_etags(name: str, text: str) -> Iterator[int]:
+    """Yield the versions in a list of ETags. Raises BadRequest if the list is malformed.
+
+    ETags that are not kvstore versions are skipped, and so are weak ETags in If-Match, because they can never match.
+    """
+    position = 0
+    while position < len(text):
+        tag = _TAG.match(text, position)
         if tag is None:
-            shown = text[place:].strip()
-            raise invalid_parameter(name, f"{shown!a:.40} is no ETag; ETags stand in double quotes, joined by commas")
-        place = tag.end()
+            rest = text[position:].strip()
+            raise invalid_parameter(
+                name, f"{rest!a:.40} is not an ETag; put ETags in double quotes and separate them with commas"
+            )
+        position = tag.end()
         if tag[2] and not (tag[1] and name == hdrs.IF_MATCH):
             with suppress(ValueError):
                 yield parse_version(tag[2])
 
 
-def _matches(wanted: ETags, version: int | None) -> bool:
-    return version is not None and (isinstance(wanted, str) or version in wanted)
+def _matches(etags: ETags, version: int | None) -> bool:
+    return version is not None and (isinstance(etags, str) or version in etags)
 
 
 def _date(headers: Headers, name: str) -> int | None:
-    """In Unix seconds; None where there is none, or nothing that can be read, which HTTP has ignored."""
+    """Return a date header in Unix seconds, or None if it is absent or invalid. HTTP says to ignore an invalid date."""
     return parse_date(headers[name]) if name in headers else None
 
 
 @lru_cache(1_024)
 def parse_date(text: str) -> int | None:
-    """A date as HTTP writes it, in Unix seconds; None where it is none."""
+    """Convert an HTTP date to Unix seconds. Return None if the text is not a valid date."""
     for form in _DATES:
         with suppress(ValueError):
             return int(datetime.strptime(text, form).replace(tzinfo=UTC).timestamp())
     return None
 
 
-def _done(is_read: bool) -> str:
+def _verb(is_read: bool) -> str:
     return "read" if is_read else "written"

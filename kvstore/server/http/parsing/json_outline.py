@@ -12,22 +12,25 @@ from kvstore.api.limits import BATCH_BYTES_MAX, OPERATIONS_MAX
 from kvstore.server.http.responses.problems import Problem
 
 UNCHECKED_BYTES_MAX = 256 << 10
-"""A body up to this size is cheap to parse, whatever it contains."""
+"""A JSON body up to this size is not checked, because it is cheap to parse whatever it contains."""
 ELEMENTS_MAX = 64 * OPERATIONS_MAX
-"""Strings, commas and opening brackets. An operation with all of its fields has about half as many as its share."""
+"""The limit on strings, commas and opening brackets in a JSON body. An operation with all fields has about 32."""
 TEXT_BYTES_MAX = BATCH_BYTES_MAX * 4 // 3 + (4 << 20)
-"""All strings after decoding their escapes: the values in base64, and the keys and other fields."""
+"""The limit on all strings in a JSON body after decoding escapes. It covers base64 values, keys and other fields."""
 KEPT_STRING_BYTES_MAX = 256
-"""Longer than any field name, even if each of its characters is escaped."""
+"""The outline keeps strings up to this length, which exceeds any field name even if every character is escaped."""
 _STRING = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"', re.DOTALL)
 
 
 def outline_of(body: bytes) -> bytes:
-    """Return the body with its long strings emptied. Raise Problem too-large if it cannot be within the limits."""
+    """Return a JSON body with its long strings emptied. Raises Problem too-large if the body must exceed the limits."""
     if len(body) <= UNCHECKED_BYTES_MAX:
         return body
     pieces: list[bytes] = []
-    at = elements = between = text = 0
+    at = 0
+    elements = 0
+    between = 0
+    text = 0
     while at < len(body):
         start = found if (found := body.find(b'"', at)) >= 0 else len(body)
         end = _end_of_string(body, start)
@@ -46,7 +49,7 @@ def outline_of(body: bytes) -> bytes:
 
 
 def _end_of_string(body: bytes, start: int) -> int:
-    """Return the position after the closing quote, or the end of the body if there is none."""
+    """Return the position after the closing quote of a JSON string, or the end of the body if the quote is missing."""
     quote = body.find(b'"', start + 1)
     if quote < 0:
         return len(body)
@@ -55,5 +58,6 @@ def _end_of_string(body: bytes, start: int) -> int:
     return whole.end() if (whole := _STRING.match(body, start)) else len(body)
 
 
-def _too_large(what: str, limit: int) -> Problem:
-    return Problem("too-large", f"The body has {what}; nothing was done. Split it into several requests.", limit=limit)
+def _too_large(excess: str, limit: int) -> Problem:
+    detail = f"Request too large: the body has {excess}. Nothing was done. Split it into several requests."
+    return Problem("too-large", detail, limit=limit)

@@ -19,7 +19,7 @@ RETRY_MS = 2_000
 
 
 def is_event_source(request: BaseRequest) -> bool:
-    """Whether the request is a watch with the two headers that the standard makes every EventSource send."""
+    """Return whether a request is a watch from a browser's EventSource, judging by the headers that it must send."""
     return (
         (request.method, request.raw_path.partition("?")[0]) == ("GET", WATCH)
         and request.headers.get("Accept") == EVENT_STREAM
@@ -27,15 +27,15 @@ def is_event_source(request: BaseRequest) -> bool:
     )
 
 
-def retry_later(request: BaseRequest, refusal: Response) -> Response:
+def retry_later(request: BaseRequest, rejection: Response) -> Response:
     """Turn a 503 into a stream that only says when to reconnect, with the problem document as a comment.
 
     The browser fires `open` for this stream, so a page may list its prefix and miss the changes until it reconnects.
     A request without an id is therefore given one that is unknown, and the next stream begins with a reset.
     """
     has_id = request.headers.get("Last-Event-ID") or request.query.get("after")
-    body = b": unavailable: %b\nretry: %d\n%b\n" % (refusal.body, RETRY_MS, b"" if has_id else b"id: 0\n")
-    answer = Response(200, STREAM_HEADERS + cors_headers(request), body)
-    answer.common_headers = refusal.common_headers
-    answer.keep_alive = False
-    return answer
+    body = b": unavailable: %b\nretry: %d\n%b\n" % (rejection.body, RETRY_MS, b"" if has_id else b"id: 0\n")
+    response = Response(200, STREAM_HEADERS + cors_headers(request), body)
+    response.common_headers = rejection.common_headers
+    response.keep_alive = False
+    return response

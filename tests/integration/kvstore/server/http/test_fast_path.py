@@ -619,9 +619,9 @@ async def test_a_client_that_reads_late_gets_it_all(node: Node, headers: bytes) 
 @pytest.mark.parametrize(
     ("request_bytes", "outcome", "advice"),
     [
-        (GET, "none", "Reading again is safe."),
-        (b"GET /v1/kv/k?consistency=weak" + VERSION + b"\r\n", "none", "Reading again is safe."),
-        (put(b"k", b"hello"), "unknown", "The write may or may not be applied"),
+        (GET, "none", "It is safe to retry the read."),
+        (b"GET /v1/kv/k?consistency=weak" + VERSION + b"\r\n", "none", "It is safe to retry the read."),
+        (put(b"k", b"hello"), "unknown", "The write may have been applied"),
     ],
 )
 async def test_a_fault_is_500_and_says_what_it_means(

@@ -142,7 +142,7 @@ async def test_a_request_bears_one_fence(node: Node) -> None:
     for method in ("GET", "PUT", "DELETE"):
         answer = await node.ask(method, "/v1/kv/k", headers=headers)
         assert (answer.status, answer.json["code"]) == (400, "bad-fence")
-        assert "several" in answer.json["detail"]
+        assert "more than once" in answer.json["detail"]
     assert node.backend.seen == []
 
 
@@ -296,7 +296,7 @@ async def test_as_many_replicas_as_were_asked_for_are_told_in_the_receipt(node: 
             "register",
         ),
         (ReplicasUnavailable(2, 1, ("n1",)), 503, "quorum-unavailable", "Try another node, or wait"),
-        (TimedOut(2, 1, ("n1",)), 504, "timeout", "Reading again is safe"),
+        (TimedOut(2, 1, ("n1",)), 504, "timeout", "It is safe to retry the read"),
     ],
 )
 async def test_a_read_under_a_fence_that_has_no_answer(

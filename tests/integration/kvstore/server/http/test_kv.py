@@ -197,11 +197,11 @@ UNKNOWN_VERSION = 0x016A40D100000000
         (NodeOverloaded(1.5), 503, {"code": "overloaded", "outcome": "not-applied"}),
         (NoDiskSpace("the disk is full"), 507,
          {"code": "disk-full", "outcome": "not-applied",
-          "detail": "Nothing was written: the disk is full. Other nodes may have room."}),
+          "detail": "Disk full: the disk is full. Nothing was written. Other nodes may have free disk space."}),
         (ReplicasUnavailable(2, 0, (), "this node's wall clock is off"), 503,
          {"code": "quorum-unavailable", "outcome": "not-applied", "needed": 2, "got": 0,
-          "detail": "This node can't take part now, and nothing was written: this node's wall clock is off. "
-          "Ask another node."}),
+          "detail": "Quorum unavailable: this node cannot serve the request now (this node's wall clock is off). "
+          "Nothing was written. Try another node."}),
         (Conflict(None, 2, ("n1", "n3")), 412, {"code": "version-mismatch", "outcome": "not-applied", "version": None}),
         (RuntimeError("boom"), 500, {"code": "internal", "outcome": "unknown"}),
     ],
@@ -243,15 +243,15 @@ async def test_read_outcomes(node: Node, outcome: Any, status: int, expected: di
     ("method", "outcome", "words"),
     [
         ("PUT", ReplicasUnavailable(2, 1, ()),
-         "2 replicas are needed and 1 could be reached in the time there was; nothing"),
+         "Quorum unavailable: 1 of 2 required replicas could be reached in time. Nothing"),
         ("PUT", ReplicasUnavailable(1, 0, ()),
-         "1 replica is needed and 0 could be reached in the time there was; nothing"),
+         "Quorum unavailable: 0 of 1 required replica could be reached in time. Nothing"),
         ("GET", ReplicasUnavailable(1, 0, ()),
-         "1 replica is needed and 0 could be reached in the time there was; nothing"),
-        ("GET", TimedOut(1, 0, ()), "0 of 1 needed replica answered in time."),
-        ("PUT", Unknown(2, 1, (), None), "1 of 2 needed replicas acknowledged the write. It may be applied, now or "
-         "later: read before you repeat it."),
-        ("PUT", Unknown(1, 0, (), None), "0 of 1 needed replica acknowledged the write. It may be"),
+         "Quorum unavailable: 0 of 1 required replica could be reached in time. Nothing"),
+        ("GET", TimedOut(1, 0, ()), "Timeout: 0 of 1 required replica replied in time."),
+        ("PUT", Unknown(2, 1, (), None), "Unknown outcome: 1 of 2 required replicas acknowledged the write. "
+         "The write may have been applied, or may still be applied later. Read the key before you retry."),
+        ("PUT", Unknown(1, 0, (), None), "Unknown outcome: 0 of 1 required replica acknowledged the write. The"),
     ],
 )  # fmt: skip
 async def test_outcomes_in_words(node: Node, method: str, outcome: Any, words: str) -> None:

@@ -249,7 +249,7 @@ async def test_stopping_ends_all_waits_at_once(node: Node) -> None:
     for reader, writer in waiting:
         status, problem = await answer_of(reader)
         assert (status, problem["code"], problem["outcome"]) == (503, "quorum-unavailable", "not-applied")
-        assert "this node is stopping. Ask another node." in problem["detail"]
+        assert "(this node is stopping). Nothing was changed. Try another node." in problem["detail"]
         assert await reader.read() == b""
         writer.close()
 
@@ -268,7 +268,7 @@ async def test_nobody_begins_to_wait_at_a_node_that_stops(node: Node) -> None:
     slow.write(post("w3")[-10:])
     status, problem = await answer_of(slow_reader)
     assert (status, problem["code"], problem["outcome"]) == (503, "quorum-unavailable", "not-applied")
-    assert "nobody can wait here any more" in problem["detail"]
+    assert "accepts no lock waiters" in problem["detail"]
     node.backend.gate.set()
     assert (await answer_of(behind_reader))[0] == 404
     assert await behind_reader.read() == b""  # what stood behind it was never begun

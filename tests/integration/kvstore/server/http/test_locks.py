@@ -281,7 +281,7 @@ async def test_what_is_no_token(node: Node, token: str) -> None:
 async def test_a_token_stands_there_once(node: Node) -> None:
     missing = await node.ask("DELETE", "/v1/locks/l")
     twice = await node.ask("DELETE", "/v1/locks/l", headers=[("KV-Lock-Token", "t"), ("KV-Lock-Token", "t")])
-    for answer, why in ((missing, "it is missing"), (twice, "more than once")):
+    for answer, why in ((missing, "the header is missing"), (twice, "more than once")):
         assert (answer.status, answer.json["code"], answer.json["outcome"]) == (400, "bad-parameter", "not-applied")
         assert why in answer.json["detail"]
     assert (await node.ask("DELETE", "/v1/locks/l", headers={"kv-lock-token": "t"})).status == 410
@@ -335,7 +335,7 @@ FAILURES = [
         503,
         "quorum-unavailable",
         "not-applied",
-        "2 replicas are needed and 1 could be reached",
+        "1 of 2 required replicas could be reached",
     ),
     (
         ReplicasUnavailable(2, 0, (), "its clock is off"),

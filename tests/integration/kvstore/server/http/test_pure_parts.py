@@ -101,8 +101,8 @@ async def test_described_parameters_are_the_known_ones(node: Node) -> None:
         headers = {"Content-Type": "application/json"} if method == "post" else {}
         concrete = path.replace("{key}", "k").replace("{name}", "n")
         refused = await node.ask(method.upper(), concrete + "?nonsense=1", headers=headers)
-        known = refused.json["detail"].partition("known are: ")[2].rstrip(".")
-        assert set(known.split(", ")) - {"none at all"} == names
+        known = refused.json["detail"].partition("it accepts: ")[2].rstrip(".")
+        assert set(known.split(", ")) - {"no parameters"} == names
 
 
 @pytest.mark.parametrize(

@@ -92,7 +92,9 @@ def test_what_a_read_refuses(query: str, parameter: str) -> None:
 def test_the_refusal_says_what_is_known() -> None:
     with pytest.raises(KvstoreError, match="consistency, w, timeout"):
         KNOWN["put"].parse("r=2", 3)
-    with pytest.raises(KvstoreError, match="a delete does not take it; known are: consistency, w, timeout"):
+    with pytest.raises(
+        KvstoreError, match="a delete does not accept this parameter; it accepts: consistency, w, timeout"
+    ):
         KNOWN["delete"].parse("ttl=2s", 3)
 
 

@@ -1,0 +1,24 @@
+"""With --disable-http-fast-path, aiohttp parses and handles every request."""
+
+from __future__ import annotations
+
+import json
+
+from tests.integration.kvstore.server.http.conftest import Start
+from tests.integration.kvstore.server.http.test_fast_path import GET, VERSION, ask, connect, put, tasks_made
+
+
+async def test_aiohttp_handles_requests_whose_headers_it_has_seen_before(start: Start) -> None:
+    node = await start(disable_http_fast_path=True, value_bytes_max=8)
+    stream = await connect(node)
+    body = json.dumps([["GET", "/v1/kv/k", {}, ""]]).encode()
+    headers = b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(body)
+    calls = b"POST /v1/calls" + VERSION + headers + body
+    requests = [put(b"k", b"value"), GET, calls] * 2 + [put(b"k", b"above the limit")]
+
+    with tasks_made() as tasks:
+        responses = [await ask(stream, request) for request in requests]
+
+    assert [status for status, _, _ in responses] == [200] * 6 + [413]
+    assert responses[4][2] == b"value"
+    assert tasks.count("RequestHandler._handle_request") == len(requests)
