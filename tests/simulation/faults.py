@@ -733,7 +733,7 @@ FAULTS = (
         "dropped-requests-not-remembered",
         "a request that may have been dropped from the log has an unknown outcome",
         "a retry on a busy key is applied a second time",
-        lambda: [patch.object(retries, "ENTRIES_MAX", 2), patch.object(retries, "has_lost_votes", lambda *_: False)],
+        lambda: [patch.object(retries, "ENTRIES_MAX", 2), patch.object(retries, "is_forgotten", lambda *_: False)],
         _LOGGED,
     ),
     Fault(

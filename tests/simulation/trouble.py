@@ -158,7 +158,7 @@ class Trouble:
             remembered = peer.process.node.state_loss.peers
             if commits_heard(remembered, process.node_id) <= copy.commit_sequence:
                 return None
-        if process.node.state_loss.startup_check.integrity.name != "WHOLE":
+        if process.node.state_loss.startup_check.integrity.name != "INTACT":
             return None
         del self._copies[machine.host]
         return copy
