@@ -50,14 +50,14 @@ from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import Tasks
-from kvstore.cluster.snapshots.preimages import Cuts
-from kvstore.cluster.snapshots.restore import Restoring
+from kvstore.cluster.snapshots.preimages import SnapshotPreimages
+from kvstore.cluster.snapshots.restore import BackupRestorer
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
-from kvstore.cluster.snapshots.service import Snapshots
+from kvstore.cluster.snapshots.service import SnapshotService
 from kvstore.cluster.tracing.tracer import Tracer
-from kvstore.cluster.transactions.service import Transactions
-from kvstore.cluster.watching.peer_requests import Asking
-from kvstore.cluster.watching.service import Watches
+from kvstore.cluster.transactions.service import TransactionService
+from kvstore.cluster.watching.peer_requests import WatchRequester
+from kvstore.cluster.watching.service import WatchService
 from kvstore.storage.engine import StorageEngine
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Record
@@ -138,7 +138,7 @@ class NodeComponents(ABC):
         self._build_weak_writes(hints_bytes_max)
         self._build_coordinator()
         self._build_monitors(disk_reserve_bytes)
-        self.transactions = Transactions(self.services, self.coordinator, self.primary.intent_waiters)
+        self.transactions = TransactionService(self.services, self.coordinator, self.primary.intent_waiters)
         self.sizes = ValueSizes(self.services)
         self._build_recovery(directory_identity, scrub_period_s)
         self._build_snapshots_and_heartbeats(data_directory)
@@ -276,11 +276,13 @@ class NodeComponents(ABC):
     def _build_snapshots_and_heartbeats(self, data_directory: str | None) -> None:
         """Build snapshots and heartbeats together, because heartbeats carry the status of a restore."""
         services = self.services
-        self.preimages = Cuts(services, data_directory)
-        self.snapshots = Snapshots(services)
+        self.preimages = SnapshotPreimages(services, data_directory)
+        self.snapshots = SnapshotService(services)
         self.restore_status = RestoreStatus(services)
         self.heartbeats = Heartbeats(services, self.state_loss, self.clock_monitor, self.restore_status)
-        self.restorer = Restoring(services, self.locks.registers, self.page, self.restore_status, self.heartbeats.flush)
+        self.restorer = BackupRestorer(
+            services, self.locks.registers, self.page, self.restore_status, self.heartbeats.flush
+        )
 
     def _build_repair(self, anti_entropy_interval_s: float, purge_after_s: float) -> None:
         # Each name is the subject of the message that says what is holding back tombstone collection.
@@ -297,8 +299,8 @@ class NodeComponents(ABC):
         )
 
     def _build_watches(self, purge_after_s: float) -> None:
-        peer_requests = Asking(self.services, self.coordinator.read, self.sizes)
-        self.watches = Watches(peer_requests, self.state_loss.boot_id, purge_after_s)
+        peer_requests = WatchRequester(self.services, self.coordinator.read, self.sizes)
+        self.watches = WatchService(peer_requests, self.state_loss.boot_id, purge_after_s)
         self.replica.states.subscribe_accepted(self.watches.log.add)
 
     def _build_rebalancing(self, move_bytes_per_s: int) -> None:
@@ -310,7 +312,7 @@ class NodeComponents(ABC):
             self.hints,
             self.displaced_writes,
             partial(self.state_loss.rounds.ballot_upper_bound, margin=False),
-            self.watches.are_behind,
+            self.watches.needs_previous_epoch,
         )
         self.admin = MembershipAdmin(self.services, self.topology_register, self.rebalancer, self.adopt_topology)
 

@@ -77,7 +77,7 @@ class RequestDispatcher:
             (Heartbeat, _inline(node.heartbeats.handle)),
             (LockPeerRequest, self._handle_lock_request),
             (IsTxnRunning, _inline(node.transactions.handle)),
-            (ReadChangeLog | ListExpiringKeys, self._in_task(node.watches.answer, "serve a peer's watch request")),
+            (ReadChangeLog | ListExpiringKeys, self._in_task(node.watches.handle, "serve a peer's watch request")),
             (RaisePromise | Inventory, _inline(node.state_loss.source.handle)),
             (RaiseBarrier | ConfirmBarrier | Purge, _inline(node.gc_participant.handle)),
             (CompareRoots | CompareLeaves | CompareEntries | RepairPartition, _inline(node.anti_entropy.handle)),

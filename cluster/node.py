@@ -70,7 +70,7 @@ class ClusterNode(NodeComponents):
         self.state_loss.start()
         self._tasks.spawn(self.anti_entropy.run(), "run anti-entropy")
         self._tasks.spawn(self.tombstone_gc.run(), "collect tombstones")
-        self._tasks.spawn(self.locks.keeper.run(), "expire lock leases")
+        self._tasks.spawn(self.locks.manager.run(), "expire lock leases")
         self._tasks.spawn(self.heartbeats.run(self._before_heartbeat), "send heartbeats")
         self._tasks.spawn(self.rebalancer.run(), "run membership changes")
         self._tasks.spawn(self.transactions.run(), "finish abandoned transactions")
@@ -123,7 +123,7 @@ class ClusterNode(NodeComponents):
         if topology.replica_sets != before.replica_sets or topology.leaving != before.leaving:
             self.hints.retarget()
         self.topology_register.on_new_topology()
-        self.watches.entered()
+        self.watches.on_topology_changed()
         self.rebalancer.on_new_topology()
         self.heartbeats.send_to_all()
 
@@ -141,9 +141,9 @@ class ClusterNode(NodeComponents):
             self.heartbeats.announce_shutdown()
 
         def is_idle() -> bool:
-            return not (self.context.deadlines or self.locks.keeper.unanswered)
+            return not (self.context.deadlines or self.locks.manager.pending_requests)
 
-        self.locks.keeper.retire()
+        self.locks.manager.step_down()
         await self.primary_handoff.step_down(announce)
         await self.heartbeats.flush(deadline_s)
         await poll_until(is_idle, deadline_s - self._clock.monotonic_s(), DRAIN_POLL_S)

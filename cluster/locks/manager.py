@@ -30,8 +30,8 @@ from typing import Any
 import structlog
 
 from kvstore.cluster.link.transport import send_request
-from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, why_not_changed
-from kvstore.cluster.locks.wait_queue import STAMPS_PER_MS, Line
+from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, change_failure_of
+from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS, LockWaitQueue
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.outcomes import (
@@ -66,31 +66,31 @@ from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.storage.keyspace import partition_of
 
-CONFIRM_S = 0.3
+CONFIRM_TIMEOUT_S = 0.3
 """How long a desk may take to say that its client is still there: far above a healthy answer."""
-SILENT_S = 1.0
+SKIP_UNRESPONSIVE_S = 1.0
 """How long the waiters of a node that did not say so are passed over, before it is asked again."""
-MUSTER_S = 0.1
+COLLECT_TIMEOUT_S = 0.1
 """How long a new keeper waits for the desks to say who waits: one of them may have been paused with the keeper before.
 Only the order rests on it."""
-TICK_S = 0.1
-STEP_S = 5.0
+LEASE_CHECK_S = 0.1
+CHANGE_TIMEOUT_S = 5.0
 """How long one change of a register may take that no client waits for."""
-LOOK_AGAIN_S = 2.0
+RECHECK_S = 2.0
 """How often a line looks whether the lock is free that nobody here has heard of being released."""
-PAUSE_S = 0.2
+RETRY_DELAY_S = 0.2
 """After a change that could not be made, as when a majority is lost."""
-REST_S_MIN = 0.005
+SLEEP_S_MIN = 0.005
 """A lease that is just over is not asked about in a busy loop."""
-NAMED_MAX = 25
+LISTED_WAITERS_MAX = 25
 """Waiters of one lock that are named to who looks: those of a whole page of locks fit a frame."""
 
-Request = LockAcquire | LockStep | RegisterWaiters | LockWithdraw | InspectLocks
+ManagerRequest = LockAcquire | LockStep | RegisterWaiters | LockWithdraw | InspectLocks
 Step = Callable[[], Coroutine[Any, Any, None]]
 log = structlog.get_logger()
 
 
-class Keeper:
+class LockManager:
     """The locks whose keys this node is the primary of."""
 
     def __init__(self, registers: ReplicatedRegisters, tasks: Tasks) -> None:
@@ -99,206 +99,215 @@ class Keeper:
         self._topology = registers.topology
         self._tasks = tasks
         self._clock = self._context.clock
-        self._watch = LeaseTracker(self._context.clock)
-        self._kept: dict[bytes, KeptLock] = {}
-        self._reigns: dict[int, asyncio.Future[None]] = {}
+        self._leases = LeaseTracker(self._context.clock)
+        self._locks: dict[bytes, ManagedLock] = {}
+        self._collections: dict[int, asyncio.Future[None]] = {}
         """Partition -> done once its desks have said who waits. Only while this node is its primary."""
-        self._silent_until_s: dict[int, float] = {}
-        self._ends: list[tuple[float, bytes]] = []
+        self._unresponsive_until_s: dict[int, float] = {}
+        self._expiry_heap: list[tuple[float, bytes]] = []
         """When the leases of which locks may be over: a heap with each lock once."""
-        self._watched: set[bytes] = set()
-        self.unanswered = 0
+        self._scheduled_keys: set[bytes] = set()
+        self.pending_requests = 0
         """Steps that desks wait for."""
 
-    def retire(self) -> None:
+    def step_down(self) -> None:
         """This node stops: what it is still asked for is proposed by its successors."""
-        self._registers.has_retired = True
+        self._registers.has_stepped_down = True
 
     # -- what desks ask ----------------------------------------------------------------------------------------
 
-    def handle(self, request: Request, age_ms: int, respond: Respond, token: int) -> None:
+    def handle(self, request: ManagerRequest, age_ms: int, respond: Respond, token: int) -> None:
         """Does what a desk asks; respond(token, reply) follows."""
 
         async def answer(step: Coroutine[Any, Any, LockStepOutcome]) -> None:
             try:
                 outcome = await step
             except RegisterError as error:
-                outcome = why_not_changed(error)
+                outcome = change_failure_of(error)
             finally:
-                self.unanswered -= 1
+                self.pending_requests -= 1
             respond(token, LockStepReply(outcome))
 
-        self.unanswered += isinstance(request, LockAcquire | LockStep)
+        self.pending_requests += isinstance(request, LockAcquire | LockStep)
         match request:
             case LockAcquire(waiting=waiting, waits=waits):
                 left_s = max(0.001, (request.budget_ms - age_ms) / 1000)
-                kept = self._keep(waiting.key)
-                kept.submit(lambda: answer(kept.acquire(waiting, waits, left_s)))
+                lock = self._managed_lock(waiting.key)
+                lock.submit(lambda: answer(lock.acquire(waiting, waits, left_s)))
             case LockStep(key=key, token=secret):
                 left_s = max(0.001, (request.budget_ms - age_ms) / 1000)
-                kept = self._keep(key)
+                lock = self._managed_lock(key)
                 if request.is_release:
-                    kept.submit(lambda: answer(kept.release(secret, left_s)))
+                    lock.submit(lambda: answer(lock.release(secret, left_s)))
                 else:
-                    self._tasks.spawn(answer(kept.renew(secret, left_s)), "renew a lock")
+                    self._tasks.spawn(answer(lock.renew(secret, left_s)), "renew a lock")
             case RegisterWaiters(waiting=announced):
-                respond(token, LockQueueReply([(one.number, self._keep(one.key).add(one)) for one in announced]))
+                respond(
+                    token,
+                    LockQueueReply([(entry.number, self._managed_lock(entry.key).add(entry)) for entry in announced]),
+                )
             case LockWithdraw(key=key):
-                if key in self._kept:
-                    self._kept[key].line.remove(request.node_id, request.number)
+                if key in self._locks:
+                    self._locks[key].queue.remove(request.node_id, request.number)
                 respond(token, LockQueueReply([]))
             case InspectLocks(locks=locks):
-                lines = [self._look(key, value) for key, value in locks]
-                respond(token, InspectLocksReply(lines, [self._head(key) for key, _ in locks]))
+                queues = [self._inspect(key, value) for key, value in locks]
+                respond(token, InspectLocksReply(queues, [self._first_waiters(key) for key, _ in locks]))
 
-    def _head(self, key: bytes) -> list[WaiterStatus]:
-        first = islice(self._kept[key].line, NAMED_MAX) if key in self._kept else ()
+    def _first_waiters(self, key: bytes) -> list[WaiterStatus]:
+        first = islice(self._locks[key].queue, LISTED_WAITERS_MAX) if key in self._locks else ()
         name_of = self._topology().name_of
-        return [WaiterStatus(one.request.owner, name_of(one.node_id), one.ticket // STAMPS_PER_MS) for one in first]
+        return [
+            WaiterStatus(entry.request.owner, name_of(entry.node_id), entry.ticket // TICKETS_PER_MS) for entry in first
+        ]
 
-    def _look(self, key: bytes, value: bytes) -> tuple[int, list[tuple[int, float]]]:
+    def _inspect(self, key: bytes, value: bytes) -> tuple[int, list[tuple[int, float]]]:
         state = decode(value)
-        self._watch.observe_reported(key, state)
-        self.seen(key)
-        kept = self._kept.get(key)
-        if kept is not None and len(state.grants) < state.permits:
-            kept.may_be_free()
-        left = [(grant.fence, self._watch.remaining_s(key, grant)) for grant in state.grants]
-        return len(kept.line) if kept is not None else 0, left
+        self._leases.observe_reported(key, state)
+        self.schedule_expiry(key)
+        lock = self._locks.get(key)
+        if lock is not None and len(state.grants) < state.permits:
+            lock.request_recheck()
+        remaining = [(grant.fence, self._leases.remaining_s(key, grant)) for grant in state.grants]
+        return len(lock.queue) if lock is not None else 0, remaining
 
-    def _keep(self, key: bytes) -> KeptLock:
-        kept = self._kept.get(key)
+    def _managed_lock(self, key: bytes) -> ManagedLock:
+        kept = self._locks.get(key)
         if kept is None:
-            lock = RegisterLock(key, self._registers.of(key), self._watch)
-            kept = self._kept[key] = KeptLock(lock, self._watch, self, self._clock, self._tasks)
+            lock = RegisterLock(key, self._registers.of(key), self._leases)
+            kept = self._locks[key] = ManagedLock(lock, self._leases, self, self._clock, self._tasks)
         return kept
 
     # -- what it does for each of its locks --------------------------------------------------------------------
 
-    async def reign(self, key: bytes) -> None:
+    async def wait_for_takeover(self, key: bytes) -> None:
         """Returns once all who wait for the lock are known here, as far as they can be.
 
         Where another node is the primary, whoever asks here could not reach it: nobody is mustered.
         """
         partition = partition_of(key, self._topology().partitions)
-        mustered = self._reigns.get(partition)
-        if mustered is None:
-            if not self._registers.is_own(key):
+        collected = self._collections.get(partition)
+        if collected is None:
+            if not self._registers.is_primary_of_key(key):
                 return
-            mustered = self._reigns[partition] = asyncio.get_running_loop().create_future()
-            self._muster(partition, mustered)
-        if not mustered.done():
-            await asyncio.wait([mustered], timeout=MUSTER_S)
-            set_result_once(mustered, None)
+            collected = self._collections[partition] = asyncio.get_running_loop().create_future()
+            self._collect_waiters(partition, collected)
+        if not collected.done():
+            await asyncio.wait([collected], timeout=COLLECT_TIMEOUT_S)
+            set_result_once(collected, None)
 
-    def _muster(self, partition: int, mustered: asyncio.Future[None]) -> None:
+    def _collect_waiters(self, partition: int, collected: asyncio.Future[None]) -> None:
         transport = self._context.transport
-        asked = {member.node_id for member in self._topology().members if transport.is_alive(member.node_id)}
+        pending = {member.node_id for member in self._topology().members if transport.is_alive(member.node_id)}
 
         def answered(node_id: int, answer: PeerResult) -> None:
             if isinstance(answer, CollectWaitersReply):
                 for waiting in answer.waiting:
-                    self._keep(waiting.key).add(waiting)
-            asked.discard(node_id)
-            if not asked:
-                set_result_once(mustered, None)
+                    self._managed_lock(waiting.key).add(waiting)
+            pending.discard(node_id)
+            if not pending:
+                set_result_once(collected, None)
 
-        for node_id in list(asked):
+        for node_id in list(pending):
             transport.send(node_id, CollectWaiters(partition), answered)
 
     async def confirm(self, waiting: WaiterEntry) -> bool | None:
         """Whether its client is still there; None where its node does not say."""
-        answer = await send_request(self._context.transport, waiting.node_id, LockConfirm(waiting.number), CONFIRM_S)
-        if isinstance(answer, LockWaiterReply):
-            return answer.yes
-        self._silent_until_s[waiting.node_id] = self._clock.monotonic_s() + SILENT_S
+        reply = await send_request(
+            self._context.transport, waiting.node_id, LockConfirm(waiting.number), CONFIRM_TIMEOUT_S
+        )
+        if isinstance(reply, LockWaiterReply):
+            return reply.yes
+        self._unresponsive_until_s[waiting.node_id] = self._clock.monotonic_s() + SKIP_UNRESPONSIVE_S
         return None
 
     def offer(self, waiting: WaiterEntry, grant: LockGrant) -> None:
         """Tells its desk that its wish is granted; a grant that surely nobody is or was told of is given back."""
-        offer = LockOffer(waiting.number, granted(grant, waiting.request))
-        self._context.transport.send(waiting.node_id, offer, partial(self._offered, waiting, grant))
+        offer = LockOffer(waiting.number, granted_outcome(grant, waiting.request))
+        self._context.transport.send(waiting.node_id, offer, partial(self._on_offer_reply, waiting, grant))
 
-    def _offered(self, waiting: WaiterEntry, grant: LockGrant, node_id: int, answer: PeerResult) -> None:
-        is_told = answer.yes if isinstance(answer, LockWaiterReply) else None
-        if is_told:
+    def _on_offer_reply(self, waiting: WaiterEntry, grant: LockGrant, node_id: int, reply: PeerResult) -> None:
+        is_delivered = reply.yes if isinstance(reply, LockWaiterReply) else None
+        if is_delivered:
             return
-        if is_told is None and (grant.renewals or (isinstance(answer, NoReply) and answer.sent)):
+        if is_delivered is None and (grant.renewals or (isinstance(reply, NoReply) and reply.sent)):
             # Its client may have been told: by this offer or, where the grant was found and not made, by another
             # keeper's, before its desk died. If not, its desk announces it again, and is offered the same grant.
             log.info("a lock is granted, and nobody knows whether its holder was told", node_id=node_id)
             return
-        kept = self._keep(waiting.key)
-        kept.submit(partial(kept.give_back, grant))
+        lock = self._managed_lock(waiting.key)
+        lock.submit(partial(lock.release_undelivered, grant))
 
-    def released(self, key: bytes, state: LockState | None) -> None:
+    def on_released(self, key: bytes, state: LockState | None) -> None:
         """Where another node has become its keeper meanwhile, those in that one's line would wait for a free lock."""
-        if state is not None and len(state.grants) < state.permits and not self._registers.is_own(key):
+        if state is not None and len(state.grants) < state.permits and not self._registers.is_primary_of_key(key):
             for node_id in self._topology().replicas_of(key):
                 self._context.transport.send(node_id, InspectLocks([(key, encode(state))]), lambda *_: None)
 
-    def silent(self) -> frozenset[int]:
+    def unresponsive_nodes(self) -> frozenset[int]:
         """The nodes whose waiters are passed over for now."""
-        if not self._silent_until_s:
+        if not self._unresponsive_until_s:
             return frozenset()
         now_s = self._clock.monotonic_s()
-        self._silent_until_s = {
-            node_id: until_s for node_id, until_s in self._silent_until_s.items() if until_s > now_s
+        self._unresponsive_until_s = {
+            node_id: until_s for node_id, until_s in self._unresponsive_until_s.items() if until_s > now_s
         }
-        return frozenset(self._silent_until_s)
+        return frozenset(self._unresponsive_until_s)
 
-    def seen(self, key: bytes) -> None:
+    def schedule_expiry(self, key: bytes) -> None:
         """The lock was looked at: its leases are to be watched."""
-        ends_s = self._watch.next_expiry_s(key)
-        if ends_s is not None and key not in self._watched:
-            self._watched.add(key)
-            heappush(self._ends, (self._clock.monotonic_s() + ends_s, key))
+        expiry_s = self._leases.next_expiry_s(key)
+        if expiry_s is not None and key not in self._scheduled_keys:
+            self._scheduled_keys.add(key)
+            heappush(self._expiry_heap, (self._clock.monotonic_s() + expiry_s, key))
 
-    def idle(self, key: bytes) -> None:
+    def on_idle(self, key: bytes) -> None:
         """Nobody waits for the lock, and there is nothing to do."""
-        self._kept.pop(key, None)
+        self._locks.pop(key, None)
 
     # -- what time brings --------------------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Ends leases that are over though nobody waits for them, and notices where this node is no longer primary."""
         while True:
-            await asyncio.sleep(TICK_S)
-            self._end_leases()
-            self._abdicate()
+            await asyncio.sleep(LEASE_CHECK_S)
+            self._expire_leases()
+            self._forget_lost_partitions()
 
-    def _end_leases(self) -> None:
+    def _expire_leases(self) -> None:
         now_s = self._clock.monotonic_s()
-        while self._ends and self._ends[0][0] <= now_s:
-            _, key = heappop(self._ends)
-            self._watched.discard(key)
-            if not self._watch.expired_grants(key):
-                self.seen(key)  # it was renewed, or granted anew
-            elif self._registers.is_own(key):
-                kept = self._keep(key)
-                kept.submit(kept.expire)
+        while self._expiry_heap and self._expiry_heap[0][0] <= now_s:
+            _, key = heappop(self._expiry_heap)
+            self._scheduled_keys.discard(key)
+            if not self._leases.expired_grants(key):
+                self.schedule_expiry(key)  # it was renewed, or granted anew
+            elif self._registers.is_primary_of_key(key):
+                lock = self._managed_lock(key)
+                lock.submit(lock.expire)
 
-    def _abdicate(self) -> None:
+    def _forget_lost_partitions(self) -> None:
         replica_ids = self._topology().replica_ids
-        for partition in list(self._reigns):
-            if not self._registers.leads(replica_ids[partition]):
-                set_result_once(self._reigns.pop(partition), None)
+        for partition in list(self._collections):
+            if not self._registers.is_primary_among(replica_ids[partition]):
+                set_result_once(self._collections.pop(partition), None)
 
 
-class KeptLock:
+class ManagedLock:
     """One lock that somebody asks for: who waits, and the work on it, one piece at a time."""
 
-    def __init__(self, lock: RegisterLock, watch: LeaseTracker, keeper: Keeper, clock: Clock, tasks: Tasks) -> None:
+    def __init__(
+        self, lock: RegisterLock, leases: LeaseTracker, manager: LockManager, clock: Clock, tasks: Tasks
+    ) -> None:
         self._lock = lock
-        self._watch = watch
-        self._keeper = keeper
+        self._leases = leases
+        self._manager = manager
         self._clock = clock
         self._tasks = tasks
-        self.line = Line()
+        self.queue = LockWaitQueue()
         self._steps: deque[Step] = deque()
-        self._is_doubtful = True
+        self._needs_recheck = True
         """Whether the register is to be looked at, whatever was last seen of it."""
-        self._seen_s = clock.monotonic_s()
+        self._observed_s = clock.monotonic_s()
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -306,33 +315,33 @@ class KeptLock:
 
     def add(self, waiting: WaiterEntry) -> int:
         """Somebody waits; its stamp."""
-        stamp = self.line.add(waiting, self._clock.monotonic_s(), self._clock.wall_ms())
-        self._begin()
-        return stamp
+        ticket = self.queue.add(waiting, self._clock.monotonic_s(), self._clock.wall_ms())
+        self._ensure_running()
+        return ticket
 
-    def may_be_free(self) -> None:
+    def request_recheck(self) -> None:
         """Another node has seen a permit left."""
-        self._is_doubtful = True
+        self._needs_recheck = True
         self._wake.set()
 
     def submit(self, step: Step) -> None:
         """Does this once what was asked before it is done."""
         self._steps.append(step)
-        self._begin()
+        self._ensure_running()
 
     async def acquire(self, waiting: WaiterEntry, waits: bool, timeout_s: float) -> LockStepOutcome:
         """A step: grants the wish, or puts it in the line. Raises RegisterError."""
-        if not self.line:
+        if not self.queue:
             grant = await self._lock.acquire(waiting.request, timeout_s)
-            self._seen()
+            self._on_state_observed()
             if grant is not None:
-                return granted(grant, waiting.request)
+                return granted_outcome(grant, waiting.request)
         return LockQueued(self.add(waiting)) if waits else self._busy(waiting.request)
 
     async def renew(self, token: bytes, timeout_s: float) -> LockStepOutcome:
         """No step: a lease that runs must not wait for the line's work. Raises RegisterError."""
         grant = await self._lock.renew(token, timeout_s)
-        self._seen()
+        self._on_state_observed()
         permits = self._lock.state.permits if self._lock.state is not None else 1
         return LockNotHeld() if grant is None else LockGranted(grant.owner, grant.fence, grant.ttl_ms, permits)
 
@@ -341,61 +350,61 @@ class KeptLock:
 
         only: this very grant, not renewed since, or none. Raises RegisterError.
         """
-        heir = await self._next_confirmed() if self.line else None
-        wish = None if heir is None else heir.request
+        next_waiter = await self._next_confirmed() if self.queue else None
+        request = None if next_waiter is None else next_waiter.request
         try:
-            given_back, grant = await self._lock.release_to_next(token, wish, timeout_s, only)
+            released, grant = await self._lock.release_to_next(token, request, timeout_s, only)
         except RegisterError:
-            self._is_doubtful = True
+            self._needs_recheck = True
             raise
-        self._seen()
-        self._keeper.released(self._lock.key, self._lock.state)
-        if heir is not None and grant is not None:
-            self._give(heir, grant)
-        return LockNotHeld() if given_back is None else LockReleased(given_back.fence)
+        self._on_state_observed()
+        self._manager.on_released(self._lock.key, self._lock.state)
+        if next_waiter is not None and grant is not None:
+            self._offer(next_waiter, grant)
+        return LockNotHeld() if released is None else LockReleased(released.fence)
 
     async def expire(self) -> None:
         """A step: takes away what is over, so that everybody sees that nobody holds it."""
         try:
-            await self._lock.expire(STEP_S)
+            await self._lock.expire(CHANGE_TIMEOUT_S)
         except RegisterError as error:
             log.info("a lease is over, and could not be ended yet", reason=str(error))
-        self._seen()
+        self._on_state_observed()
 
-    async def give_back(self, grant: LockGrant) -> None:
+    async def release_undelivered(self, grant: LockGrant) -> None:
         """A step: nobody can be told of this grant, so it ends at once. Tried until it is done, or its lease over.
 
         If it was renewed meanwhile, it was another keeper that found it, and its holder may have been told there.
         """
         try:
-            await self.release(grant.token, STEP_S, grant.identity)
+            await self.release(grant.token, CHANGE_TIMEOUT_S, grant.identity)
         except RegisterError:
-            if not self._watch.expired_grants(self._lock.key):
-                await asyncio.sleep(PAUSE_S)
-                self.submit(partial(self.give_back, grant))
+            if not self._leases.expired_grants(self._lock.key):
+                await asyncio.sleep(RETRY_DELAY_S)
+                self.submit(partial(self.release_undelivered, grant))
 
     # -- the work ----------------------------------------------------------------------------------------------
 
-    def _begin(self) -> None:
+    def _ensure_running(self) -> None:
         self._wake.set()
         self._task = self._tasks.keep_running(self._task, self._run, "keep a lock")
 
     async def _run(self) -> None:
         try:
-            while self._steps or self.line:
-                await self._keeper.reign(self._lock.key)
+            while self._steps or self.queue:
+                await self._manager.wait_for_takeover(self._lock.key)
                 self._wake.clear()
                 if self._steps:
                     await self._steps.popleft()()
-                elif not self._may_be_had() or not await self._grant_next():
-                    await self._rest()
+                elif not self._may_be_available() or not await self._grant_next():
+                    await self._wait_for_work()
         finally:
-            self._keeper.idle(self._lock.key)
+            self._manager.on_idle(self._lock.key)
 
-    def _may_be_had(self) -> bool:
+    def _may_be_available(self) -> bool:
         """Whether it is worth trying: there is a permit left, or a lease is over, or nobody knows."""
         state = self._lock.state
-        if state is None or self._is_doubtful or self._watch.expired_grants(self._lock.key):
+        if state is None or self._needs_recheck or self._leases.expired_grants(self._lock.key):
             return True
         return len(state.grants) < state.permits
 
@@ -403,60 +412,60 @@ class KeptLock:
         """Grants to whoever is first and there; False where that was not to be."""
         waiting = await self._next_confirmed()
         if waiting is None:
-            return not self.line
-        self._is_doubtful = False
+            return not self.queue
+        self._needs_recheck = False
         try:
-            grant = await self._lock.acquire(waiting.request, STEP_S)
+            grant = await self._lock.acquire(waiting.request, CHANGE_TIMEOUT_S)
         except RegisterError as error:
             log.info("a lock could not be granted yet", reason=str(error))
-            self._is_doubtful = True
-            await asyncio.sleep(PAUSE_S)
+            self._needs_recheck = True
+            await asyncio.sleep(RETRY_DELAY_S)
             return True
-        self._seen()
+        self._on_state_observed()
         if grant is not None:
-            self._give(waiting, grant)
+            self._offer(waiting, grant)
         return grant is not None
 
     async def _next_confirmed(self) -> WaiterEntry | None:
         """The first in the line whose client is there; None where there is none just now."""
-        while (waiting := self.line.first(self._clock.monotonic_s(), self._keeper.silent())) is not None:
-            is_there = await self._keeper.confirm(waiting)
-            if is_there:
+        while (waiting := self.queue.first(self._clock.monotonic_s(), self._manager.unresponsive_nodes())) is not None:
+            is_waiting = await self._manager.confirm(waiting)
+            if is_waiting:
                 return waiting
-            if is_there is False:
-                self.line.remove(waiting.node_id, waiting.number)
+            if is_waiting is False:
+                self.queue.remove(waiting.node_id, waiting.number)
         return None
 
-    async def _rest(self) -> None:
+    async def _wait_for_work(self) -> None:
         """Until somebody asks for something, a lease is over, or it is time to look again."""
-        ends_s = self._watch.next_expiry_s(self._lock.key)
-        look_s = self._seen_s + LOOK_AGAIN_S - self._clock.monotonic_s()  # however often it is woken meanwhile
-        if look_s <= 0:
-            self._is_doubtful, self._seen_s = True, self._clock.monotonic_s()
-        longest_s = look_s if ends_s is None else min(ends_s, look_s)
-        if self._keeper.silent():
-            longest_s = min(longest_s, PAUSE_S)
+        expiry_s = self._leases.next_expiry_s(self._lock.key)
+        recheck_s = self._observed_s + RECHECK_S - self._clock.monotonic_s()  # however often it is woken meanwhile
+        if recheck_s <= 0:
+            self._needs_recheck, self._observed_s = True, self._clock.monotonic_s()
+        longest_s = recheck_s if expiry_s is None else min(expiry_s, recheck_s)
+        if self._manager.unresponsive_nodes():
+            longest_s = min(longest_s, RETRY_DELAY_S)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(longest_s, REST_S_MIN)):
+            async with asyncio.timeout(max(longest_s, SLEEP_S_MIN)):
                 await self._wake.wait()
 
-    def _give(self, waiting: WaiterEntry, grant: LockGrant) -> None:
-        self.line.remove(waiting.node_id, waiting.number)
-        self._keeper.offer(waiting, grant)
+    def _offer(self, waiting: WaiterEntry, grant: LockGrant) -> None:
+        self.queue.remove(waiting.node_id, waiting.number)
+        self._manager.offer(waiting, grant)
 
-    def _seen(self) -> None:
-        self._seen_s = self._clock.monotonic_s()
-        self._keeper.seen(self._lock.key)
+    def _on_state_observed(self) -> None:
+        self._observed_s = self._clock.monotonic_s()
+        self._manager.schedule_expiry(self._lock.key)
         self._wake.set()
 
-    def _busy(self, wish: LockRequest) -> LockBusy:
+    def _busy(self, request: LockRequest) -> LockBusy:
         state = self._lock.state
         if state is None or state.is_free:  # others wait, and come first
-            first = self.line.first(self._clock.monotonic_s(), ())
-            return LockBusy(first.request.owner if first is not None else "", 0.0, wish.permits)
-        return LockBusy(state.grants[0].owner, self._watch.next_expiry_s(self._lock.key) or 0.0, state.permits)
+            first = self.queue.first(self._clock.monotonic_s(), ())
+            return LockBusy(first.request.owner if first is not None else "", 0.0, request.permits)
+        return LockBusy(state.grants[0].owner, self._leases.next_expiry_s(self._lock.key) or 0.0, state.permits)
 
 
-def granted(grant: LockGrant, wish: LockRequest) -> LockGranted:
+def granted_outcome(grant: LockGrant, request: LockRequest) -> LockGranted:
     """What is told of a grant."""
-    return LockGranted(grant.owner, grant.fence, grant.ttl_ms, wish.permits)
+    return LockGranted(grant.owner, grant.fence, grant.ttl_ms, request.permits)

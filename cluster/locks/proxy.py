@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import partial
 
 from kvstore.cluster.coordination.driver import BUDGET_SHARE, ProtocolContext
-from kvstore.cluster.locks.wait_queue import STAMPS_PER_MS
+from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.locks.outcomes import (
@@ -54,47 +54,47 @@ from kvstore.cluster.protocol.messages import NoReply, PeerResult, Respond
 from kvstore.cluster.runtime.tasks import Tasks, await_with_timer, set_result_once
 from kvstore.storage.keyspace import partition_of
 
-TICK_S = 0.1
+MANAGER_CHECK_S = 0.1
 """How often the desk looks whether a keeper has changed, or died, while somebody waits for it."""
-ANNOUNCE_S = 2.0
+ANNOUNCE_INTERVAL_S = 2.0
 """How often a keeper is told of all who wait, whether it knows them or not."""
 ANNOUNCED_MAX = 1_000
 """Waiters in one message."""
-FRESH_SHARE = 0.25
+LEASE_USED_SHARE_MAX = 0.25
 """Of a lease: what may have passed of it when its holder is told."""
-GIVE_BACK_S = 5.0
+RELEASE_TIMEOUT_S = 5.0
 """How long it is tried to give a grant back that nobody was told of; then its lease ends it."""
-TOLD_MAX = 20_000
+DELIVERED_MAX = 20_000
 """Grants remembered to have been told."""
 NUMBER_BITS = 60
 """Of the first waiter's number: two runs of a node never meet, and a signed word has room for all that follow."""
 
-DeskRequest = LockConfirm | LockOffer | CollectWaiters
+ProxyRequest = LockConfirm | LockOffer | CollectWaiters
 
 
-class _Waiter:
+class LockWaiter:
     """One client that asks for a lock."""
 
-    def __init__(self, waiting: WaiterEntry, client: WaiterConnection, waits: bool, now_s: float) -> None:
-        self.waiting = waiting
+    def __init__(self, entry: WaiterEntry, client: WaiterConnection, waits: bool, now_s: float) -> None:
+        self.entry = entry
         self.client = client
         self.waits = waits
-        self.ended: asyncio.Future[LockStepOutcome | None] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[LockStepOutcome | None] = asyncio.get_running_loop().create_future()
         """What became of it; None where the client has gone."""
         self.confirmed_s = now_s
         """When the client was last known to be there, before the grant."""
-        self.keeper = -1
+        self.manager_id = -1
         self.announced_s = float("-inf")
         """The slot of the node that has it in its line, or is being told of it, and since when."""
-        self.asked = 0
+        self.attempts = 0
         """How often a keeper was asked for it."""
 
-    def end(self, how: LockStepOutcome | None) -> None:
+    def finish(self, outcome: LockStepOutcome | None) -> None:
         """The first end counts."""
-        set_result_once(self.ended, how)
+        set_result_once(self.outcome, outcome)
 
 
-class LockDesk:
+class LockProxy:
     """Who waits for locks at this node, and the steps that its clients ask for."""
 
     def __init__(self, context: ProtocolContext, topology: Callable[[], Topology], own_id: int, tasks: Tasks) -> None:
@@ -103,14 +103,14 @@ class LockDesk:
         self._own_id = own_id
         self._tasks = tasks
         self._clock = context.clock
-        self._waiters: dict[int, _Waiter] = {}
-        self._told: OrderedDict[int, int] = OrderedDict()
+        self._waiters: dict[int, LockWaiter] = {}
+        self._delivered: OrderedDict[int, int] = OrderedDict()
         """Number -> the fence of the grant that its client was told of."""
-        self._numbers = self._forgotten = context.random.getrandbits(NUMBER_BITS)
+        self._last_number = self._forgotten_up_to = context.random.getrandbits(NUMBER_BITS)
         """Not from 0: a keeper may still have those in its line who waited before this node died, and would offer
         their grants to others of the same number. Of numbers up to the second one only those in _told are known."""
         self._announcing: asyncio.Task[None] | None = None
-        self._closed = ""
+        self._closed_reason = ""
 
     def __len__(self) -> int:
         return len(self._waiters)
@@ -120,7 +120,7 @@ class LockDesk:
     async def acquire(
         self,
         key: bytes,
-        wish: LockRequest,
+        request: LockRequest,
         wait_s: float,
         timeout_s: float,
         client: WaiterConnection,
@@ -128,159 +128,163 @@ class LockDesk:
     ) -> AcquireOutcome | None:
         """See ClusterLocks. None where the wait is over, or nobody is there any more to be told."""
         deadline_s = self._clock.monotonic_s() + wait_s
-        self._numbers += 1
-        stamp = max(1, self._clock.wall_ms() - round(waited_s * 1000)) * STAMPS_PER_MS if waited_s else 0
-        waiting = WaiterEntry(key, self._own_id, self._numbers, stamp, wish)
+        self._last_number += 1
+        ticket = max(1, self._clock.wall_ms() - round(waited_s * 1000)) * TICKETS_PER_MS if waited_s else 0
+        entry = WaiterEntry(key, self._own_id, self._last_number, ticket, request)
         while True:
-            waiter = _Waiter(waiting, client, wait_s > 0, self._clock.monotonic_s())
+            waiter = LockWaiter(entry, client, wait_s > 0, self._clock.monotonic_s())
             left_s = deadline_s - waiter.confirmed_s if waiter.waits else timeout_s
-            outcome = await self._ended(waiter, left_s, timeout_s)
+            outcome = await self._wait_for_outcome(waiter, left_s, timeout_s)
             if isinstance(outcome, Unknown):
-                self._give_back(key, wish.token)
+                self._release_undelivered(key, request.token)
             if not isinstance(outcome, LockGranted):
                 assert not isinstance(outcome, LockQueued | LockReleased | LockNotHeld)
                 return outcome
-            told = await self._fresh(waiter, outcome, timeout_s)
-            if told is not None:
-                return told
-            waiting = waiter.waiting  # its lease was over before it could be told: it has its place in the line again
+            result = await self._renew_if_stale(waiter, outcome, timeout_s)
+            if result is not None:
+                return result
+            entry = waiter.entry  # its lease was over before it could be told: it has its place in the line again
 
-    async def _ended(self, waiter: _Waiter, left_s: float, timeout_s: float) -> LockStepOutcome | None:
+    async def _wait_for_outcome(self, waiter: LockWaiter, left_s: float, timeout_s: float) -> LockStepOutcome | None:
         """What the keeper makes of it, within that time."""
-        number = waiter.waiting.number
+        number = waiter.entry.number
         if waiter.waits:
-            if self._closed:
+            if self._closed_reason:
                 return self._unavailable()
             self._waiters[number] = waiter
-            waiter.client.on_disconnect(partial(waiter.end, None))
+            waiter.client.on_disconnect(partial(waiter.finish, None))
             self._announcing = self._tasks.keep_running(self._announcing, self._announce, "announce who waits")
-        self._ask(waiter, timeout_s)
+        self._send_acquire(waiter, timeout_s)
         ends_s = self._clock.monotonic_s() + left_s
 
         def look() -> float:
             left_s = ends_s - self._clock.monotonic_s()
             if left_s <= 0:
-                waiter.end(None if waiter.waits else Unknown(self._topology().majority, 0, (), None))
-            elif not waiter.waits and not self._is_there(waiter.keeper):
-                self._ask(waiter, left_s)
-            return left_s if waiter.waits else min(left_s, TICK_S)
+                waiter.finish(None if waiter.waits else Unknown(self._topology().majority, 0, (), None))
+            elif not waiter.waits and not self._can_reply(waiter.manager_id):
+                self._send_acquire(waiter, left_s)
+            return left_s if waiter.waits else min(left_s, MANAGER_CHECK_S)
 
         try:
-            return await await_with_timer(waiter.ended, left_s if waiter.waits else min(left_s, TICK_S), look)
+            return await await_with_timer(
+                waiter.outcome, left_s if waiter.waits else min(left_s, MANAGER_CHECK_S), look
+            )
         finally:
-            is_told = number in self._told  # then the keeper knows
-            if self._waiters.pop(number, None) is not None and waiter.keeper >= 0 and not is_told:
-                withdraw = LockWithdraw(waiter.waiting.key, self._own_id, number)
-                self._context.transport.send(waiter.keeper, withdraw, _ignore)
+            is_delivered = number in self._delivered  # then the keeper knows
+            if self._waiters.pop(number, None) is not None and waiter.manager_id >= 0 and not is_delivered:
+                withdraw = LockWithdraw(waiter.entry.key, self._own_id, number)
+                self._context.transport.send(waiter.manager_id, withdraw, _ignore)
 
-    async def _fresh(self, waiter: _Waiter, granted: LockGranted, timeout_s: float) -> AcquireOutcome | None:
+    async def _renew_if_stale(
+        self, waiter: LockWaiter, granted: LockGranted, timeout_s: float
+    ) -> AcquireOutcome | None:
         """What its client is told of the grant; None where it is over already."""
-        key = waiter.waiting.key
-        wish = waiter.waiting.request
+        key = waiter.entry.key
+        request = waiter.entry.request
         if not waiter.client.is_connected:
-            self._give_back(key, wish.token)
+            self._release_undelivered(key, request.token)
             return granted
-        if self._clock.monotonic_s() - waiter.confirmed_s <= wish.ttl_ms / 1000 * FRESH_SHARE:
+        if self._clock.monotonic_s() - waiter.confirmed_s <= request.ttl_ms / 1000 * LEASE_USED_SHARE_MAX:
             return granted
-        renewed = await self.renew(key, wish.token, timeout_s)
+        renewed = await self.renew(key, request.token, timeout_s)
         if isinstance(renewed, LockGranted):
             return renewed
         if isinstance(renewed, LockNotHeld):
             return None
-        self._give_back(key, wish.token)
+        self._release_undelivered(key, request.token)
         return Unknown(self._topology().majority, 0, (), None)
 
     async def renew(self, key: bytes, token: bytes, timeout_s: float) -> RenewOutcome:
         """See ClusterLocks."""
-        outcome = await self._step(key, token, False, timeout_s)
+        outcome = await self._renew_or_release(key, token, False, timeout_s)
         assert not isinstance(outcome, LockReleased)
         return outcome
 
     async def release(self, key: bytes, token: bytes, timeout_s: float) -> ReleaseOutcome:
         """See ClusterLocks."""
-        outcome = await self._step(key, token, True, timeout_s)
+        outcome = await self._renew_or_release(key, token, True, timeout_s)
         assert not isinstance(outcome, LockGranted)
         return outcome
 
     def stop_waiting(self, reason: str) -> None:
         """From now on nobody can wait here; those who do are told so."""
-        self._closed = reason
+        self._closed_reason = reason
         for waiter in list(self._waiters.values()):
-            waiter.end(self._unavailable())
+            waiter.finish(self._unavailable())
 
     def _unavailable(self) -> ReplicasUnavailable:
-        return ReplicasUnavailable(self._topology().majority, 0, (), self._closed)
+        return ReplicasUnavailable(self._topology().majority, 0, (), self._closed_reason)
 
     # -- asking the keeper -------------------------------------------------------------------------------------
 
-    def _ask(self, waiter: _Waiter, timeout_s: float) -> None:
+    def _send_acquire(self, waiter: LockWaiter, timeout_s: float) -> None:
         """Asks the key's primary for the lock, or who is next in line to be it, until one could be asked.
 
         May be called again when that one is silent: asking twice takes no second grant, and one that comes too late
         is given back.
         """
-        key = waiter.waiting.key
+        key = waiter.entry.key
         deadline_s = self._clock.monotonic_s() + timeout_s
-        waiter.asked = this = waiter.asked + 1
-        candidates = self._keepers(key)
+        waiter.attempts = attempt = waiter.attempts + 1
+        candidates = self._manager_candidates(key)
         if isinstance(candidates, ReplicasUnavailable):
-            waiter.end(candidates)
+            waiter.finish(candidates)
             return
 
         def offer() -> None:
             budget_s = deadline_s - self._clock.monotonic_s()
             if not candidates or budget_s <= 0:
-                waiter.end(ReplicasUnavailable(self._topology().majority, 0, ()))
+                waiter.finish(ReplicasUnavailable(self._topology().majority, 0, ()))
                 return
-            waiter.keeper, waiter.announced_s = candidates.pop(0), self._clock.monotonic_s()
-            acquire = LockAcquire(waiter.waiting, waiter.waits, int(budget_s * BUDGET_SHARE * 1000))
-            self._context.transport.send(waiter.keeper, acquire, answered)
+            waiter.manager_id, waiter.announced_s = candidates.pop(0), self._clock.monotonic_s()
+            acquire = LockAcquire(waiter.entry, waiter.waits, int(budget_s * BUDGET_SHARE * 1000))
+            self._context.transport.send(waiter.manager_id, acquire, answered)
 
-        def answered(node_id: int, answer: PeerResult) -> None:
-            if isinstance(answer, LockStepReply):
-                if waiter.asked == this or isinstance(answer.outcome, LockGranted):
-                    self._answered(waiter, answer.outcome)
-            elif waiter.asked != this:
+        def answered(node_id: int, reply: PeerResult) -> None:
+            if isinstance(reply, LockStepReply):
+                if waiter.attempts == attempt or isinstance(reply.outcome, LockGranted):
+                    self._on_acquire_outcome(waiter, reply.outcome)
+            elif waiter.attempts != attempt:
                 return
-            elif not isinstance(answer, NoReply) or not answer.sent:
+            elif not isinstance(reply, NoReply) or not reply.sent:
                 offer()
             elif not waiter.waits:  # else whoever becomes the keeper is told of it
-                waiter.end(Unknown(self._topology().majority, 0, (), None))
+                waiter.finish(Unknown(self._topology().majority, 0, (), None))
 
         offer()
 
-    def _answered(self, waiter: _Waiter, outcome: LockStepOutcome) -> None:
+    def _on_acquire_outcome(self, waiter: LockWaiter, outcome: LockStepOutcome) -> None:
         if isinstance(outcome, LockQueued):
             self._placed(waiter, outcome.ticket)
         elif not isinstance(outcome, LockGranted):
-            waiter.end(outcome)
-        elif not self._tell(waiter, outcome):
-            self._give_back(waiter.waiting.key, waiter.waiting.request.token)
+            waiter.finish(outcome)
+        elif not self._deliver(waiter, outcome):
+            self._release_undelivered(waiter.entry.key, waiter.entry.request.token)
 
-    def _tell(self, waiter: _Waiter, granted: LockGranted) -> bool | None:
+    def _deliver(self, waiter: LockWaiter, granted: LockGranted) -> bool | None:
         """Whether the client is, or was, told of this very grant; None where that can't be said."""
-        number = waiter.waiting.number
-        if waiter.ended.done() or not waiter.client.is_connected:
-            return self._was_told(number, granted)
-        self._told[number] = granted.fence
-        if len(self._told) > TOLD_MAX:
-            forgotten, _ = self._told.popitem(last=False)
-            self._forgotten = max(self._forgotten, forgotten)
-        waiter.end(granted)
+        number = waiter.entry.number
+        if waiter.outcome.done() or not waiter.client.is_connected:
+            return self._was_delivered(number, granted)
+        self._delivered[number] = granted.fence
+        if len(self._delivered) > DELIVERED_MAX:
+            forgotten, _ = self._delivered.popitem(last=False)
+            self._forgotten_up_to = max(self._forgotten_up_to, forgotten)
+        waiter.finish(granted)
         return True
 
-    def _was_told(self, number: int, granted: LockGranted) -> bool | None:
+    def _was_delivered(self, number: int, granted: LockGranted) -> bool | None:
         """Of one that waits no longer, see _tell(). False: its client was told of no grant, and never will be."""
-        fence = self._told.get(number)
+        fence = self._delivered.get(number)
         if fence is not None:
             return fence == granted.fence or None  # it may have renewed this one, though it was told of another
-        return False if self._forgotten < number <= self._numbers else None
+        return False if self._forgotten_up_to < number <= self._last_number else None
 
-    def _placed(self, waiter: _Waiter, stamp: int) -> None:
-        one = waiter.waiting
-        waiter.waiting = WaiterEntry(one.key, one.node_id, one.number, stamp, one.request)
+    def _placed(self, waiter: LockWaiter, ticket: int) -> None:
+        one = waiter.entry
+        waiter.entry = WaiterEntry(one.key, one.node_id, one.number, ticket, one.request)
 
-    def _keepers(self, key: bytes) -> list[int] | ReplicasUnavailable:
+    def _manager_candidates(self, key: bytes) -> list[int] | ReplicasUnavailable:
         """Whom to ask, in this order; why there is no use in asking."""
         topology = self._topology()
         alive = self._context.peer_health.writable(topology.replicas_of(key), needs_space=False)
@@ -288,11 +292,11 @@ class LockDesk:
             return ReplicasUnavailable(topology.majority, len(alive), topology.names(alive))
         return alive
 
-    async def _step(
+    async def _renew_or_release(
         self, key: bytes, token: bytes, is_release: bool, timeout_s: float
     ) -> LockGranted | LockReleased | LockNotHeld | ReplicasUnavailable | NodeOverloaded | Unknown:
         """Renewing twice does no harm, nor does releasing; so whoever may have done it is not waited for."""
-        candidates = self._keepers(key)
+        candidates = self._manager_candidates(key)
         if isinstance(candidates, ReplicasUnavailable):
             return candidates
         majority = self._topology().majority
@@ -303,108 +307,110 @@ class LockDesk:
             if left_s <= 0:
                 break
             step = LockStep(key, token, is_release, int(left_s * BUDGET_SHARE * 1000))
-            answer = await self._answer(node_id, step, deadline_s)
-            if isinstance(answer, LockStepReply):
-                outcome = answer.outcome
+            reply = await self._send_step(node_id, step, deadline_s)
+            if isinstance(reply, LockStepReply):
+                outcome = reply.outcome
                 assert not isinstance(outcome, LockBusy | LockQueued)
                 if isinstance(outcome, LockNotHeld) and is_release and may_be_done:
                     break  # by the one that was asked before, or the token never held it
                 return outcome
-            may_be_done = may_be_done or (isinstance(answer, NoReply) and answer.sent)
+            may_be_done = may_be_done or (isinstance(reply, NoReply) and reply.sent)
         return Unknown(majority, 0, (), None) if may_be_done else ReplicasUnavailable(majority, 0, ())
 
-    async def _answer(self, node_id: int, step: LockStep, deadline_s: float) -> PeerResult:
+    async def _send_step(self, node_id: int, step: LockStep, deadline_s: float) -> PeerResult:
         """What comes from that node, until the deadline, or until it seems to have died."""
         answered: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
-        self._context.transport.send(node_id, step, lambda _, answer: set_result_once(answered, answer))
+        self._context.transport.send(node_id, step, lambda _, reply: set_result_once(answered, reply))
 
         def look() -> float:
             left_s = deadline_s - self._clock.monotonic_s()
-            if left_s <= 0 or not self._is_there(node_id):
+            if left_s <= 0 or not self._can_reply(node_id):
                 set_result_once(answered, NoReply(sent=True))
-            return min(left_s, TICK_S)
+            return min(left_s, MANAGER_CHECK_S)
 
-        return await await_with_timer(answered, min(deadline_s - self._clock.monotonic_s(), TICK_S), look)
+        return await await_with_timer(answered, min(deadline_s - self._clock.monotonic_s(), MANAGER_CHECK_S), look)
 
-    def _is_there(self, node_id: int) -> bool:
+    def _can_reply(self, node_id: int) -> bool:
         """One that stops still answers what it was asked."""
-        roster = self._context.peer_health
-        is_finishing = roster.flags.get(node_id) == HealthFlag.LEAVING and roster.is_readable(node_id)
-        return is_finishing or roster.is_writable(node_id, needs_space=False)
+        peer_health = self._context.peer_health
+        is_finishing = peer_health.flags.get(node_id) == HealthFlag.LEAVING and peer_health.is_readable(node_id)
+        return is_finishing or peer_health.is_writable(node_id, needs_space=False)
 
-    def _give_back(self, key: bytes, token: bytes) -> None:
+    def _release_undelivered(self, key: bytes, token: bytes) -> None:
         """Nobody was told of this grant, if there is one."""
-        self._tasks.spawn(self.release(key, token, GIVE_BACK_S), "give a lock back")
+        self._tasks.spawn(self.release(key, token, RELEASE_TIMEOUT_S), "give a lock back")
 
     # -- what keepers ask --------------------------------------------------------------------------------------
 
-    def handle(self, request: DeskRequest, respond: Respond, token: int) -> None:
+    def handle(self, request: ProxyRequest, respond: Respond, token: int) -> None:
         """Answers a keeper at once."""
         match request:
             case LockConfirm(number=number):
                 respond(token, LockWaiterReply(self._confirm(number)))
             case LockOffer(number=number, granted=granted):
-                respond(token, LockWaiterReply(self._offered(number, granted)))
+                respond(token, LockWaiterReply(self._on_offer(number, granted)))
             case CollectWaiters(partition=partition):
-                respond(token, CollectWaitersReply(self._muster(partition)))
+                respond(token, CollectWaitersReply(self._waiters_in_partition(partition)))
 
     def _confirm(self, number: int) -> bool:
         waiter = self._waiters.get(number)
-        if waiter is None or waiter.ended.done() or not waiter.client.is_connected:
+        if waiter is None or waiter.outcome.done() or not waiter.client.is_connected:
             return False
         waiter.confirmed_s = self._clock.monotonic_s()
         return True
 
-    def _offered(self, number: int, granted: LockGranted) -> bool | None:
+    def _on_offer(self, number: int, granted: LockGranted) -> bool | None:
         waiter = self._waiters.get(number)
-        return self._was_told(number, granted) if waiter is None else self._tell(waiter, granted)
+        return self._was_delivered(number, granted) if waiter is None else self._deliver(waiter, granted)
 
-    def _muster(self, partition: int) -> list[WaiterEntry]:
+    def _waiters_in_partition(self, partition: int) -> list[WaiterEntry]:
         partitions = self._topology().partitions
         return [
-            waiter.waiting
+            waiter.entry
             for waiter in self._waiters.values()
-            if not waiter.ended.done() and partition_of(waiter.waiting.key, partitions) == partition
+            if not waiter.outcome.done() and partition_of(waiter.entry.key, partitions) == partition
         ]
 
     # -- announcing --------------------------------------------------------------------------------------------
 
     async def _announce(self) -> None:
         while self._waiters:
-            await asyncio.sleep(TICK_S)
+            await asyncio.sleep(MANAGER_CHECK_S)
             self._announce_due()
 
     def _announce_due(self) -> None:
         """Tells keepers of those who wait: each that has changed, and the others every now and then."""
         now_s = self._clock.monotonic_s()
         topology = self._topology()
-        keepers: dict[bytes, int | None] = {}
-        due: defaultdict[int, list[_Waiter]] = defaultdict(list)
+        managers: dict[bytes, int | None] = {}
+        due: defaultdict[int, list[LockWaiter]] = defaultdict(list)
         for waiter in self._waiters.values():
-            key = waiter.waiting.key
-            if key not in keepers:
-                keepers[key] = self._context.peer_health.primary_of(topology.replicas_of(key))
-            keeper = keepers[key]
-            if keeper is not None and (keeper != waiter.keeper or now_s - waiter.announced_s >= ANNOUNCE_S):
-                waiter.keeper = keeper
+            key = waiter.entry.key
+            if key not in managers:
+                managers[key] = self._context.peer_health.primary_of(topology.replicas_of(key))
+            manager_id = managers[key]
+            if manager_id is not None and (
+                manager_id != waiter.manager_id or now_s - waiter.announced_s >= ANNOUNCE_INTERVAL_S
+            ):
+                waiter.manager_id = manager_id
                 waiter.announced_s = now_s
-                due[keeper].append(waiter)
-        for keeper, waiters in due.items():
+                due[manager_id].append(waiter)
+        for manager_id, waiters in due.items():
             for start in range(0, len(waiters), ANNOUNCED_MAX):
-                some = waiters[start : start + ANNOUNCED_MAX]
-                message = RegisterWaiters([waiter.waiting for waiter in some])
-                self._context.transport.send(keeper, message, partial(self._noted, some))
+                chunk = waiters[start : start + ANNOUNCED_MAX]
+                message = RegisterWaiters([waiter.entry for waiter in chunk])
+                self._context.transport.send(manager_id, message, partial(self._noted, chunk))
 
-    def _noted(self, waiters: list[_Waiter], node_id: int, answer: PeerResult) -> None:
-        if isinstance(answer, LockQueueReply):
-            for number, stamp in answer.tickets:
+    def _noted(self, waiters: list[LockWaiter], node_id: int, reply: PeerResult) -> None:
+        if isinstance(reply, LockQueueReply):
+            for number, ticket in reply.tickets:
                 waiter = self._waiters.get(number)
                 if waiter is not None:
-                    self._placed(waiter, stamp)
+                    self._placed(waiter, ticket)
         else:
             for waiter in waiters:
-                waiter.keeper = -1  # it is told again at the next look
+                waiter.manager_id = -1  # it is told again at the next look
 
 
-def _ignore(node_id: int, answer: PeerResult) -> None:
+def _ignore(node_id: int, reply: PeerResult) -> None:
     """Nothing follows from it."""

@@ -45,7 +45,7 @@ CONTENT_TYPE = "application/x-kvstore-register"
 RETRY_AFTER_S = 1.0
 _ABSENT = Condition(ConditionKind.IF_ABSENT)
 
-Ended = ChangeOutcome | ComputeResult
+ProposalOutcome = ChangeOutcome | ComputeResult
 
 
 class ReplicatedRegisters:
@@ -65,7 +65,7 @@ class ReplicatedRegisters:
         self.read = read
         self.topology = topology
         self._own_id = own_id
-        self.has_retired = False
+        self.has_stepped_down = False
         """Whether this node stops: its changes travel then, as those of any node that is not the primary."""
 
     def of(self, key: bytes) -> ReplicatedRegister:
@@ -77,13 +77,13 @@ class ReplicatedRegisters:
         """Replicas that must answer."""
         return self.topology().majority
 
-    def is_own(self, key: bytes) -> bool:
+    def is_primary_of_key(self, key: bytes) -> bool:
         """Whether this node is the key's primary, as far as it knows."""
-        return self.leads(self.topology().replicas_of(key))
+        return self.is_primary_among(self.topology().replicas_of(key))
 
-    def leads(self, node_ids: Sequence[int]) -> bool:
+    def is_primary_among(self, node_ids: Sequence[int]) -> bool:
         """The same of a replica set."""
-        return not self.has_retired and self.context.peer_health.primary_of(node_ids) == self._own_id
+        return not self.has_stepped_down and self.context.peer_health.primary_of(node_ids) == self._own_id
 
 
 class ReplicatedRegister:
@@ -96,20 +96,20 @@ class ReplicatedRegister:
 
     async def read(self, timeout_s: float) -> bytes | None:
         """See Register. `why` is an Unavailable, Overloaded or TimedOut."""
-        record = await self._record(timeout_s)
+        record = await self._read_record(timeout_s)
         return record.value if record is not None else None
 
     async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
         """See Register. `why` is an Unavailable or Overloaded, or an Unknown."""
         deadline_s = self._clock.monotonic_s() + timeout_s
-        if self._registers.is_own(self.key):
+        if self._registers.is_primary_of_key(self.key):
             return await self._compute(function, deadline_s)
         while (left_s := deadline_s - self._clock.monotonic_s()) > 0:
             try:
-                record = await self._record(left_s)
-            except NotChanged as refusal:
-                if isinstance(refusal.reason, TimedOut):
-                    raise NotChanged(ReplicasUnavailable(refusal.reason.needed, refusal.reason.got, ())) from None
+                record = await self._read_record(left_s)
+            except NotChanged as error:
+                if isinstance(error.reason, TimedOut):
+                    raise NotChanged(ReplicasUnavailable(error.reason.needed, error.reason.got, ())) from None
                 raise
             before = record.value if record is not None else None
             after = function(before, self._registers.context.ballots.now_ms())
@@ -122,10 +122,10 @@ class ReplicatedRegister:
             if isinstance(outcome, WriteOk):
                 return RegisterResult(after, is_new=True)
             if not isinstance(outcome, Conflict):
-                raise _failure(outcome)
+                raise _register_error(outcome)
         raise NotChanged(NodeOverloaded(RETRY_AFTER_S))  # others were faster each time
 
-    async def _record(self, timeout_s: float) -> Record | None:
+    async def _read_record(self, timeout_s: float) -> Record | None:
         found = await self._registers.read(ReadRequest(self.key, Level.STRONG, self._registers.majority, timeout_s))
         if isinstance(found, ReadOk):
             return found.record
@@ -136,26 +136,26 @@ class ReplicatedRegister:
         outcome = await self._propose(compute, deadline_s)
         if isinstance(outcome, ComputeResult):
             return RegisterResult(outcome.record.value if outcome.record is not None else None, outcome.is_new)
-        raise _failure(outcome)
+        raise _register_error(outcome)
 
-    async def _propose(self, change: PutChange | Compute, deadline_s: float) -> Ended:
+    async def _propose(self, change: PutChange | Compute, deadline_s: float) -> ProposalOutcome:
         """How it ended. Whoever awaits it may be cancelled; what was sent goes on."""
-        ended: asyncio.Future[Ended] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
         majority = self._registers.majority
-        on_outcome = partial(set_result_once, ended)
+        on_outcome = partial(set_result_once, future)
         if isinstance(change, Compute):  # its proposer is this node
             self._registers.primary.submit(batch_of_one(self.key, change, majority, deadline_s, on_outcome))
         else:
             self._registers.context.submit(self.key, change, majority, deadline_s, on_outcome)
-        return await ended
+        return await future
 
 
-def _failure(outcome: Ended) -> NotChanged | MayBeChanged:
+def _register_error(outcome: ProposalOutcome) -> NotChanged | MayBeChanged:
     return NotChanged(outcome) if isinstance(outcome, ReplicasUnavailable | NodeOverloaded) else MayBeChanged(outcome)
 
 
-def why_not_changed(failure: RegisterError) -> ReplicasUnavailable | NodeOverloaded | Unknown:
+def change_failure_of(failure: RegisterError) -> ReplicasUnavailable | NodeOverloaded | Unknown:
     """What is told of a change that did not come about, or may have."""
-    why = failure.reason
-    assert isinstance(why, ReplicasUnavailable | NodeOverloaded | Unknown), why
-    return why
+    reason = failure.reason
+    assert isinstance(reason, ReplicasUnavailable | NodeOverloaded | Unknown), reason
+    return reason

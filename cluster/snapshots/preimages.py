@@ -26,167 +26,171 @@ from kvstore.storage.record import Record
 
 PAUSE_S_MAX = 2.0
 """So long writes wait where who takes a snapshot dies in the middle."""
-UNREAD_S_MAX = 90.0
-CUTS_MAX = 8
+IDLE_S_MAX = 90.0
+SNAPSHOTS_MAX = 8
 MEMORY_BYTES_MAX = 16 << 20
 """Of one cut's old records; more go to a file without a name."""
 PAGE_KEYS = 2_000
-GONE = Unhealthy("it does not have the snapshot")
+SNAPSHOT_GONE = Unhealthy("it does not have the snapshot")
 
 _decode = msgpack.Decoder(Record).decode
 
 
-class Cut:
+class PreimageStore:
     """What has been written over since one moment."""
 
-    def __init__(self, folder: str | None, standing: object, now_s: float) -> None:
-        self.standing = standing
+    def __init__(self, data_directory: str | None, generation: object, now_s: float) -> None:
+        self.generation = generation
         self.used_s = now_s
         """It counts while Cuts._standing() gives the same."""
         self.resumed = asyncio.Event()
-        self._file = SpooledTemporaryFile(MEMORY_BYTES_MAX, dir=folder)  # noqa: SIM115 - until close()
-        self._places: dict[bytes, tuple[int, int] | None] = {}
+        self._file = SpooledTemporaryFile(MEMORY_BYTES_MAX, dir=data_directory)  # noqa: SIM115 - until close()
+        self._locations: dict[bytes, tuple[int, int] | None] = {}
         self._end = 0
 
-    def keep(self, key: bytes, before: Record | None) -> None:
+    def save(self, key: bytes, before: Record | None) -> None:
         """The key changes."""
-        if key in self._places:
+        if key in self._locations:
             return
-        self._places[key] = None
+        self._locations[key] = None
         if before is not None:
             try:
                 self._file.seek(self._end)
                 size = self._file.write(msgpack.encode(before))
             except OSError:
-                self.standing = None
+                self.generation = None
                 return
-            self._places[key] = (self._end, size)
+            self._locations[key] = (self._end, size)
             self._end = self._end + size
 
-    def page_of(self, present: ScanReply) -> ReadSnapshotReply:
+    def page_of(self, current: ScanReply) -> ReadSnapshotReply:
         """The same keys as they were. Raises OSError."""
         records = {}
-        room = SCAN_VALUE_BYTES_MAX
-        for entry in present.entries:
-            if (record := self._old(entry.key) if entry.key in self._places else entry.record) is not None:
+        bytes_left = SCAN_VALUE_BYTES_MAX
+        for entry in current.entries:
+            if (record := self._preimage(entry.key) if entry.key in self._locations else entry.record) is not None:
                 records[entry.key] = record
-                if (room := room - len(record.value or b"")) < 0:
+                if (bytes_left := bytes_left - len(record.value or b"")) < 0:
                     return ReadSnapshotReply(records, entry.key)
-        return ReadSnapshotReply(records, None if present.complete else present.entries[-1].key)
+        return ReadSnapshotReply(records, None if current.complete else current.entries[-1].key)
 
-    def _old(self, key: bytes) -> Record | None:
-        if (place := self._places[key]) is None:
+    def _preimage(self, key: bytes) -> Record | None:
+        if (location := self._locations[key]) is None:
             return None
-        self._file.seek(place[0])
-        return _decode(self._file.read(place[1]))
+        self._file.seek(location[0])
+        return _decode(self._file.read(location[1]))
 
     def close(self) -> None:
         """Gives memory and disk back."""
-        self.standing = None
-        self._places.clear()
+        self.generation = None
+        self._locations.clear()
         self.resumed.set()
         with suppress(OSError):
             self._file.close()
 
 
-class Cuts:
+class SnapshotPreimages:
     """One replica's."""
 
-    def __init__(self, parts: NodeServices, folder: str | None) -> None:
-        self._parts = parts
-        self._folder = folder
-        self._now_s = parts.context.clock.monotonic_s
-        self._cuts: dict[str, Cut] = {}
-        self._keepers = parts.replica.states.preimage_hooks
+    def __init__(self, services: NodeServices, data_directory: str | None) -> None:
+        self._services = services
+        self._data_directory = data_directory
+        self._now_s = services.context.clock.monotonic_s
+        self._stores: dict[str, PreimageStore] = {}
+        self._hooks = services.replica.states.preimage_hooks
         self.saved_ms = 0
         """When it last heard that a backup was made; Unix time."""
 
     def oldest(self, partition: int) -> int | None:
         """For floors, which must wait: a cut finds its keys by their rows."""
-        return NONE if self._cuts else None
+        return NONE if self._stores else None
 
     def handle(self, request: SnapshotRequest, respond: Respond, token: int) -> None:
         """Answers another node, or this one."""
         name = request.snapshot
-        spawn = self._parts.tasks.spawn
-        cut = self._cuts.get(name)
-        fitness = self._parts.health
+        spawn = self._services.tasks.spawn
+        store = self._stores.get(name)
+        health = self._services.health
         if isinstance(request, DropSnapshot):
             self._drop(name)
-            self.saved_ms = self._parts.context.ballots.now_ms() if request.is_saved else self.saved_ms
+            self.saved_ms = self._services.context.ballots.now_ms() if request.is_saved else self.saved_ms
             respond(token, SnapshotAck())
-        elif reason := fitness.read_rejection():
+        elif reason := health.read_rejection():
             self._drop(name)
             respond(token, Unhealthy(reason))
-        elif not isinstance(request, ResumeCommits) and request.epoch != self._parts.topology().epoch:
+        elif not isinstance(request, ResumeCommits) and request.epoch != self._services.topology().epoch:
             respond(token, Unhealthy("the members are changing"))
         elif isinstance(request, PauseCommits):
             self._pause(name, respond, token)
-        elif cut is None or cut.resumed.is_set() == isinstance(request, ResumeCommits):
-            respond(token, GONE)
+        elif store is None or store.resumed.is_set() == isinstance(request, ResumeCommits):
+            respond(token, SNAPSHOT_GONE)
         else:
-            cut.resumed.set()
-            spawn(self._answer(cut, request, respond, token), "answer for a snapshot")
+            store.resumed.set()
+            spawn(self._serve(store, request, respond, token), "answer for a snapshot")
 
     def _pause(self, name: str, respond: Respond, token: int) -> None:
         """Two pauses at once would wait for each other, at different members."""
-        if name in self._cuts or not all(cut.resumed.is_set() for cut in self._cuts.values()):
+        if name in self._stores or not all(store.resumed.is_set() for store in self._stores.values()):
             respond(token, Unhealthy("another snapshot is being taken"))
             return
-        if len(self._cuts) == CUTS_MAX:
-            self._drop(min(self._cuts, key=lambda other: self._cuts[other].used_s))
-        self._cuts[name] = cut = Cut(self._folder, self._standing(), self._now_s())
-        self._parts.tasks.spawn(self._keep(name, cut, respond, token), "keep a snapshot")
+        if len(self._stores) == SNAPSHOTS_MAX:
+            self._drop(min(self._stores, key=lambda other: self._stores[other].used_s))
+        self._stores[name] = store = PreimageStore(self._data_directory, self._generation(), self._now_s())
+        self._services.tasks.spawn(self._hold_snapshot(name, store, respond, token), "keep a snapshot")
 
-    async def _keep(self, name: str, cut: Cut, respond: Respond, token: int) -> None:
+    async def _hold_snapshot(self, name: str, store: PreimageStore, respond: Respond, token: int) -> None:
         async def pause() -> None:
-            if name not in self._cuts:
-                respond(token, GONE)
+            if name not in self._stores:
+                respond(token, SNAPSHOT_GONE)
                 return
-            self._keepers.append(cut.keep)
+            self._hooks.append(store.save)
             respond(token, SnapshotAck())
             try:
-                await asyncio.wait_for(cut.resumed.wait(), PAUSE_S_MAX)
+                await asyncio.wait_for(store.resumed.wait(), PAUSE_S_MAX)
             except TimeoutError:
                 self._drop(name)
 
         try:
-            await self._parts.commits.run_exclusive(pause)
-            while name in self._cuts and self._now_s() < cut.used_s + UNREAD_S_MAX:  # noqa: ASYNC110
+            await self._services.commits.run_exclusive(pause)
+            while name in self._stores and self._now_s() < store.used_s + IDLE_S_MAX:  # noqa: ASYNC110
                 await asyncio.sleep(PAUSE_S_MAX)
         except StorageError as error:
             respond(token, Unhealthy(str(error)))
         finally:
             self._drop(name)
 
-    async def _answer(self, cut: Cut, request: ResumeCommits | ReadSnapshot, respond: Respond, token: int) -> None:
-        cut.used_s = self._now_s()
+    async def _serve(
+        self, store: PreimageStore, request: ResumeCommits | ReadSnapshot, respond: Respond, token: int
+    ) -> None:
+        store.used_s = self._now_s()
         try:
-            reply = await (self._resumed() if isinstance(request, ResumeCommits) else self._page(cut, request.after))
+            reply = await (
+                self._resume_reply() if isinstance(request, ResumeCommits) else self._page(store, request.after)
+            )
         except (StorageError, OSError) as error:
             self._drop(request.snapshot)
             reply = Unhealthy(str(error))
         respond(token, reply)
 
-    async def _resumed(self) -> SnapshotAck:
-        parts = self._parts
-        sample = next(filter(parts.holds_partition, range(parts.trees.partitions)), 0)
-        values, _ = await parts.engine.estimate_size(*parts.trees.partition_bounds(sample))
-        return SnapshotAck(values * parts.trees.partitions)
+    async def _resume_reply(self) -> SnapshotAck:
+        services = self._services
+        sample = next(filter(services.holds_partition, range(services.trees.partitions)), 0)
+        values, _ = await services.engine.estimate_size(*services.trees.partition_bounds(sample))
+        return SnapshotAck(values * services.trees.partitions)
 
-    async def _page(self, cut: Cut, after: bytes) -> PeerReply:
-        await self._parts.commits.wait(self._parts.commits.ticket)  # what was only in memory at the cut
-        present = await self._parts.replica.scan(Scan(b"", after, PAGE_KEYS, values=True))
-        if cut.standing != self._standing():
-            return GONE
-        return cut.page_of(present) if isinstance(present, ScanReply) else present
+    async def _page(self, store: PreimageStore, after: bytes) -> PeerReply:
+        await self._services.commits.wait(self._services.commits.ticket)  # what was only in memory at the cut
+        current = await self._services.replica.scan(Scan(b"", after, PAGE_KEYS, values=True))
+        if store.generation != self._generation():
+            return SNAPSHOT_GONE
+        return store.page_of(current) if isinstance(current, ScanReply) else current
 
-    def _standing(self) -> object:
+    def _generation(self) -> object:
         """Changes where rows may come or go by another way than accepts."""
-        return self._parts.topology().epoch, self._parts.replica.restorer.changes
+        return self._services.topology().epoch, self._services.replica.restorer.changes
 
     def _drop(self, name: str) -> None:
-        if (cut := self._cuts.pop(name, None)) is not None:
-            cut.close()
+        if (store := self._stores.pop(name, None)) is not None:
+            store.close()
             with suppress(ValueError):
-                self._keepers.remove(cut.keep)
+                self._hooks.remove(store.save)

@@ -30,23 +30,23 @@ from kvstore.cluster.model.requests import ListOk, ListOutcome, ListRequest
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, PeerResult
 from kvstore.cluster.runtime.workers import for_each_concurrently
-from kvstore.cluster.snapshots.errors import Refusal, TooFew
+from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.record import NonNegativeInt64
 
-LOCKS = state.lock_key("")
-VOTES = vote_key("")
+LOCK_PREFIX = state.lock_key("")
+VOTE_PREFIX = vote_key("")
 ENTRIES_MAX = 1_000
 REGISTERS_AT_ONCE = 32
-STEP_S = 10.0
+STEP_TIMEOUT_S = 10.0
 STRAGGLERS_S = 3.0
-MARK_RETRY_S = 0.2
-MARK_POLL_S = 1.0
+MARKER_RETRY_S = 0.2
+MARKER_POLL_S = 1.0
 """How soon the mark is read again after a failed read, and while a restore is unfinished."""
-ALONE_MS = 60_000
+EXCLUSIVE_MS = 60_000
 """So long no other backup takes the place of one whose restore has begun, and may have written nothing yet."""
-_ENDED = "Another command has restored all of this backup meanwhile"
+_ALREADY_FINISHED = "Another command has restored all of this backup meanwhile"
 _NOT_BEGUN = (
     "This restore did not begin here, or it was ended with --accept-partial. If the cluster was emptied meanwhile, or "
     "the endpoints belong to two clusters, run it again"
@@ -57,7 +57,7 @@ _OTHER_UNFINISHED = (
 )
 
 
-class Part(Struct, frozen=True, forbid_unknown_fields=True):
+class RestorePart(Struct, frozen=True, forbid_unknown_fields=True):
     """Of a restore. The first and the last have no entries."""
 
     backup: Annotated[str, Meta(min_length=1, max_length=64, description="The name of the backup.")]
@@ -73,12 +73,12 @@ class Part(Struct, frozen=True, forbid_unknown_fields=True):
     )
 
 
-class Restoring:
+class BackupRestorer:
     """One node's."""
 
     def __init__(
         self,
-        parts: NodeServices,
+        services: NodeServices,
         registers: ReplicatedRegisters,
         page: Callable[[ListRequest], Awaitable[ListOutcome]],
         status: RestoreStatus,
@@ -87,35 +87,37 @@ class Restoring:
         """send_heartbeats(deadline_s) returns when the live peers have received a heartbeat from this node."""
         self._status = status
         self._send_heartbeats = send_heartbeats
-        self._parts = parts
-        self._context = parts.context
+        self._services = services
+        self._context = services.context
         self._registers = registers
         self._page = page
-        self._mark = registers.of(RESTORE_KEY)
+        self._marker_register = registers.of(RESTORE_KEY)
 
-    async def take(self, part: Part) -> None:
-        """Raises Refusal, and has written nothing; or TooFew or RegisterError, and may have written some."""
+    async def restore_part(self, part: RestorePart) -> None:
+        """Raises Refusal, and has written nothing; or TooFewReplicas or RegisterError, and may have written some."""
         clock = self._context.ballots
         if part.version >= clock.credible_max:
-            raise Refusal("The backup is more than a year ahead of this cluster's clocks; set those right")
-        if reason := self._parts.health.write_rejection(needs_space=True):
-            raise TooFew(reason)
+            raise SnapshotError("The backup is more than a year ahead of this cluster's clocks; set those right")
+        if reason := self._services.health.write_rejection(needs_space=True):
+            raise TooFewReplicas(reason)
         clock.absorb(part.version)
         ballots = clock.next_ballots(
             ENTRIES_MAX
         )  # before the mark is read: a late part loses against what follows the end
-        mark = await self._read_mark()
-        if mark.backup == part.backup and mark.is_done and part.is_last:
+        marker = await self._read_marker()
+        if marker.backup == part.backup and marker.is_done and part.is_last:
             await self._announce()
             return
-        if mark.backup != part.backup or mark.is_done:
+        if marker.backup != part.backup or marker.is_done:
             if part.entries or part.is_last:  # to begin with it would pass a part off as the whole
-                raise Refusal(_ENDED if mark.backup == part.backup else _NOT_BEGUN)
-            mark = await self._begin(part, mark)
-        await self._set_registers(part.entries, mark.fence)
-        await self._write([one for one in part.entries if not one.key.startswith(REGISTER_PREFIX)], ballots, mark.fence)
+                raise SnapshotError(_ALREADY_FINISHED if marker.backup == part.backup else _NOT_BEGUN)
+            marker = await self._begin(part, marker)
+        await self._restore_locks_and_votes(part.entries, marker.fence)
+        await self._write_entries(
+            [one for one in part.entries if not one.key.startswith(REGISTER_PREFIX)], ballots, marker.fence
+        )
         if part.is_last:
-            await self._exchange(mark, replace(mark, is_done=True))
+            await self._swap_marker(marker, replace(marker, is_done=True))
         if not part.entries:
             await self._announce()
 
@@ -124,14 +126,14 @@ class Restoring:
 
         Raises Refusal if a restore began or ended at the same moment, and RegisterError without a quorum.
         """
-        mark = await self._read_mark()
-        was_unfinished = self._status.is_unfinished or not mark.is_done
+        marker = await self._read_marker()
+        was_unfinished = self._status.is_unfinished or not marker.is_done
         if was_unfinished:  # The new mark names no backup, so a restore that is still running cannot report success.
-            await self._exchange(mark, RestoreMarker("", mark.fence, self._status.began_ms, True))
+            await self._swap_marker(marker, RestoreMarker("", marker.fence, self._status.began_ms, True))
         await self._announce()
         return was_unfinished
 
-    async def follow_mark(self) -> None:
+    async def follow_marker(self) -> None:
         """Read the mark once at startup, and regularly while a restore is unfinished. Runs until it is cancelled.
 
         Heartbeats do not cover a mark that an older release wrote, or one whose writer crashed before its next beat.
@@ -140,51 +142,51 @@ class Restoring:
         while True:
             if not has_read or self._status.is_unfinished:
                 with suppress(RegisterError):
-                    await self._read_mark()
+                    await self._read_marker()
                     has_read = True
-            await asyncio.sleep(MARK_POLL_S if has_read else MARK_RETRY_S)
+            await asyncio.sleep(MARKER_POLL_S if has_read else MARKER_RETRY_S)
 
-    async def _read_mark(self) -> RestoreMarker:
-        mark = RestoreMarker.decode(await self._mark.read(STEP_S))
-        self._status.note(mark)
-        return mark
+    async def _read_marker(self) -> RestoreMarker:
+        marker = RestoreMarker.decode(await self._marker_register.read(STEP_TIMEOUT_S))
+        self._status.observe(marker)
+        return marker
 
     async def _announce(self) -> None:
         """Tell the live members now, so that they have changed their behaviour when the client gets its response."""
-        await self._send_heartbeats(self._context.clock.monotonic_s() + STEP_S)
+        await self._send_heartbeats(self._context.clock.monotonic_s() + STEP_TIMEOUT_S)
 
-    async def _begin(self, part: Part, before: RestoreMarker) -> RestoreMarker:
+    async def _begin(self, part: RestorePart, before: RestoreMarker) -> RestoreMarker:
         now_ms = self._context.ballots.now_ms()
         majority = self._registers.majority
         # Locks that are free count, too: nodes remember the fences that were granted here, and would go on taking them.
-        for prefix, what in ((b"", "keys"), (VOTES, "votes"), (LOCKS, "locks that have been used")):
-            found = await self._page(ListRequest(prefix, None, 1, False, Level.STRONG, majority, STEP_S))
+        for prefix, description in ((b"", "keys"), (VOTE_PREFIX, "votes"), (LOCK_PREFIX, "locks that have been used")):
+            found = await self._page(ListRequest(prefix, None, 1, False, Level.STRONG, majority, STEP_TIMEOUT_S))
             if not isinstance(found, ListOk):
-                raise TooFew("too few members answer to tell whether the cluster is empty")
+                raise TooFewReplicas("too few members answer to tell whether the cluster is empty")
             if found.entries and not before.is_done:
-                raise Refusal(_OTHER_UNFINISHED)
+                raise SnapshotError(_OTHER_UNFINISHED)
             if found.entries:
                 again = ", and all of this backup was restored into it before" if before.backup == part.backup else ""
-                raise Refusal(
-                    f"The cluster is not empty: it has data ({what}){again}. Start a new one on empty folders"
+                raise SnapshotError(
+                    f"The cluster is not empty: it has data ({description}){again}. Start a new one on empty folders"
                 )
-        if not before.is_done and now_ms < before.began_ms + ALONE_MS:
-            raise Refusal("Another backup is being restored; if that was given up, try again in a minute")
+        if not before.is_done and now_ms < before.began_ms + EXCLUSIVE_MS:
+            raise SnapshotError("Another backup is being restored; if that was given up, try again in a minute")
         fence = max(now_ms, part.fence + 1, before.fence)
         began_ms = max(now_ms, self._status.began_ms + 1)
-        return await self._exchange(before, RestoreMarker(part.backup, fence, began_ms, False))
+        return await self._swap_marker(before, RestoreMarker(part.backup, fence, began_ms, False))
 
-    async def _exchange(self, before: RestoreMarker, after: RestoreMarker) -> RestoreMarker:
+    async def _swap_marker(self, before: RestoreMarker, after: RestoreMarker) -> RestoreMarker:
         def exchanged(value: bytes | None, _: int) -> bytes | None:
             return msgpack.encode(after) if RestoreMarker.decode(value) == before else None
 
-        mark = RestoreMarker.decode((await self._mark.change(exchanged, STEP_S)).value)
-        self._status.note(mark)
-        if mark.backup != after.backup:
-            raise Refusal("Another backup is being restored")
-        return mark
+        marker = RestoreMarker.decode((await self._marker_register.change(exchanged, STEP_TIMEOUT_S)).value)
+        self._status.observe(marker)
+        if marker.backup != after.backup:
+            raise SnapshotError("Another backup is being restored")
+        return marker
 
-    async def _set_registers(self, entries: Sequence[SnapshotEntry], fence: int) -> None:
+    async def _restore_locks_and_votes(self, entries: Sequence[SnapshotEntry], fence: int) -> None:
         """What has been granted or decided here since the restore began stands."""
 
         def freed(value: bytes | None, _: int) -> bytes | None:
@@ -194,37 +196,41 @@ class Restoring:
             return None if value else decision
 
         async def change(key: bytes) -> None:
-            await self._registers.of(key).change(partial(decided, votes[key]) if key in votes else freed, STEP_S)
+            await self._registers.of(key).change(
+                partial(decided, votes[key]) if key in votes else freed, STEP_TIMEOUT_S
+            )
 
-        votes = {one.key: one.value for one in entries if one.key.startswith(VOTES)}
-        locks = {one.key for one in entries if one.key.startswith(LOCKS)}
+        votes = {one.key: one.value for one in entries if one.key.startswith(VOTE_PREFIX)}
+        locks = {one.key for one in entries if one.key.startswith(LOCK_PREFIX)}
         locks.update(state.lock_key(name) for one in entries for name in one.fences or ())
         await for_each_concurrently([*votes, *sorted(locks)], change, REGISTERS_AT_ONCE)
 
-    async def _write(self, entries: Sequence[SnapshotEntry], ballots: range, fence: int) -> None:
+    async def _write_entries(self, entries: Sequence[SnapshotEntry], ballots: range, fence: int) -> None:
         """By accepts without a prepare, as of any put that does not depend on what is there."""
-        await self._parts.ballots_durable()
+        await self._services.ballots_durable()
         context = self._context
-        topology = self._parts.topology()
-        shares: dict[int, list[Accept]] = defaultdict(list)
+        topology = self._services.topology()
+        accepts_by_node: dict[int, list[Accept]] = defaultdict(list)
         for entry, ballot in zip(entries, ballots, strict=False):
             accept = Accept(
                 entry.key, entry.to_record(ballot).with_fences(dict.fromkeys(entry.fences or (), fence)), NONE
             )
             for node_id in topology.replicas_of(entry.key):
-                shares[node_id].append(accept)
+                accepts_by_node[node_id].append(accept)
 
-        def suffice(answers: dict[int, PeerResult]) -> bool:
+        def suffice(replies: dict[int, PeerResult]) -> bool:
             holders: dict[bytes, list[int]] = defaultdict(list)
-            for node_id, answer in answers.items():
-                if isinstance(answer, AcceptedMany):
-                    for place in set(range(len(shares[node_id]))).difference(answer.skipped):
-                        holders[shares[node_id][place].key].append(node_id)
-            return all(topology.votes_of(one.key)(holders[one.key]) >= topology.majority for one in entries)
+            for node_id, reply in replies.items():
+                if isinstance(reply, AcceptedMany):
+                    for index in set(range(len(accepts_by_node[node_id]))).difference(reply.skipped):
+                        holders[accepts_by_node[node_id][index].key].append(node_id)
+            return all(topology.votes_of(item.key)(holders[item.key]) >= topology.majority for item in entries)
 
-        alive = filter(context.transport.is_alive, shares)
-        requests = {node_id: context.for_epoch(topology.epoch, AcceptMany(shares[node_id])) for node_id in alive}
+        alive = filter(context.transport.is_alive, accepts_by_node)
+        requests = {
+            node_id: context.for_epoch(topology.epoch, AcceptMany(accepts_by_node[node_id])) for node_id in alive
+        }
         if not suffice(
-            await broadcast(context.transport, requests, STEP_S, is_enough=suffice, stragglers_s=STRAGGLERS_S)
+            await broadcast(context.transport, requests, STEP_TIMEOUT_S, is_enough=suffice, stragglers_s=STRAGGLERS_S)
         ):
-            raise TooFew("too few replicas have taken it; `kvstore status` shows who is away or has no room")
+            raise TooFewReplicas("too few replicas have taken it; `kvstore status` shows who is away or has no room")

@@ -25,9 +25,9 @@ log = structlog.get_logger()
 class RestoreStatus:
     """What one node knows about the most recent restore."""
 
-    def __init__(self, parts: NodeServices) -> None:
-        self._commits = parts.commits
-        self.state = int(parts.engine.metadata.get(RESTORE_STATE, b"0"))
+    def __init__(self, services: NodeServices) -> None:
+        self._commits = services.commits
+        self.state = int(services.engine.metadata.get(RESTORE_STATE, b"0"))
         """Twice the time at which that restore began, minus one while it is unfinished; 0 if there was none.
 
         The number only grows, so the higher of two states is the newer one."""
@@ -38,9 +38,9 @@ class RestoreStatus:
         """When the most recent restore began, in Unix milliseconds."""
         return (self.state + 1) // 2
 
-    def note(self, mark: RestoreMarker) -> None:
+    def observe(self, marker: RestoreMarker) -> None:
         """Record a mark that was read from the register or written to it."""
-        self.merge(2 * mark.began_ms - (not mark.is_done))
+        self.merge(2 * marker.began_ms - (not marker.is_done))
 
     def merge(self, state: int) -> None:
         """Adopt the state if it is newer. It reaches the disk no later than any record that is accepted afterwards."""

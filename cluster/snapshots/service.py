@@ -26,8 +26,8 @@ from kvstore.cluster.protocol.snapshot_messages import (
     SnapshotRequest,
 )
 from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
-from kvstore.cluster.snapshots.errors import Refusal, TooFew
-from kvstore.cluster.snapshots.preimages import GONE, PAUSE_S_MAX
+from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
+from kvstore.cluster.snapshots.preimages import PAUSE_S_MAX, SNAPSHOT_GONE
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
@@ -35,7 +35,7 @@ PAUSED_STRAGGLERS_S = 0.25
 STRAGGLERS_S = 2.0
 """How long a member is waited for that can be done without, while writes wait, too, and afterwards. It may have weak
 writes that no other has."""
-ANSWER_S = 15.0
+REPLY_TIMEOUT_S = 15.0
 
 
 class Snapshot(Struct, frozen=True):
@@ -49,91 +49,97 @@ class Snapshot(Struct, frozen=True):
     """An estimate, with the cluster's own."""
 
 
-class Gone(Refusal):
+class SnapshotGone(SnapshotError):
     """Too many have lost the snapshot: it has to be taken anew."""
 
 
-class Snapshots:
+class SnapshotService:
     """One node's."""
 
-    def __init__(self, parts: NodeServices) -> None:
-        self._context = parts.context
-        self._topology = parts.topology
+    def __init__(self, services: NodeServices) -> None:
+        self._context = services.context
+        self._topology = services.topology
 
     async def take(self) -> Snapshot:
         """Raises Refusal."""
         name = self._context.random.randbytes(16).hex()
         topology = self._topology()
-        asked = self._able()
+        participants = self._capable_members()
         resumed: dict[int, Any] = {}
         try:
-            paused = await self._ask(topology, asked, PauseCommits(name, topology.epoch))
+            paused = await self._request_from_quorum(topology, participants, PauseCommits(name, topology.epoch))
             moment_ms = self._context.ballots.now_ms()
-            self._tell(asked - paused.keys(), DropSnapshot(name))
-            resumed = await self._ask(topology, paused, ResumeCommits(name))
+            self._notify(participants - paused.keys(), DropSnapshot(name))
+            resumed = await self._request_from_quorum(topology, paused, ResumeCommits(name))
         finally:
-            self._tell(asked - resumed.keys(), DropSnapshot(name))
-        return Snapshot(name, moment_ms, topology.cluster_id, max(one.values for one in resumed.values()))
+            self._notify(participants - resumed.keys(), DropSnapshot(name))
+        return Snapshot(name, moment_ms, topology.cluster_id, max(ack.values for ack in resumed.values()))
 
     async def page(self, name: str, after: bytes) -> tuple[ReadSnapshotReply, tuple[str, ...]]:
         """The records behind that key, in order, and the members that had no say in them. Raises Refusal."""
         topology = self._topology()
-        pages: dict[int, ReadSnapshotReply] = await self._ask(
-            topology, self._able(), ReadSnapshot(name, topology.epoch, after)
+        pages: dict[int, ReadSnapshotReply] = await self._request_from_quorum(
+            topology, self._capable_members(), ReadSnapshot(name, topology.epoch, after)
         )
         last = min((page.last for page in pages.values() if page.last is not None), default=None)
         keys = sorted({key for page in pages.values() for key in page.records if last is None or key <= last})
-        records = {key: record for key in keys if (record := _record_of(key, pages, topology)) is not None}
+        records = {key: record for key in keys if (record := _choose_record(key, pages, topology)) is not None}
         return ReadSnapshotReply(records, last), topology.names(sorted(topology.by_node_id.keys() - pages))
 
     def drop(self, name: str, *, is_saved: bool) -> None:
         """Who does not hear of it drops his cut once nobody has read it for a while."""
-        self._tell(self._able(), DropSnapshot(name, is_saved))
+        self._notify(self._capable_members(), DropSnapshot(name, is_saved))
 
-    def _able(self) -> set[int]:
+    def _capable_members(self) -> set[int]:
         protocols = self._context.peer_health.protocols
         is_alive = self._context.transport.is_alive
         return {
-            one for one in self._topology().by_node_id if protocols.get(one, 0) >= SNAPSHOT_PROTOCOL and is_alive(one)
+            node_id
+            for node_id in self._topology().by_node_id
+            if protocols.get(node_id, 0) >= SNAPSHOT_PROTOCOL and is_alive(node_id)
         }
 
-    def _tell(self, node_ids: Iterable[int], request: DropSnapshot) -> None:
+    def _notify(self, node_ids: Iterable[int], request: DropSnapshot) -> None:
         for node_id in node_ids:
             self._context.transport.send(node_id, request, lambda *_: None)
 
-    async def _ask(self, topology: Topology, node_ids: Collection[int], request: SnapshotRequest) -> dict[int, Any]:
+    async def _request_from_quorum(
+        self, topology: Topology, node_ids: Collection[int], request: SnapshotRequest
+    ) -> dict[int, Any]:
         """The grants, which are a majority of each partition's replicas."""
 
-        def grants(answers: dict[int, PeerResult]) -> dict[int, PeerResult]:
-            return {node_id: answer for node_id, answer in answers.items() if isinstance(answer, request.reply_type)}
+        def grants(replies: dict[int, PeerResult]) -> dict[int, PeerResult]:
+            return {node_id: reply for node_id, reply in replies.items() if isinstance(reply, request.reply_type)}
 
-        def suffice(answers: dict[int, PeerResult]) -> bool:
-            return _are_majorities(topology, grants(answers))
+        def suffice(replies: dict[int, PeerResult]) -> bool:
+            return _has_all_majorities(topology, grants(replies))
 
         timeout_s, stragglers_s = (
-            (PAUSE_S_MAX * 0.75, PAUSED_STRAGGLERS_S) if isinstance(request, PauseCommits) else (ANSWER_S, STRAGGLERS_S)
+            (PAUSE_S_MAX * 0.75, PAUSED_STRAGGLERS_S)
+            if isinstance(request, PauseCommits)
+            else (REPLY_TIMEOUT_S, STRAGGLERS_S)
         )
         requests = dict.fromkeys(node_ids, request)
-        answers = await broadcast(
+        replies = await broadcast(
             self._context.transport, requests, timeout_s, is_enough=suffice, stragglers_s=stragglers_s
         )
-        if suffice(answers):
-            return grants(answers)
-        missing = sorted(topology.by_node_id.keys() - grants(answers))
+        if suffice(replies):
+            return grants(replies)
+        missing = sorted(topology.by_node_id.keys() - grants(replies))
         reasons = "; ".join(
-            f"{topology.by_node_id[node_id].name}: {self._why(node_id, answers)}" for node_id in missing
+            f"{topology.by_node_id[node_id].name}: {self._failure_reason(node_id, replies)}" for node_id in missing
         )
-        may_have_it = [node_id for node_id in topology.by_node_id if answers.get(node_id) != GONE]
-        raise TooFew(reasons) if _are_majorities(topology, may_have_it) else Gone(reasons)
+        may_have_it = [node_id for node_id in topology.by_node_id if replies.get(node_id) != SNAPSHOT_GONE]
+        raise TooFewReplicas(reasons) if _has_all_majorities(topology, may_have_it) else SnapshotGone(reasons)
 
-    def _why(self, node_id: int, answers: dict[int, PeerResult]) -> str:
-        if isinstance(answer := answers.get(node_id), Unhealthy):
-            return answer.reason
+    def _failure_reason(self, node_id: int, replies: dict[int, PeerResult]) -> str:
+        if isinstance(reply := replies.get(node_id), Unhealthy):
+            return reply.reason
         is_older = self._context.peer_health.protocols.get(node_id, SNAPSHOT_PROTOCOL) < SNAPSHOT_PROTOCOL
         return "it runs an older version" if is_older else "it does not answer"
 
 
-def _record_of(key: bytes, pages: dict[int, ReadSnapshotReply], topology: Topology) -> Record | None:
+def _choose_record(key: bytes, pages: dict[int, ReadSnapshotReply], topology: Topology) -> Record | None:
     """As a strong read decides: that of a majority, else the newest. A weak write counts wherever it is."""
     held = {node_id: pages[node_id].records.get(key) for node_id in topology.replicas_of(key) if node_id in pages}
     copies = list(held.values())
@@ -142,16 +148,17 @@ def _record_of(key: bytes, pages: dict[int, ReadSnapshotReply], topology: Topolo
     ballots = {node_id: record.ballot if record else NONE for node_id, record in held.items()}
     shared = shared_ballot(ballots, topology.majority, topology.votes_of(key))
     records = list(filter(None, copies))
-    chosen = newest([one for one in records if shared in (None, one.ballot)])
+    chosen = newest([copy for copy in records if shared in (None, copy.ballot)])
     chosen = (
-        newest([one for one in records if one.weak and (not chosen or one.version > chosen.value_version)]) or chosen
+        newest([copy for copy in records if copy.weak and (not chosen or copy.version > chosen.value_version)])
+        or chosen
     )
-    for one in records:
-        chosen = chosen and chosen.with_fences(one.fences)
+    for copy in records:
+        chosen = chosen and chosen.with_fences(copy.fences)
     return chosen
 
 
-def _are_majorities(topology: Topology, node_ids: Iterable[int]) -> bool:
-    heard = set(node_ids)
+def _has_all_majorities(topology: Topology, node_ids: Iterable[int]) -> bool:
+    replied = set(node_ids)
     sets = zip(topology.replica_ids, topology.votes, strict=True)
-    return all(votes(heard.intersection(its)) >= topology.majority for its, votes in sets)
+    return all(votes(replied.intersection(replica_ids)) >= topology.majority for replica_ids, votes in sets)

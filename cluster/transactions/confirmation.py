@@ -21,32 +21,32 @@ from kvstore.storage.record import Record
 class IntentChecker:
     """Runs these checks for one node."""
 
-    def __init__(self, parts: NodeServices) -> None:
-        self._parts = parts
-        self._digest_reads = DigestReads(parts.context)
+    def __init__(self, services: NodeServices) -> None:
+        self._services = services
+        self._digest_reads = DigestReads(services.context)
 
     async def are_in_place(self, locked: Mapping[bytes, ReadBackResult], deadline_s: float) -> bool:
         """Return True if every key still holds the record in `locked`. False means only that the check cannot tell."""
-        topology = self._parts.topology()
-        questions: list[tuple[int, bytes, Record | None]] = []
+        topology = self._services.topology()
+        reads: list[tuple[int, bytes, Record | None]] = []
         for key, outcome in locked.items():
             node_ids = self._replicas_to_ask(key, outcome, topology)
             if node_ids is None:
                 return False
-            questions += [(node_id, key, outcome.record) for node_id in node_ids]
-        if not questions:
+            reads += [(node_id, key, outcome.record) for node_id in node_ids]
+        if not reads:
             return True
-        check = _Check(len(questions), deadline_s)
-        for node_id, key, record in questions:
+        check = _PendingCheck(len(reads), deadline_s)
+        for node_id, key, record in reads:
             self._digest_reads.add(node_id, key, record, check, topology.epoch)
         return await check.result
 
     def _replicas_to_ask(self, key: bytes, outcome: ReadBackResult, topology: Topology) -> list[int] | None:
         """Return the peers that complete a majority, among those that acknowledged the intent; None if they cannot."""
-        own_id = self._parts.node_id
+        own_id = self._services.node_id
         replicas = topology.replicas_of(key)
         votes = topology.votes_of(key)
-        own = self._parts.replica.peek_readable(key) if own_id in replicas else None
+        own = self._services.replica.peek_readable(key) if own_id in replicas else None
         is_here = own is not None and outcome.record is not None and own.ballot == outcome.record.ballot
         counted = [own_id] if is_here else []
         peers: list[int] = []
@@ -58,7 +58,7 @@ class IntentChecker:
         return peers if votes(counted + peers) >= topology.majority else None
 
 
-class _Check:
+class _PendingCheck:
     """Counts the replies for one transaction. It implements digest_reads.PendingRead."""
 
     def __init__(self, replies: int, deadline_s: float) -> None:

@@ -13,7 +13,7 @@ from kvstore.cluster.model.requests import InvalidFence, NodeOverloaded, NoDiskS
 from kvstore.storage.keyspace import key_in_partition, partition_of
 
 
-class Once(Struct, frozen=True):
+class TxnIdempotencyKey(Struct, frozen=True):
     """What makes a request one that may be repeated."""
 
     name: bytes
@@ -24,54 +24,54 @@ class Once(Struct, frozen=True):
     """Whether nobody gives that name to a request for other keys. Then its own replicas can remember it."""
     versioned_fingerprint: bytes = b""
 
-    def register(self, first_key: bytes, partitions: int) -> bytes:
+    def record_key(self, first_key: bytes, partitions: int) -> bytes:
         """Return the key of its idempotency record. first_key is the lowest key of the request."""
-        register = TXN_RECORD_PREFIX + blake2b(self.name, digest_size=16).hexdigest().encode()
-        return in_partition_of(first_key, register, partitions) if self.is_unique else register
+        record_key = TXN_RECORD_PREFIX + blake2b(self.name, digest_size=16).hexdigest().encode()
+        return in_partition_of(first_key, record_key, partitions) if self.is_unique else record_key
 
 
-def in_partition_of(key: bytes, register: bytes, partitions: int) -> bytes:
+def in_partition_of(key: bytes, record_key: bytes, partitions: int) -> bytes:
     """Add a suffix to the register's name so that it has the same primary as the key, and both fail together."""
-    return key_in_partition(register, partition_of(key, partitions), partitions)
+    return key_in_partition(record_key, partition_of(key, partitions), partitions)
 
 
 class TransactionRequest(Struct, frozen=True):
     """Edits, all or none; those of one key in their order. One that is alone, and not `once`, takes one round."""
 
-    edits: Sequence[tuple[bytes, AtomicOperation]]
+    operations: Sequence[tuple[bytes, AtomicOperation]]
     needed: int
     """Replicas that must have each key on disk: a majority at least."""
     timeout_s: float
-    once: Once | None = None
-    registers: list[bytes] = []
+    idempotency_key: TxnIdempotencyKey | None = None
+    record_keys: list[bytes] = []
     """Where its attempts are decided; filled while it is carried out, for who asks where its time went."""
-    refusal: OperationFailed | None = None
+    rejection: OperationFailed | None = None
     """Set if the transaction exceeds a size limit, so that no key may be locked. With `once` the refusal is recorded as
     the verdict, unless an earlier request with the same idempotency key has one. Then that verdict is returned."""
 
     @property
     def only_deletes(self) -> bool:
         """Whether it is one that a plain deletion could do as well."""
-        return [edit.action for _, edit in self.edits] == [SetAction(None)]
+        return [operation.action for _, operation in self.operations] == [SetAction(None)]
 
 
-class Ended(Struct, frozen=True):
+class TxnCompleted(Struct, frozen=True):
     """All edits are applied, or one does not apply and none is."""
 
-    answer: TxnApplied | OperationFailed
+    result: TxnApplied | OperationFailed
     replicas: tuple[str, ...]
     """That stand behind it; of one of the keys."""
     is_replay: bool = False
     """Whether that is what became of an earlier request of the same name."""
 
 
-class NameReused(Struct, frozen=True):
+class TxnKeyReused(Struct, frozen=True):
     """The record under that name has another legacy fingerprint, and this attempt wrote nothing.
 
     It can still be the same request, first sent to a node with other settings. The layer above decides that.
     """
 
-    verdict: TxnOutcome
+    stored_outcome: TxnOutcome
     replicas: tuple[str, ...]
 
 
@@ -82,5 +82,12 @@ class NotYetSupported(Struct, frozen=True):
 
 
 TransactionOutcome = (
-    Ended | NameReused | NotYetSupported | InvalidFence | ReplicasUnavailable | NodeOverloaded | NoDiskSpace | Unknown
+    TxnCompleted
+    | TxnKeyReused
+    | NotYetSupported
+    | InvalidFence
+    | ReplicasUnavailable
+    | NodeOverloaded
+    | NoDiskSpace
+    | Unknown
 )

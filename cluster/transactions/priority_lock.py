@@ -13,39 +13,39 @@ from enum import Enum, auto
 
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 
-PRECEDENCE = REGISTER_PREFIX + b"precedence"
+PRIORITY_LOCK_KEY = REGISTER_PREFIX + b"precedence"
 IN_ORDER_KEYS_MAX = 12
 """With more, its rounds take longer than to wait for precedence, which keys that have nothing in common share."""
 IN_ORDER_TRIES = 3
 """Who had to give way so often asks for precedence, too."""
 
 
-class Way(Enum):
+class LockStrategy(Enum):
     """How an attempt asks for its keys."""
 
     AT_ONCE = auto()
     """And waits for none."""
     IN_ORDER = auto()
-    WITH_PRECEDENCE = auto()
+    WITH_PRIORITY = auto()
 
 
-class Ways:
+class LockStrategyChooser:
     """Chooses them, for one node."""
 
     def __init__(self) -> None:
         self._contested: list[Set[bytes]] = []
 
-    def of(self, keys: Set[bytes], failures: int) -> Way:
+    def choose(self, keys: Set[bytes], conflicts: int) -> LockStrategy:
         """For the next attempt at these keys, after so many that have met others."""
         if len(keys) > IN_ORDER_KEYS_MAX:
-            is_alone = not failures and all(keys.isdisjoint(others) for others in self._contested)
-            return Way.AT_ONCE if is_alone else Way.WITH_PRECEDENCE
-        if not failures:
-            return Way.AT_ONCE
-        return Way.WITH_PRECEDENCE if failures > IN_ORDER_TRIES and len(keys) > 1 else Way.IN_ORDER
+            is_uncontended = not conflicts and all(keys.isdisjoint(others) for others in self._contested)
+            return LockStrategy.AT_ONCE if is_uncontended else LockStrategy.WITH_PRIORITY
+        if not conflicts:
+            return LockStrategy.AT_ONCE
+        return LockStrategy.WITH_PRIORITY if conflicts > IN_ORDER_TRIES and len(keys) > 1 else LockStrategy.IN_ORDER
 
     @contextmanager
-    def contested(self, keys: Set[bytes]) -> Iterator[None]:
+    def mark_contested(self, keys: Set[bytes]) -> Iterator[None]:
         """While an attempt needs precedence for them, another would lock them at once in vain."""
         self._contested.append(keys)
         try:

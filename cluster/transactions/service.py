@@ -43,255 +43,280 @@ from kvstore.cluster.runtime.tasks import poll_until, set_result_once
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.confirmation import IntentChecker
 from kvstore.cluster.transactions.outcomes import (
-    Ended,
     NotYetSupported,
     TransactionOutcome,
     TransactionRequest,
+    TxnCompleted,
     in_partition_of,
 )
-from kvstore.cluster.transactions.priority_lock import PRECEDENCE, Way, Ways
-from kvstore.cluster.transactions.write_batcher import Gathering, Group, Member, may_join
+from kvstore.cluster.transactions.priority_lock import PRIORITY_LOCK_KEY, LockStrategy, LockStrategyChooser
+from kvstore.cluster.transactions.write_batcher import (
+    BatchTransaction,
+    IdempotentWriteBatcher,
+    PendingTransaction,
+    can_be_batched,
+)
 from kvstore.storage.record import is_intent
 
 LOCKING_SHARE = 0.8
 """Of a request's time. Who got its last key at the last moment could only say that nobody knows."""
-ASK_S = 0.5
+COORDINATOR_TIMEOUT_S = 0.5
 HELD_S_MAX = 5.0
 """An attempt is aborted whose coordinator is silent for the first time, or that keeps others waiting for the second."""
-RESOLVE_S = 2.0
-PAUSE_S = 0.02
-MEET_S = 0.5
-CLOSE_AFTER_S = 0.1
+RESOLVE_TIMEOUT_S = 2.0
+RETRY_DELAY_S = 0.02
+PROTOCOL_WAIT_S = 0.5
+EXPIRY_BATCH_S = 0.1
 """Decisions are gathered for so long, and closed in one round."""
 SWEEP_EVERY_S = 600.0
 SWEEP_ROWS = 500
 
 
-class Transactions:
+class TransactionService:
     """One node's."""
 
-    def __init__(self, parts: NodeServices, coordinator: Coordinator, lines: IntentWaitQueues) -> None:
-        self._parts = parts
-        self._context = parts.context
+    def __init__(self, services: NodeServices, coordinator: Coordinator, intent_waiters: IntentWaitQueues) -> None:
+        self._services = services
+        self._context = services.context
         self._coordinator = coordinator
-        self._now_s = parts.context.clock.monotonic_s
+        self._now_s = services.context.clock.monotonic_s
         self._running: set[int] = set()
-        self._to_close: list[tuple[bytes, TransactionStep]] = []
-        self._gathering = Gathering(parts.tasks, self._together)
-        self._ways = Ways()
-        self._checker = IntentChecker(parts)
+        self._expiry_steps: list[tuple[bytes, TransactionStep]] = []
+        self._batcher = IdempotentWriteBatcher(services.tasks, self._run_batch)
+        self._strategies = LockStrategyChooser()
+        self._checker = IntentChecker(services)
         self.resolved = 0
         """Intents that this node has ended in their coordinators' place."""
-        lines.subscribe_slow_intents(self._look_after)
+        intent_waiters.subscribe_slow_intents(self._check_slow_intent)
 
     # -- what applications ask ---------------------------------------------------------------------------------
 
-    async def carry_out(self, request: TransactionRequest) -> TransactionOutcome:
+    async def execute(self, request: TransactionRequest) -> TransactionOutcome:
         """Within its time."""
         deadline_s = self._now_s() + request.timeout_s
-        if (refusal := await self._why_not(request, deadline_s)) is not None:
-            return refusal
+        if (rejection := await self._check_request(request, deadline_s)) is not None:
+            return rejection
         now_ms = self._context.ballots.now_ms()
-        request = replace(request, edits=[(key, replace(edit, now_ms=now_ms)) for key, edit in request.edits])
-        if request.once is None and len(request.edits) == 1 and request.edits[0][1].writes:
-            return await self._edit(*request.edits[0], request.needed, deadline_s)
-        member = Member(request, self._register_of(request), deadline_s)
-        request.registers.append(member.register)
-        outcome = await self._gathering.join(member) if may_join(request, self._parts.topology().majority) else None
-        return outcome or await self._alone(member)
+        request = replace(
+            request, operations=[(key, replace(operation, now_ms=now_ms)) for key, operation in request.operations]
+        )
+        if request.idempotency_key is None and len(request.operations) == 1 and request.operations[0][1].writes:
+            return await self._run_single_operation(*request.operations[0], request.needed, deadline_s)
+        pending = PendingTransaction(request, self._record_key_of(request), deadline_s)
+        request.record_keys.append(pending.record_key)
+        outcome = (
+            await self._batcher.submit(pending) if can_be_batched(request, self._services.topology().majority) else None
+        )
+        return outcome or await self._run_with_retries(pending)
 
-    async def _why_not(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
+    async def _check_request(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
         if self.older_members():  # or it has not said yet what it speaks
-            await poll_until(lambda: self._context.peer_health.protocols.keys() >= set(self.older_members()), MEET_S)
+            await poll_until(
+                lambda: self._context.peer_health.protocols.keys() >= set(self.older_members()), PROTOCOL_WAIT_S
+            )
             if older := self.older_members():
-                return NotYetSupported(self._parts.topology().names(older))
-        if (here := self._coordinator.check_writable(request.needed, needs_disk_space=True)) is not None:
-            return here
-        for place, (key, edit) in enumerate(request.edits):
-            if edit.fence is None:
+                return NotYetSupported(self._services.topology().names(older))
+        if (local_rejection := self._coordinator.check_writable(request.needed, needs_disk_space=True)) is not None:
+            return local_rejection
+        for index, (key, operation) in enumerate(request.operations):
+            if operation.fence is None:
                 continue
-            refusal = await self._coordinator.check_fence(edit.fence, key, deadline_s - self._now_s())
-            if isinstance(refusal, Conflict):
+            rejection = await self._coordinator.check_fence(operation.fence, key, deadline_s - self._now_s())
+            if isinstance(rejection, Conflict):
                 if (
-                    request.once is None and edit.request_id is None
+                    request.idempotency_key is None and operation.request_id is None
                 ):  # else the key refuses it, too, unless an earlier attempt got through
-                    return Ended(OperationFailed(place, refusal), refusal.replicas)
-            elif refusal is not None:
-                return refusal
+                    return TxnCompleted(OperationFailed(index, rejection), rejection.replicas)
+            elif rejection is not None:
+                return rejection
         return None
 
     def older_members(self, protocol: int = TRANSACTION_PROTOCOL) -> list[int]:
         """Those that don't speak it, as far as this node has heard: by default, who would show an intent as a value."""
-        said = self._context.peer_health.protocols
+        protocols = self._context.peer_health.protocols
         is_alive = self._context.transport.is_alive
-        members = self._parts.topology().by_node_id
-        if said.keys() >= members.keys() and min(said.values()) >= protocol:
+        members = self._services.topology().by_node_id
+        if protocols.keys() >= members.keys() and min(protocols.values()) >= protocol:
             return []
-        return [node_id for node_id in members if (said[node_id] < protocol if node_id in said else is_alive(node_id))]
+        return [
+            node_id
+            for node_id in members
+            if (protocols[node_id] < protocol if node_id in protocols else is_alive(node_id))
+        ]
 
-    async def _edit(self, key: bytes, edit: AtomicOperation, needed: int, deadline_s: float) -> TransactionOutcome:
-        outcome = await self._submit(key, edit, needed, deadline_s)
+    async def _run_single_operation(
+        self, key: bytes, operation: AtomicOperation, needed: int, deadline_s: float
+    ) -> TransactionOutcome:
+        outcome = await self._submit(key, operation, needed, deadline_s)
         if isinstance(outcome, OperationResult):
-            return Ended(TxnApplied([outcome]), outcome.replicas)
+            return TxnCompleted(TxnApplied([outcome]), outcome.replicas)
         if isinstance(outcome, Conflict | InvalidValue):
-            return Ended(OperationFailed(0, outcome), outcome.replicas)
+            return TxnCompleted(OperationFailed(0, outcome), outcome.replicas)
         assert isinstance(outcome, ReplicasUnavailable | NodeOverloaded | Unknown), outcome
         return outcome
 
-    async def _together(self, members: Sequence[Member]) -> Sequence[TransactionOutcome | None]:
-        if len(members) == 1:
-            return [await self._alone(members[0])]
-        first = min(members, key=lambda member: member.deadline_s)
-        terms = first._replace(register=self._register_of(replace(first.request, once=None)))
-        for member in members:
-            member.request.registers.append(terms.register)
-        match await self._attempt(partial(Group, members), terms, Way.AT_ONCE, is_first=True):
-            case Ended(TxnApplied(results), replicas):
-                return [Ended(TxnApplied([result]), replicas) for result in results]
+    async def _run_batch(self, batch: Sequence[PendingTransaction]) -> Sequence[TransactionOutcome | None]:
+        if len(batch) == 1:
+            return [await self._run_with_retries(batch[0])]
+        first = min(batch, key=lambda pending: pending.deadline_s)
+        combined = first._replace(record_key=self._record_key_of(replace(first.request, idempotency_key=None)))
+        for pending in batch:
+            pending.request.record_keys.append(combined.record_key)
+        match await self._run_attempt(partial(BatchTransaction, batch), combined, LockStrategy.AT_ONCE, is_first=True):
+            case TxnCompleted(TxnApplied(results), replicas):
+                return [TxnCompleted(TxnApplied([result]), replicas) for result in results]
             case Unknown() as unknown:
-                return [unknown] * len(members)
-        return [None] * len(members)
+                return [unknown] * len(batch)
+        return [None] * len(batch)
 
-    async def _alone(self, member: Member) -> TransactionOutcome:
-        request = member.request
-        failures = 0
-        keys = {key for key, _ in request.edits}
-        while self._now_s() < _locked_by_s(member):
-            way = self._ways.of(keys, failures)
-            if way is Way.WITH_PRECEDENCE and not self._can_have_precedence(request):
-                way = Way.IN_ORDER if failures else Way.AT_ONCE
-            outcome = await self._attempt(partial(transaction.Transaction, request), member, way, is_first=not failures)
+    async def _run_with_retries(self, pending: PendingTransaction) -> TransactionOutcome:
+        request = pending.request
+        conflicts = 0
+        keys = {key for key, _ in request.operations}
+        while self._now_s() < _lock_deadline_s(pending):
+            strategy = self._strategies.choose(keys, conflicts)
+            if strategy is LockStrategy.WITH_PRIORITY and not self._can_use_priority(request):
+                strategy = LockStrategy.IN_ORDER if conflicts else LockStrategy.AT_ONCE
+            outcome = await self._run_attempt(
+                partial(transaction.Transaction, request), pending, strategy, is_first=not conflicts
+            )
             if outcome != BUSY:
                 return outcome
-            if way is not Way.AT_ONCE:
-                await asyncio.sleep(PAUSE_S * self._context.random.random())
-            failures += 1
+            if strategy is not LockStrategy.AT_ONCE:
+                await asyncio.sleep(RETRY_DELAY_S * self._context.random.random())
+            conflicts += 1
         return BUSY
 
-    def _can_have_precedence(self, request: TransactionRequest) -> bool:
+    def _can_use_priority(self, request: TransactionRequest) -> bool:
         """At an older primary nobody would give way to it, and they would wait in a circle."""
-        return not self.older_members(PRIORITY_LOCK_PROTOCOL) and self._why_unavailable(request, PRECEDENCE) is None
+        return (
+            not self.older_members(PRIORITY_LOCK_PROTOCOL) and self._check_replicas(request, PRIORITY_LOCK_KEY) is None
+        )
 
-    async def _attempt(
+    async def _run_attempt(
         self,
-        make: Callable[[TxnAttempt, transaction.Propose, transaction.Check], transaction.Transaction],
-        terms: Member,
-        way: Way,
+        make_transaction: Callable[[TxnAttempt, transaction.Propose, transaction.Check], transaction.Transaction],
+        pending: PendingTransaction,
+        strategy: LockStrategy,
         *,
         is_first: bool,
     ) -> TransactionOutcome:
-        (request, register, deadline_s) = terms
+        (request, record_key, deadline_s) = pending
         context = self._context
-        if (unavailable := self._why_unavailable(request, register)) is not None:
+        if (unavailable := self._check_replicas(request, record_key)) is not None:
             return unavailable
-        number = context.random.getrandbits(63) & ~1 | (way is Way.WITH_PRECEDENCE)
-        attempt = TxnAttempt(register, number, self._parts.node_id, context.ballots.latest_ms())
-        propose = partial(self._propose, deadline_s=deadline_s, locked_by_s=_locked_by_s(terms), needed=request.needed)
-        one = make(attempt, propose, partial(self._checker.are_in_place, deadline_s=deadline_s))
-        majority = self._parts.topology().majority
-        if is_first and (request.once is not None or any(edit.writes for _, edit in request.edits)):
+        number = context.random.getrandbits(63) & ~1 | (strategy is LockStrategy.WITH_PRIORITY)
+        attempt = TxnAttempt(record_key, number, self._services.node_id, context.ballots.latest_ms())
+        propose = partial(
+            self._propose, deadline_s=deadline_s, lock_deadline_s=_lock_deadline_s(pending), needed=request.needed
+        )
+        txn = make_transaction(attempt, propose, partial(self._checker.are_in_place, deadline_s=deadline_s))
+        majority = self._services.topology().majority
+        if is_first and (
+            request.idempotency_key is not None or any(operation.writes for _, operation in request.operations)
+        ):
             # This prepares a ballot for the register while the keys are locked, so the decision needs one round.
-            context.submit(register, READ_BACK, majority, deadline_s, _ignore)
+            context.submit(record_key, READ_BACK, majority, deadline_s, _ignore)
         self._running.add(attempt.number)
         try:
             if attempt.has_priority:
-                with self._ways.contested({key for key, _ in request.edits}):
-                    return await self._with_precedence(one, _locked_by_s(terms))
+                with self._strategies.mark_contested({key for key, _ in request.operations}):
+                    return await self._run_with_priority(txn, _lock_deadline_s(pending))
             # A weak read at an older node does not look up verdicts, and would miss an acknowledged transaction.
             may_unlock_later = request.needed <= majority and not self.older_members(OUTCOME_LOOKUP_PROTOCOL)
-            return await one.run(in_order=way is Way.IN_ORDER, may_unlock_later=may_unlock_later)
+            return await txn.run(in_order=strategy is LockStrategy.IN_ORDER, may_unlock_later=may_unlock_later)
         finally:
-            if one.must_finish:
-                self._parts.tasks.spawn(self._unlock_after_response(one), "unlock the keys of a transaction")
+            if txn.must_finish:
+                self._services.tasks.spawn(self._unlock_after_response(txn), "unlock the keys of a transaction")
             else:
-                self._end(one)
+                self._on_attempt_ended(txn)
 
-    async def _unlock_after_response(self, one: transaction.Transaction) -> None:
+    async def _unlock_after_response(self, txn: transaction.Transaction) -> None:
         try:
-            await one.finish()
+            await txn.finish()
         finally:
-            self._end(one)
+            self._on_attempt_ended(txn)
 
-    def _end(self, one: transaction.Transaction) -> None:
-        self._running.discard(one.attempt.number)
-        if one.may_close:
-            self._close(one.attempt)
+    def _on_attempt_ended(self, txn: transaction.Transaction) -> None:
+        self._running.discard(txn.attempt.number)
+        if txn.may_expire_record:
+            self._allow_expiry(txn.attempt)
 
-    async def _with_precedence(self, one: transaction.Transaction, by_s: float) -> TransactionOutcome:
+    async def _run_with_priority(self, txn: transaction.Transaction, lock_deadline_s: float) -> TransactionOutcome:
         """Waits for it until then. It is locked like a key, so it is taken from a coordinator that dies like one."""
-        outcome = await self._submit(PRECEDENCE, WriteIntent(one.attempt, (), waits=True), 0, by_s)
+        outcome = await self._submit(PRIORITY_LOCK_KEY, WriteIntent(txn.attempt, (), waits=True), 0, lock_deadline_s)
         if isinstance(outcome, NodeOverloaded):
             return outcome
         intent = intent_of(outcome.record) if isinstance(outcome, ReadBackResult) else None
-        ended = await one.run(in_order=False) if intent is not None and intent.attempt == one.attempt else BUSY
-        self._submit(PRECEDENCE, ResolveIntent(one.attempt), 0, self._now_s() + RESOLVE_S)
-        return ended
+        result = await txn.run(in_order=False) if intent is not None and intent.attempt == txn.attempt else BUSY
+        self._submit(PRIORITY_LOCK_KEY, ResolveIntent(txn.attempt), 0, self._now_s() + RESOLVE_TIMEOUT_S)
+        return result
 
-    def _register_of(self, request: TransactionRequest) -> bytes:
+    def _record_key_of(self, request: TransactionRequest) -> bytes:
         """Return the key at which the request is decided. Without an idempotency key it has a random name."""
-        first_key = min(key for key, _ in request.edits)
-        partitions = self._parts.topology().partitions
-        if request.once is not None:
-            return request.once.register(first_key, partitions)
+        first_key = min(key for key, _ in request.operations)
+        partitions = self._services.topology().partitions
+        if request.idempotency_key is not None:
+            return request.idempotency_key.record_key(first_key, partitions)
         return in_partition_of(
             first_key, TXN_RECORD_PREFIX + self._context.random.randbytes(16).hex().encode(), partitions
         )
 
-    def _why_unavailable(
-        self, request: TransactionRequest, register: bytes
+    def _check_replicas(
+        self, request: TransactionRequest, record_key: bytes
     ) -> ReplicasUnavailable | NoDiskSpace | None:
         """Asked before anything is locked: an intent that can't be decided would close its key to everybody."""
-        topology = self._parts.topology()
+        topology = self._services.topology()
         writable = self._context.peer_health.writable
-        for key, needed in [(register, topology.majority), *((key, request.needed) for key, _ in request.edits)]:
+        for key, needed in [(record_key, topology.majority), *((key, request.needed) for key, _ in request.operations)]:
             alive = writable(node_ids := topology.replicas_of(key))
-            if (got := topology.votes_of(key)(alive)) < min(needed, topology.n):
+            if (reachable := topology.votes_of(key)(alive)) < min(needed, topology.n):
                 if request.only_deletes and alive != writable(node_ids, needs_space=False):
                     return NoDiskSpace("the disks of its replicas are full, and take only plain deletions")
-                return ReplicasUnavailable(needed, got, topology.names(alive))
+                return ReplicasUnavailable(needed, reachable, topology.names(alive))
         return None
 
     async def _propose(
-        self, steps: Sequence[tuple[bytes, Change]], deadline_s: float, locked_by_s: float = 0, needed: int = 0
+        self, steps: Sequence[tuple[bytes, Change]], deadline_s: float, lock_deadline_s: float = 0, needed: int = 0
     ) -> list[ChangeOutcome]:
         """See Propose. A verdict is insisted on: until it is settled, nobody knows."""
 
         def begin(key: bytes, step: Change) -> asyncio.Future[ChangeOutcome]:
-            by_s = locked_by_s if type(step) is WriteIntent and step.operations else deadline_s
+            by_s = lock_deadline_s if type(step) is WriteIntent and step.operations else deadline_s
             return self._submit(key, step, needed if type(step) is ResolveIntent and step.committed else 0, by_s)
 
         while True:
-            outcomes = [await one for one in [begin(*step) for step in steps]]
+            outcomes = [await future for future in [begin(*step) for step in steps]]
             for (key, step), outcome in zip(steps, outcomes, strict=True):
                 if isinstance(outcome, ReadBackResult) and outcome.record is not None:
                     self._context.ballots.absorb(outcome.record.ballot)
                 elif type(step) is ResolveIntent and not isinstance(
                     outcome, ReadBackResult
                 ):  # once more, with time of its own
-                    self._submit(key, step, 0, self._now_s() + RESOLVE_S)
-            is_open = any(type(step) is CommitOrAbort for _, step in steps) and not isinstance(
+                    self._submit(key, step, 0, self._now_s() + RESOLVE_TIMEOUT_S)
+            is_undecided = any(type(step) is CommitOrAbort for _, step in steps) and not isinstance(
                 outcomes[0], ReadBackResult
             )
-            if not is_open or self._now_s() + PAUSE_S >= deadline_s:
+            if not is_undecided or self._now_s() + RETRY_DELAY_S >= deadline_s:
                 return outcomes
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RETRY_DELAY_S)
 
     def _submit(self, key: bytes, change: Change, needed: int, deadline_s: float) -> asyncio.Future[ChangeOutcome]:
-        ended: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
-        needed = max(needed, self._parts.topology().majority)
-        self._context.submit(key, change, needed, deadline_s, partial(set_result_once, ended))
-        return ended
+        future: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
+        needed = max(needed, self._services.topology().majority)
+        self._context.submit(key, change, needed, deadline_s, partial(set_result_once, future))
+        return future
 
-    def _close(self, attempt: TxnAttempt) -> None:
+    def _allow_expiry(self, attempt: TxnAttempt) -> None:
         async def close_all() -> None:
-            await asyncio.sleep(CLOSE_AFTER_S)
-            steps = self._to_close
-            self._to_close = []
-            await self._propose(steps, self._now_s() + RESOLVE_S)
+            await asyncio.sleep(EXPIRY_BATCH_S)
+            steps = self._expiry_steps
+            self._expiry_steps = []
+            await self._propose(steps, self._now_s() + RESOLVE_TIMEOUT_S)
 
-        if not self._to_close:
-            self._parts.tasks.spawn(close_all(), "close decisions")
-        self._to_close.append((attempt.record_key, AllowExpiry(attempt.number)))
+        if not self._expiry_steps:
+            self._services.tasks.spawn(close_all(), "close decisions")
+        self._expiry_steps.append((attempt.record_key, AllowExpiry(attempt.number)))
 
     # -- what others have left ---------------------------------------------------------------------------------
 
@@ -299,19 +324,21 @@ class Transactions:
         """Answers the primary of a key that one of this node's attempts holds."""
         respond(token, TxnRunningReply(request.number in self._running))
 
-    def _look_after(self, line: IntentWaitQueue, attempt: TxnAttempt) -> None:
+    def _check_slow_intent(self, queue: IntentWaitQueue, attempt: TxnAttempt) -> None:
         async def look() -> None:
-            is_overdue = bool(line.waiting) and self._now_s() - line.held_since_s > HELD_S_MAX
-            if (not is_overdue and await self._is_running(attempt)) or line.holder != attempt:
-                line.on_checked(attempt, is_over=False)
+            is_overdue = bool(queue.waiting) and self._now_s() - queue.held_since_s > HELD_S_MAX
+            if (not is_overdue and await self._is_running(attempt)) or queue.holder != attempt:
+                queue.on_checked(attempt, is_over=False)
                 return
-            line.reject_intents(lambda lock: lock.attempt.node_id == attempt.node_id)  # each would hold the key in vain
-            propose = partial(self._propose, deadline_s=self._now_s() + RESOLVE_S)
-            is_resolved = await transaction.resolve(attempt, line.key, propose)
+            queue.reject_intents(
+                lambda lock: lock.attempt.node_id == attempt.node_id
+            )  # each would hold the key in vain
+            propose = partial(self._propose, deadline_s=self._now_s() + RESOLVE_TIMEOUT_S)
+            is_resolved = await transaction.resolve(attempt, queue.key, propose)
             self.resolved += is_resolved
-            line.on_checked(attempt, is_over=is_resolved or not line.waiting)  # the next who comes finds it again
+            queue.on_checked(attempt, is_over=is_resolved or not queue.waiting)  # the next who comes finds it again
 
-        self._parts.tasks.spawn(look(), "look after an intent")
+        self._services.tasks.spawn(look(), "look after an intent")
 
     async def _is_running(self, attempt: TxnAttempt) -> bool:
         transport = self._context.transport
@@ -320,7 +347,7 @@ class Transactions:
             node_id
         )
         return can_answer and await send_request(
-            transport, node_id, IsTxnRunning(attempt.number), ASK_S
+            transport, node_id, IsTxnRunning(attempt.number), COORDINATOR_TIMEOUT_S
         ) == TxnRunningReply(True)
 
     async def run(self) -> None:
@@ -329,28 +356,30 @@ class Transactions:
             await asyncio.sleep(SWEEP_EVERY_S)
             after = None
             while isinstance(
-                page := await self._parts.replica.scan(Scan(TXN_RECORD_PREFIX, after, SWEEP_ROWS, False)), ScanReply
+                page := await self._services.replica.scan(Scan(TXN_RECORD_PREFIX, after, SWEEP_ROWS, False)), ScanReply
             ):
                 for entry in page.entries:
                     after = entry.key
                     if not entry.tombstone and not entry.record.expires_at_ms:
-                        await self._finish(entry.key)
+                        await self._finish_abandoned(entry.key)
                 if page.complete:
                     break
 
-    async def _finish(self, register: bytes) -> None:
+    async def _finish_abandoned(self, record_key: bytes) -> None:
         propose = partial(self._propose, deadline_s=self._now_s() + HELD_S_MAX)
-        (found,) = await propose([(register, READ_BACK)])
-        verdict = txn_record_of(found.record).outcome if isinstance(found, ReadBackResult) else None
-        if verdict is not None and not self.older_members():
-            ends = await propose([(key, READ_BACK) for key in verdict.versions])  # which waits for the end of an intent
-            if all(isinstance(one, ReadBackResult) and not is_intent(one.record) for one in ends):
-                await propose([(register, AllowExpiry(verdict.number))])
+        (found,) = await propose([(record_key, READ_BACK)])
+        txn_outcome = txn_record_of(found.record).outcome if isinstance(found, ReadBackResult) else None
+        if txn_outcome is not None and not self.older_members():
+            read_backs = await propose(
+                [(key, READ_BACK) for key in txn_outcome.versions]
+            )  # which waits for the end of an intent
+            if all(isinstance(outcome, ReadBackResult) and not is_intent(outcome.record) for outcome in read_backs):
+                await propose([(record_key, AllowExpiry(txn_outcome.number))])
 
 
 def _ignore(outcome: ChangeOutcome) -> None:
     """Drop the outcome of a step on which only speed depends."""
 
 
-def _locked_by_s(member: Member) -> float:
-    return member.deadline_s - (1 - LOCKING_SHARE) * member.request.timeout_s
+def _lock_deadline_s(pending: PendingTransaction) -> float:
+    return pending.deadline_s - (1 - LOCKING_SHARE) * pending.request.timeout_s

@@ -47,11 +47,11 @@ from kvstore.cluster.model.operations import (
 )
 from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown
 from kvstore.cluster.protocol.messages import ChangeOutcome, ReadBackResult
-from kvstore.cluster.transactions.outcomes import Ended, NameReused, TransactionRequest
+from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import is_intent
 
-TOLD_BYTES_MAX = 16 << 20
+RETURNED_BYTES_MAX = 16 << 20
 """Of the values that one transaction reads: they are kept with its verdict."""
 LATE_UNLOCK_BYTES_MAX = 64 << 10
 """Larger intents are unlocked before the response, so that the request's memory budget covers their values."""
@@ -72,58 +72,74 @@ class Transaction:
         self._check = check
         self._locks: dict[bytes, ReadBackResult] = {}
         """The outcomes of the locks that succeeded."""
-        self._late_verdict: TxnOutcome | None = None
+        self._deferred_outcome: TxnOutcome | None = None
         self.must_finish = False
         """True if run() has left the unlock to finish()."""
-        self._places: dict[bytes, list[int]] = {}
-        for place, (key, _) in enumerate(request.edits):
-            self._places.setdefault(key, []).append(place)
+        self._indexes_by_key: dict[bytes, list[int]] = {}
+        for index, (key, _) in enumerate(request.operations):
+            self._indexes_by_key.setdefault(key, []).append(index)
         self.intents: dict[bytes, Intent | None] = {}
         """Of the keys that may be locked; None where that is not known."""
         self._replicas: tuple[str, ...] = ()
-        self.may_close = False
+        self.may_expire_record = False
         """Whether it has committed, and none of its intents is left."""
 
     async def run(
         self, *, in_order: bool, may_unlock_later: bool = False
-    ) -> Ended | NameReused | Unknown | ReplicasUnavailable | NodeOverloaded:
+    ) -> TxnCompleted | TxnKeyReused | Unknown | ReplicasUnavailable | NodeOverloaded:
         """Run the attempt. After Unavailable or Overloaded it is not applied, and another attempt may follow.
 
         With `may_unlock_later` it can return before its intents are resolved. The caller then has to run finish().
         """
-        answer = self._request.refusal or await self._lock_all(in_order) or await self.confirm() or self._answer()
-        is_change = isinstance(answer, TxnApplied) and any(edit.writes for _, edit in self._request.edits)
-        if isinstance(answer, TxnApplied | OperationFailed) and (is_change or self._request.once is not None):
-            return await self._decide(answer, may_unlock_later)
-        if isinstance(answer, TxnApplied) and may_unlock_later and self._is_small():
+        result = (
+            self._request.rejection or await self._lock_all(in_order) or await self.confirm() or self._compute_result()
+        )
+        is_change = isinstance(result, TxnApplied) and any(
+            operation.writes for _, operation in self._request.operations
+        )
+        if isinstance(result, TxnApplied | OperationFailed) and (
+            is_change or self._request.idempotency_key is not None
+        ):
+            return await self._decide(result, may_unlock_later)
+        if isinstance(result, TxnApplied) and may_unlock_later and self._is_small():
             self.must_finish = True
         else:
             await self.unlock(None)
-        return Ended(answer, self._replicas) if isinstance(answer, TxnApplied | OperationFailed) else answer
+        return TxnCompleted(result, self._replicas) if isinstance(result, TxnApplied | OperationFailed) else result
 
     async def finish(self) -> None:
         """Resolve the intents after the response was sent."""
-        verdict = self._late_verdict
-        self.may_close = await self.unlock(verdict) and verdict is not None
+        txn_outcome = self._deferred_outcome
+        self.may_expire_record = await self.unlock(txn_outcome) and txn_outcome is not None
 
     def _is_small(self) -> bool:
         records = [outcome.record for outcome in self._locks.values()]
         return sum([len(record.value or b"") for record in records if record is not None]) <= LATE_UNLOCK_BYTES_MAX
 
     async def _lock_all(self, in_order: bool) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
-        keys = sorted(self._places)
-        now_ms = self._request.edits[0][1].now_ms
-        is_ahead = self.attempt.has_priority
-        for some in [[key] for key in keys] if in_order else [keys]:
-            waits = len(some) == 1 or is_ahead
-            holds = bool(self.intents) or is_ahead
-            locks = [(key, WriteIntent(self.attempt, self._edits(key), waits, holds, now_ms)) for key in some]
-            obstacles = [one for one in map(self._locked, some, await self._propose(locks)) if one is not None]
+        keys = sorted(self._indexes_by_key)
+        now_ms = self._request.operations[0][1].now_ms
+        has_priority = self.attempt.has_priority
+        for round_keys in [[key] for key in keys] if in_order else [keys]:
+            waits = len(round_keys) == 1 or has_priority
+            holds_other_keys = bool(self.intents) or has_priority
+            locks = [
+                (key, WriteIntent(self.attempt, self._operations_on(key), waits, holds_other_keys, now_ms))
+                for key in round_keys
+            ]
+            obstacles = [
+                obstacle
+                for obstacle in map(self._on_lock_outcome, round_keys, await self._propose(locks))
+                if obstacle is not None
+            ]
             if obstacles:
-                return min(obstacles, key=lambda one: one.index if isinstance(one, OperationFailed) else float("inf"))
+                return min(
+                    obstacles,
+                    key=lambda obstacle: obstacle.index if isinstance(obstacle, OperationFailed) else float("inf"),
+                )
         return None
 
-    def _locked(
+    def _on_lock_outcome(
         self, key: bytes, outcome: ChangeOutcome
     ) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
         """What stands in the way, if anything. An edit that failed at any moment is reason enough to apply none."""
@@ -133,11 +149,11 @@ class Transaction:
             return outcome if isinstance(outcome, ReplicasUnavailable | NodeOverloaded) else BUSY
         self._replicas = outcome.replicas
         if isinstance(outcome, Conflict):
-            return OperationFailed(self._places[key][0], outcome)
+            return OperationFailed(self._indexes_by_key[key][0], outcome)
         if (intent := intent_of(outcome.record)) is None:
-            failed = evaluate(self._edits(key), outcome.record, NONE)
+            failed = evaluate(self._operations_on(key), outcome.record, NONE)
             assert isinstance(failed, OperationFailed), "else it would be locked"
-            return replace(failed, index=self._places[key][failed.index])
+            return replace(failed, index=self._indexes_by_key[key][failed.index])
         if intent.attempt != self.attempt:
             return BUSY
         self.intents[key] = intent
@@ -155,62 +171,73 @@ class Transaction:
             [(key, WriteIntent(self.attempt, (), holds_other_keys=True)) for key in self.intents]
         )
         found = (
-            intent_of(one.record) if isinstance(one, ReadBackResult) else None for one in outcomes
+            intent_of(read.record) if isinstance(read, ReadBackResult) else None for read in outcomes
         )  # one copy at a time
-        return None if all(one == held for one, held in zip(found, self.intents.values(), strict=True)) else BUSY
+        return None if all(read == held for read, held in zip(found, self.intents.values(), strict=True)) else BUSY
 
-    def _answer(self) -> TxnApplied | OperationFailed:
+    def _compute_result(self) -> TxnApplied | OperationFailed:
         results: dict[int, OperationResult] = {}
         for key, intent in self.intents.items():
-            ran = intent and evaluate(self._edits(key), intent.before, intent.version)
-            assert isinstance(ran, Evaluated), "else it would not be locked"
-            results.update(zip(self._places[key], ran.results, strict=True))
-        ordered = [results[place] for place in range(len(results))]
-        left = TOLD_BYTES_MAX
-        for place, result in enumerate(ordered):
-            if result.returned_value is not None and (left := left - len(result.returned_value.value or b"")) < 0:
-                return OperationFailed(place, InvalidValue("too-large", result.returned_value.version))
+            evaluated = intent and evaluate(self._operations_on(key), intent.before, intent.version)
+            assert isinstance(evaluated, Evaluated), "else it would not be locked"
+            results.update(zip(self._indexes_by_key[key], evaluated.results, strict=True))
+        ordered = [results[index] for index in range(len(results))]
+        bytes_left = RETURNED_BYTES_MAX
+        for index, operation_result in enumerate(ordered):
+            if (
+                operation_result.returned_value is not None
+                and (bytes_left := bytes_left - len(operation_result.returned_value.value or b"")) < 0
+            ):
+                return OperationFailed(index, InvalidValue("too-large", operation_result.returned_value.version))
         return TxnApplied(ordered)
 
     async def _decide(
-        self, answer: TxnApplied | OperationFailed, may_unlock_later: bool
-    ) -> Ended | NameReused | Unknown | NodeOverloaded:
-        once = self._request.once
+        self, result: TxnApplied | OperationFailed, may_unlock_later: bool
+    ) -> TxnCompleted | TxnKeyReused | Unknown | NodeOverloaded:
+        idempotency_key = self._request.idempotency_key
         needed = self._request.needed
-        versions = {key: one.version for key, one in self.intents.items() if one and isinstance(answer, TxnApplied)}
-        ours = TxnOutcome(self.attempt.number, versions, b"", TxnApplied([]))
-        if once is not None:
-            ours = TxnOutcome(self.attempt.number, versions, once.fingerprint, answer, once.versioned_fingerprint)
+        versions = {
+            key: intent.version for key, intent in self.intents.items() if intent and isinstance(result, TxnApplied)
+        }
+        proposed = TxnOutcome(self.attempt.number, versions, b"", TxnApplied([]))
+        if idempotency_key is not None:
+            proposed = TxnOutcome(
+                self.attempt.number,
+                versions,
+                idempotency_key.fingerprint,
+                result,
+                idempotency_key.versioned_fingerprint,
+            )
         version = next(iter(versions.values())) if len(versions) == 1 else None
-        (outcome,) = await self._propose([(self.attempt.record_key, CommitOrAbort(self.attempt, ours))])
+        (outcome,) = await self._propose([(self.attempt.record_key, CommitOrAbort(self.attempt, proposed))])
         if not isinstance(outcome, ReadBackResult) or is_intent(outcome.record):
             return Unknown(needed, 0, (), version)  # who meets an intent finds out
-        verdict = txn_record_of(outcome.record).outcome
-        is_ours = verdict is not None and verdict.number == ours.number
+        txn_outcome = txn_record_of(outcome.record).outcome
+        is_ours = txn_outcome is not None and txn_outcome.number == proposed.number
         if is_ours and versions and may_unlock_later and self._is_small():
-            self._late_verdict = verdict
+            self._deferred_outcome = txn_outcome
             self.must_finish = True
-            return Ended(answer, self._replicas)
-        is_unlocked = await self.unlock(verdict)
-        self.may_close = is_ours and is_unlocked and bool(versions)
-        if verdict is None:
+            return TxnCompleted(result, self._replicas)
+        is_unlocked = await self.unlock(txn_outcome)
+        self.may_expire_record = is_ours and is_unlocked and bool(versions)
+        if txn_outcome is None:
             return BUSY
-        if verdict.fingerprint != ours.fingerprint:
-            return NameReused(verdict, self._replicas)
+        if txn_outcome.fingerprint != proposed.fingerprint:
+            return TxnKeyReused(txn_outcome, self._replicas)
         if versions and not is_unlocked and len(self._replicas) < needed:  # more copies than a majority were asked for
             return Unknown(needed, len(self._replicas), self._replicas, version if is_ours else None)
-        return Ended(answer if is_ours else verdict.result, self._replicas, is_replay=not is_ours)
+        return TxnCompleted(result if is_ours else txn_outcome.result, self._replicas, is_replay=not is_ours)
 
-    async def unlock(self, verdict: TxnOutcome | None) -> bool:
+    async def unlock(self, txn_outcome: TxnOutcome | None) -> bool:
         """Whether all intents are known to have ended."""
-        outcomes = await self._propose([(key, _unlock(self.attempt, key, verdict)) for key in self.intents])
-        copies = [one.replicas for one in outcomes if isinstance(one, ReadBackResult)]
+        outcomes = await self._propose([(key, _resolve_step(self.attempt, key, txn_outcome)) for key in self.intents])
+        copies = [outcome.replicas for outcome in outcomes if isinstance(outcome, ReadBackResult)]
         if copies and len(copies) == len(outcomes):
             self._replicas = copies[0]
         return len(copies) == len(outcomes)
 
-    def _edits(self, key: bytes) -> tuple[AtomicOperation, ...]:
-        return tuple(self._request.edits[place][1] for place in self._places[key])
+    def _operations_on(self, key: bytes) -> tuple[AtomicOperation, ...]:
+        return tuple(self._request.operations[index][1] for index in self._indexes_by_key[key])
 
 
 async def resolve(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
@@ -218,9 +245,9 @@ async def resolve(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
     (outcome,) = await propose([(attempt.record_key, CommitOrAbort(attempt))])
     if not isinstance(outcome, ReadBackResult) or is_intent(outcome.record):
         return False
-    (outcome,) = await propose([(key, _unlock(attempt, key, txn_record_of(outcome.record).outcome))])
+    (outcome,) = await propose([(key, _resolve_step(attempt, key, txn_record_of(outcome.record).outcome))])
     return isinstance(outcome, ReadBackResult)
 
 
-def _unlock(attempt: TxnAttempt, key: bytes, verdict: TxnOutcome | None) -> ResolveIntent:
-    return ResolveIntent(attempt, NONE if verdict is None else verdict.version_of(attempt, key))
+def _resolve_step(attempt: TxnAttempt, key: bytes, txn_outcome: TxnOutcome | None) -> ResolveIntent:
+    return ResolveIntent(attempt, NONE if txn_outcome is None else txn_outcome.version_of(attempt, key))

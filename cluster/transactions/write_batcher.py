@@ -30,37 +30,43 @@ from kvstore.cluster.transactions.outcomes import TransactionOutcome, Transactio
 from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
 from kvstore.storage.ballot import NONE, node_id_of
 
-MEMBERS_MAX = 64
+BATCH_WRITES_MAX = 64
 VALUE_BYTES_MAX = 16 * 1024
 TIMEOUT_S_MIN = 0.5
 WAITING_SHARE = 0.5
 """The earliest deadline is the group's. So who has less time goes alone, and who has waited for so much is refused."""
-EMPTY = Condition(ConditionKind.IF_ABSENT)
+RECORD_ABSENT = Condition(ConditionKind.IF_ABSENT)
 
 
-class Member(NamedTuple):
+class PendingTransaction(NamedTuple):
     """A request, where it is decided, and by when. Of a group it has one edit."""
 
     request: TransactionRequest
-    register: bytes
+    record_key: bytes
     deadline_s: float
 
 
-def may_join(request: TransactionRequest, majority: int) -> bool:
+def can_be_batched(request: TransactionRequest, majority: int) -> bool:
     """Whether it is a small write that asks for nothing but to be made once."""
-    (_, edit), *others = request.edits
-    is_plain = edit.writes and not (others or edit.condition.kind or edit.fence or request.needed > majority)
-    is_small = len(getattr(edit.action, "value", None) or b"") <= VALUE_BYTES_MAX
-    return request.once is not None and is_plain and is_small and request.timeout_s >= TIMEOUT_S_MIN
+    (_, operation), *others = request.operations
+    is_plain = operation.writes and not (
+        others or operation.condition.kind or operation.fence or request.needed > majority
+    )
+    is_small = len(getattr(operation.action, "value", None) or b"") <= VALUE_BYTES_MAX
+    return request.idempotency_key is not None and is_plain and is_small and request.timeout_s >= TIMEOUT_S_MIN
 
 
-class Group(Transaction):
+class BatchTransaction(Transaction):
     """One attempt; its results are those of its members, in order. No I/O."""
 
-    def __init__(self, members: Sequence[Member], attempt: TxnAttempt, propose: Propose, check: Check) -> None:
-        edits = [member.request.edits[0] for member in members]
-        super().__init__(replace(members[0].request, edits=edits, once=None), attempt, propose, check)
-        self._members = members
+    def __init__(
+        self, writes: Sequence[PendingTransaction], attempt: TxnAttempt, propose: Propose, check: Check
+    ) -> None:
+        operations = [write.request.operations[0] for write in writes]
+        super().__init__(
+            replace(writes[0].request, operations=operations, idempotency_key=None), attempt, propose, check
+        )
+        self._writes = writes
         self._results = list[OperationResult]()
 
     async def confirm(self) -> NodeOverloaded | None:
@@ -70,81 +76,87 @@ class Group(Transaction):
         # Only the last version is ever stored. The others lie just below it, in slots that are given out last.
         below = intent.version - node_id_of(intent.version)
         record = intent.before
-        versions = [*range(below - len(self._members) + 1, below), intent.version]
+        versions = [*range(below - len(self._writes) + 1, below), intent.version]
         if versions[0] <= record.version:
             return BUSY
-        for (_, edit), version in zip(self._request.edits, versions, strict=True):
-            ran = evaluate([edit], record, version)
-            assert isinstance(ran, Evaluated), "else it would not be locked"
-            record = ran.record
-            self._results = self._results + ran.results
-        locks = list(map(self._lock_of, self._members, self._results))
-        for (register, _), outcome in zip(locks, await self._propose(locks), strict=True):
+        for (_, operation), version in zip(self._request.operations, versions, strict=True):
+            evaluated = evaluate([operation], record, version)
+            assert isinstance(evaluated, Evaluated), "else it would not be locked"
+            record = evaluated.record
+            self._results = self._results + evaluated.results
+        locks = list(map(self._record_intent, self._writes, self._results))
+        for (record_key, _), outcome in zip(locks, await self._propose(locks), strict=True):
             held = intent_of(outcome.record) if isinstance(outcome, ReadBackResult) else None
-            self.intents[register] = held if held is not None and held.attempt == self.attempt else None
+            self.intents[record_key] = held if held is not None and held.attempt == self.attempt else None
         return None if all(self.intents.values()) else BUSY
 
-    def _lock_of(self, member: Member, result: OperationResult) -> tuple[bytes, WriteIntent]:
-        once = member.request.once
+    def _record_intent(self, write: PendingTransaction, result: OperationResult) -> tuple[bytes, WriteIntent]:
+        idempotency_key = write.request.idempotency_key
         began_ms = self.attempt.began_ms
-        assert once is not None
-        verdict = TxnOutcome(
-            self.attempt.number, {}, once.fingerprint, TxnApplied([result]), once.versioned_fingerprint
+        assert idempotency_key is not None
+        txn_outcome = TxnOutcome(
+            self.attempt.number,
+            {},
+            idempotency_key.fingerprint,
+            TxnApplied([result]),
+            idempotency_key.versioned_fingerprint,
         )
-        decided = TxnRecord(verdict, kept_until_ms=began_ms + OUTCOME_RETENTION_MS).record(NONE)
-        edit = AtomicOperation(
-            SetAction(decided.value, decided.content_type), EMPTY, ttl_ms=OUTCOME_RETENTION_MS, now_ms=began_ms
+        decided = TxnRecord(txn_outcome, kept_until_ms=began_ms + OUTCOME_RETENTION_MS).record(NONE)
+        operation = AtomicOperation(
+            SetAction(decided.value, decided.content_type), RECORD_ABSENT, ttl_ms=OUTCOME_RETENTION_MS, now_ms=began_ms
         )
-        return member.register, WriteIntent(self.attempt, (edit,), holds_other_keys=True)
+        return write.record_key, WriteIntent(self.attempt, (operation,), holds_other_keys=True)
 
-    def _answer(self) -> TxnApplied:
+    def _compute_result(self) -> TxnApplied:
         return TxnApplied(self._results)
 
 
-Together = Callable[[Sequence[Member]], Awaitable[Sequence[TransactionOutcome | None]]]
+RunBatch = Callable[[Sequence[PendingTransaction]], Awaitable[Sequence[TransactionOutcome | None]]]
 """Carries them out. None: that one is surely not applied, and goes on alone."""
-_Waiting = dict["asyncio.Future[TransactionOutcome | None]", Member]
+_Waiting = dict["asyncio.Future[TransactionOutcome | None]", PendingTransaction]
 
 
-class Gathering:
+class IdempotentWriteBatcher:
     """One node's. Who comes while others are carried out at his key is of the next group."""
 
-    def __init__(self, tasks: Tasks, together: Together) -> None:
+    def __init__(self, tasks: Tasks, run_batch: RunBatch) -> None:
         self._tasks = tasks
-        self._together = together
+        self._run_batch = run_batch
         self._waiting: dict[bytes, _Waiting] = {}
 
-    async def join(self, member: Member) -> TransactionOutcome | None:
+    async def submit(self, write: PendingTransaction) -> TransactionOutcome | None:
         """See Together."""
         loop = asyncio.get_running_loop()
-        key = member.request.edits[0][0]
+        key = write.request.operations[0][0]
         if key not in self._waiting:
             self._waiting[key] = {}
-            self._tasks.spawn(self._serve(key), "write in groups")
+            self._tasks.spawn(self._run_batches(key), "write in groups")
         waiting = self._waiting[key]
-        ended = asyncio.Future[TransactionOutcome | None]()
-        waiting[ended] = member
+        future = asyncio.Future[TransactionOutcome | None]()
+        waiting[future] = write
 
         def give_up() -> None:
-            if waiting.pop(ended, None) is not None:
-                set_result_once(ended, BUSY)
+            if waiting.pop(future, None) is not None:
+                set_result_once(future, BUSY)
 
-        timer = loop.call_later(WAITING_SHARE * member.request.timeout_s, give_up)
+        timer = loop.call_later(WAITING_SHARE * write.request.timeout_s, give_up)
         try:
-            return await ended
+            return await future
         finally:
             timer.cancel()
 
-    async def _serve(self, key: bytes) -> None:
+    async def _run_batches(self, key: bytes) -> None:
         waiting = self._waiting[key]
         while waiting:
-            by_register = {member.register: ended for ended, member in list(waiting.items())[:MEMBERS_MAX]}
-            group = {ended: waiting.pop(ended) for ended in by_register.values()}  # a repetition waits for the next
+            by_record_key = {write.record_key: future for future, write in list(waiting.items())[:BATCH_WRITES_MAX]}
+            batch = {
+                future: waiting.pop(future) for future in by_record_key.values()
+            }  # a repetition waits for the next
             try:
-                for ended, outcome in zip(group, await self._together(list(group.values())), strict=True):
-                    set_result_once(ended, outcome)
-            except Exception as fault:
-                for ended in group:
-                    if not ended.done():
-                        ended.set_exception(fault)
+                for future, outcome in zip(batch, await self._run_batch(list(batch.values())), strict=True):
+                    set_result_once(future, outcome)
+            except Exception as error:
+                for future in batch:
+                    if not future.done():
+                        future.set_exception(error)
         del self._waiting[key]

@@ -16,26 +16,26 @@ from kvstore.cluster.model.intents import locks_absent_key
 from kvstore.cluster.protocol.watch_messages import ChangeLogEntry
 from kvstore.storage.record import INTENT_TYPE, Record
 
-Kind = Literal["put", "delete", "expire"]
+EventKind = Literal["put", "delete", "expire"]
 _ID = re.compile(r"N-N(\.N-N-N)+".replace("N", "[0-9a-f]{1,15}"))
 
 
-class Event(NamedTuple):
+class WatchEvent(NamedTuple):
     """A key has come to hold this record."""
 
     key: bytes
-    kind: Kind
+    kind: EventKind
     record: Record
     id: str
 
 
-class Watcher(Protocol):
+class WatchSubscriber(Protocol):
     """Who is told. None of these may wait."""
 
     wants_values: bool
     """Else an empty value may stand for a large one."""
 
-    def tell(self, event: Event) -> None:
+    def on_event(self, event: WatchEvent) -> None:
         """The next one."""
 
     def reset(self, reason: str) -> None:
@@ -45,11 +45,11 @@ class Watcher(Protocol):
         """This node can't go on. Another may, from the last id."""
 
 
-class Blind(Exception):
+class WatchUnavailable(Exception):
     """This node can't know what changes, and says why."""
 
 
-class Cursor(NamedTuple):
+class WatchCursor(NamedTuple):
     """Up to where all was told: what an event's id says."""
 
     epoch: int
@@ -59,16 +59,16 @@ class Cursor(NamedTuple):
     """By slot: a run of its process, and a position in the log of that."""
 
     def __str__(self) -> str:
-        logs = [f".{node_id:x}-{boot:x}-{position:x}" for node_id, (boot, position) in self.positions.items()]
+        logs = [f".{node_id:x}-{boot_id:x}-{position:x}" for node_id, (boot_id, position) in self.positions.items()]
         return f"{self.epoch:x}-{self.expired_ms:x}{''.join(logs)}"
 
     @classmethod
-    def parse(cls, text: str) -> Cursor | None:
+    def parse(cls, text: str) -> WatchCursor | None:
         """None for what is no id."""
         if not _ID.fullmatch(text):
             return None
         (epoch, expired_ms), *logs = ([int(number, 16) for number in part.split("-")] for part in text.split("."))
-        return cls(epoch, expired_ms, {node_id: (boot, position) for node_id, boot, position in logs})
+        return cls(epoch, expired_ms, {node_id: (boot_id, position) for node_id, boot_id, position in logs})
 
 
 def rank_of(record: Record) -> int:
@@ -78,23 +78,26 @@ def rank_of(record: Record) -> int:
     return 2 * record.version + (record.value is None)
 
 
-def kind_of(record: Record, notes: Sequence[ChangeLogEntry]) -> Kind | None:
+def kind_of(record: Record, entries: Sequence[ChangeLogEntry]) -> EventKind | None:
     """What has happened to a key that holds this record after these notes; None where they have come to nothing."""
     rank = rank_of(record)
-    if all(rank <= note.previous_rank for note in notes):
+    if all(rank <= entry.previous_rank for entry in entries):
         return None
     if record.value is not None:
         return "put"
-    return "expire" if any(rank - 1 in (note.previous_rank, note.rank) for note in notes) else "delete"
+    return "expire" if any(rank - 1 in (entry.previous_rank, entry.rank) for entry in entries) else "delete"
 
 
-def purged(notes: Sequence[ChangeLogEntry]) -> Record:
+def purged_tombstone(entries: Sequence[ChangeLogEntry]) -> Record:
     """What stands for the record of a key that has none: the tombstone that it had, if these notes tell of one."""
-    version = max((note.rank // 2 for note in notes if note.rank % 2), default=0)
+    version = max((entry.rank // 2 for entry in entries if entry.rank % 2), default=0)
     return Record(version, version, False, None)
 
 
-def are_witnesses(topology: Topology, node_ids: Collection[int]) -> bool:
+def intersects_all_quorums(topology: Topology, node_ids: Collection[int]) -> bool:
     """Whether no record can be chosen without one of these members."""
-    every_set = {one for sets in topology.replica_sets for one in sets}
-    return all(sum(node_id not in node_ids for node_id in one) < majority(len(one)) for one in every_set)
+    replica_sets = {replica_set for sets in topology.replica_sets for replica_set in sets}
+    return all(
+        sum(node_id not in node_ids for node_id in replica_set) < majority(len(replica_set))
+        for replica_set in replica_sets
+    )

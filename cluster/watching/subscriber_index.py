@@ -5,48 +5,53 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from kvstore.cluster.watching.events import Watcher
+from kvstore.cluster.watching.events import WatchSubscriber
 
 PREFIXES_MAX = 32
 """That replicas are asked for: each request names them."""
 
 
-class Audience:
+class SubscriberIndex:
     """Finding those of a key costs a look-up for each length of a prefix, however many there are."""
 
     def __init__(self) -> None:
-        self.by_prefix: dict[bytes, dict[Watcher, None]] = {}
+        self.by_prefix: dict[bytes, dict[WatchSubscriber, None]] = {}
         self._lengths: Counter[int] = Counter()
 
-    def add(self, prefix: bytes, watcher: Watcher) -> None:
+    def add(self, prefix: bytes, subscriber: WatchSubscriber) -> None:
         """One more."""
-        self.by_prefix.setdefault(prefix, {})[watcher] = None
+        self.by_prefix.setdefault(prefix, {})[subscriber] = None
         self._lengths[len(prefix)] += 1
 
-    def remove(self, prefix: bytes, watcher: Watcher) -> None:
+    def remove(self, prefix: bytes, subscriber: WatchSubscriber) -> None:
         """One that was added."""
-        del self.by_prefix[prefix][watcher]
+        del self.by_prefix[prefix][subscriber]
         if not self.by_prefix[prefix]:
             del self.by_prefix[prefix]
         self._lengths -= Counter([len(prefix)])
 
-    def wants(self, key: bytes) -> bool:
+    def is_watched(self, key: bytes) -> bool:
         """Whether anybody watches it."""
         return any(key[:length] in self.by_prefix for length in self._lengths)
 
-    def of(self, key: bytes) -> list[Watcher]:
+    def subscribers_of(self, key: bytes) -> list[WatchSubscriber]:
         """Those who do."""
-        return [one for length in self._lengths if length <= len(key) for one in self.by_prefix.get(key[:length], ())]
+        return [
+            subscriber
+            for length in self._lengths
+            if length <= len(key)
+            for subscriber in self.by_prefix.get(key[:length], ())
+        ]
 
-    def all(self) -> list[Watcher]:
+    def all(self) -> list[WatchSubscriber]:
         """Whatever they watch."""
-        return [one for watchers in self.by_prefix.values() for one in watchers]
+        return [subscriber for subscribers in self.by_prefix.values() for subscriber in subscribers]
 
 
-def few(prefixes: Iterable[bytes]) -> tuple[bytes, ...]:
+def covering_prefixes(prefixes: Iterable[bytes]) -> tuple[bytes, ...]:
     """No more than PREFIXES_MAX that cover these: the longest are cut short."""
     kept = set(prefixes)
     while len(kept) > PREFIXES_MAX:
         length = max(map(len, kept)) * 3 // 4
         kept = {prefix[:length] for prefix in kept}
-    return tuple(sorted(one for one in kept if not one.startswith(tuple(kept - {one}))))
+    return tuple(sorted(candidate for candidate in kept if not candidate.startswith(tuple(kept - {candidate}))))

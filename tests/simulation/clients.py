@@ -40,7 +40,7 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.transactions.outcomes import Ended
+from kvstore.cluster.transactions.outcomes import TxnCompleted
 from kvstore.storage.request_log import RequestId
 from tests.simulation.journal import Operation, Violation
 from tests.simulation.loop import WALL_START_MS
@@ -62,10 +62,10 @@ BURST_MAX = 12
 
 def _result_of(outcome: Any) -> object:
     """Return what all attempts of a write must agree on, or None if this outcome is not final."""
-    if isinstance(outcome, Ended):
+    if isinstance(outcome, TxnCompleted):
         return (
-            tuple(result.version for result in outcome.answer.results)
-            if isinstance(outcome.answer, TxnApplied)
+            tuple(result.version for result in outcome.result.results)
+            if isinstance(outcome.result, TxnApplied)
             else "no"
         )
     return outcome.version if isinstance(outcome, WriteOk) else "no" if isinstance(outcome, Conflict) else None

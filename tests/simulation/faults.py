@@ -47,7 +47,7 @@ from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.transactions.outcomes import TransactionRequest
-from kvstore.cluster.transactions.service import TXN_RECORD_PREFIX, Transactions
+from kvstore.cluster.transactions.service import TXN_RECORD_PREFIX, TransactionService
 from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
@@ -330,7 +330,7 @@ _RACES = replace(coordinators.QUIET, racers=3, duration_s=2.0, think_s=0.1, dela
 
 class _DropsReadLocks(Transaction):
     def __init__(self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check) -> None:
-        written = {key for key, edit in request.edits if edit.writes}
+        written = {key for key, edit in request.operations if edit.writes}
 
         async def propose_and_drop(steps: Any) -> Any:
             outcomes = await propose(steps)
@@ -362,7 +362,7 @@ def _forget_aborts(record: Record | None) -> TxnRecord:
     return structs.replace(txn_record_of(record), aborted=())
 
 
-def _register_by_chance(self: Transactions, request: TransactionRequest) -> bytes:
+def _register_by_chance(self: TransactionService, request: TransactionRequest) -> bytes:
     return TXN_RECORD_PREFIX + self._context.random.randbytes(16).hex().encode()
 
 
@@ -705,7 +705,7 @@ FAULTS = (
         "repetition-not-recognised",
         "all attempts of a request with a name have one register",
         "it is applied twice",
-        lambda: [patch.object(Transactions, "_register_of", _register_by_chance)],
+        lambda: [patch.object(TransactionService, "_record_key_of", _register_by_chance)],
         replace(_DEALS, repeated=1.0),
     ),
     Fault(

@@ -192,7 +192,7 @@ class Process:
         self.topology = topology
         self._standing.enter(topology)
         if (reason := self._standing.why_outside()) is not None:
-            self.node.locks.desk.stop_waiting(reason)
+            self.node.locks.proxy.stop_waiting(reason)
         if not self.is_copy:
             self.machine.entered(self.machine, topology)
 

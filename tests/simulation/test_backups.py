@@ -7,14 +7,14 @@ import pytest
 from kvstore.api.snapshot_pages import SnapshotIntentResolver
 from kvstore.cluster.model.intents import intent_of
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
-from kvstore.cluster.snapshots.preimages import Cut
+from kvstore.cluster.snapshots.preimages import PreimageStore
 from tests.simulation.journal import Violation
 from tests.simulation.options import Options
 from tests.simulation.world import run_seed
 
 BUSY = Options(clients=0, transactors=6, backups=0.15, think_s=0.02, duration_s=3.0, tail=0.05, tail_s=0.1)
 MISTAKES = {
-    "nothing old is kept": (Cut, "keep", lambda *_: None),
+    "nothing old is kept": (PreimageStore, "save", lambda *_: None),
     "verdicts are ignored": (
         SnapshotIntentResolver,
         "_resolve_intent",

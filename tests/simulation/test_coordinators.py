@@ -11,7 +11,7 @@ import pytest
 from kvstore.cluster.model import intents
 from kvstore.cluster.model.operations import AddAction, AtomicOperation
 from kvstore.cluster.transactions import service
-from kvstore.cluster.transactions.outcomes import Ended, TransactionRequest
+from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from tests.simulation.coordinators import END_S, FATES, QUIET, STEPS, block_nobody, fail
 from tests.simulation.ledger import LOGS
 from tests.simulation.transactors import Transactor
@@ -42,8 +42,8 @@ def test_wide_and_narrow_transactions_at_the_same_keys_all_get_through() -> None
         async def add_to(client: Transactor, width: int) -> None:
             for _ in range(3):
                 request = TransactionRequest([(key, add) for key in client.random.sample(keys, width)], 2, 5.0)
-                ended = await client.ask(client.node(), lambda node, one=request: node.transactions.carry_out(one), 5.0)
-                assert isinstance(ended, Ended), (width, ended)
+                ended = await client.ask(client.node(), lambda node, one=request: node.transactions.execute(one), 5.0)
+                assert isinstance(ended, TxnCompleted), (width, ended)
 
         widths = [50] * 10 + [2] * 5
         await world.until(lambda: not world.what_members_do(), END_S, "all are fit")

@@ -33,9 +33,15 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.snapshots.errors import Refusal
-from kvstore.cluster.snapshots.service import ANSWER_S, Snapshot
-from kvstore.cluster.transactions.outcomes import Ended, NameReused, NotYetSupported, Once, TransactionRequest
+from kvstore.cluster.snapshots.errors import SnapshotError
+from kvstore.cluster.snapshots.service import REPLY_TIMEOUT_S, Snapshot
+from kvstore.cluster.transactions.outcomes import (
+    NotYetSupported,
+    TransactionRequest,
+    TxnCompleted,
+    TxnIdempotencyKey,
+    TxnKeyReused,
+)
 from tests.simulation.clients import BURST_MAX, Client, Holder, text_of
 from tests.simulation.journal import Operation, Violation
 from tests.simulation.ledger import ACCOUNTS, LOGS, OVERDRAFT, SNAPSHOT, Deal, Saved
@@ -74,17 +80,19 @@ class Transactor(Client):
         ):
 
             def send(node: ClusterNode, id_: Any) -> Any:
-                return node.transactions.carry_out(
-                    replace(request, edits=[(edits[0][0], replace(edits[0][1], request_id=id_))])
+                return node.transactions.execute(
+                    replace(request, operations=[(edits[0][0], replace(edits[0][1], request_id=id_))])
                 )
 
             told = [await self.retried(host, send)]
-            if isinstance(told[0], Ended):
-                deal.answered(told[0].answer, self.journal.moment(self.loop.time()))
+            if isinstance(told[0], TxnCompleted):
+                deal.answered(told[0].result, self.journal.moment(self.loop.time()))
         elif random.random() >= options.repeated:
             told = [await self._send(host, request, deal)]
         else:
-            request = replace(request, once=Once(self._new_value().encode(), b"same", random.random() < 0.5))
+            request = replace(
+                request, once=TxnIdempotencyKey(self._new_value().encode(), b"same", random.random() < 0.5)
+            )
             hosts = [host, self.node()] if random.random() < 0.2 else [host]
             told = await asyncio.gather(*(self._send(one, request, deal) for one in hosts))
             while len(told) < TRIES_MAX and random.random() < (0.2 if deal.answer else 0.8):
@@ -93,12 +101,12 @@ class Transactor(Client):
         return deal.answer or (BROKEN if deal.is_in_doubt else told[-1])
 
     async def _send(self, host: int, request: TransactionRequest, deal: Deal) -> Any:
-        outcome = await self.ask(host, lambda node: node.transactions.carry_out(request), request.timeout_s)
+        outcome = await self.ask(host, lambda node: node.transactions.execute(request), request.timeout_s)
         self.world.trace.note(self.loop.time(), f"{self.name} at n{host} since {deal.start:.4f}: {request}: {outcome}")
-        if isinstance(outcome, NameReused):
+        if isinstance(outcome, TxnKeyReused):
             raise Violation(f"{self.name} is told that another request had the name of {request}")
-        if isinstance(outcome, Ended):
-            deal.answered(outcome.answer, self.journal.moment(self.loop.time()))
+        if isinstance(outcome, TxnCompleted):
+            deal.answered(outcome.result, self.journal.moment(self.loop.time()))
         return NOT_APPLIED if isinstance(outcome, NotYetSupported) else outcome
 
     # -- the keys of all: the journal is told of each key for itself -------------------------------------------
@@ -199,11 +207,11 @@ class Transactor(Client):
         """One node takes the snapshot; another reads it a little later."""
 
         async def take(node: ClusterNode) -> Snapshot | None:
-            with suppress(Refusal):
+            with suppress(SnapshotError):
                 return await node.snapshots.take()
 
         async def read(node: ClusterNode) -> None:
-            with suppress(Refusal):
+            with suppress(SnapshotError):
                 page, _ = await node.snapshots.page(snapshot.name, b"")
                 entries = SnapshotIntentResolver(snapshot.moment_ms).resolve(
                     SnapshotEntry.from_record(*one) for one in page.records.items()
@@ -213,10 +221,10 @@ class Transactor(Client):
             node.snapshots.drop(snapshot.name, is_saved=False)
 
         start = self.journal.moment(self.loop.time())
-        if isinstance(snapshot := await self.ask(self.node(), take, 2 * ANSWER_S), Snapshot):
+        if isinstance(snapshot := await self.ask(self.node(), take, 2 * REPLY_TIMEOUT_S), Snapshot):
             end = self.journal.moment(self.loop.time())
             await asyncio.sleep(self.random.random() / 10)
-            await self.ask(self.node(), read, 2 * ANSWER_S)
+            await self.ask(self.node(), read, 2 * REPLY_TIMEOUT_S)
 
     async def append(self, process: str) -> None:
         """To one log; now and then so many at once that they are proposed as one."""

@@ -95,7 +95,7 @@ class Racer(Client):
         if in_transaction:
             edits.append((f"{key}-other".encode(), AtomicOperation(SetAction(b"other"))))
         request = TransactionRequest(edits, majority(self.n), self.options.timeout_s)
-        await self.ask(host, lambda node: node.transactions.carry_out(request), request.timeout_s)
+        await self.ask(host, lambda node: node.transactions.execute(request), request.timeout_s)
 
 
 async def touch_while_the_only_copy_is_away(world: World) -> None:

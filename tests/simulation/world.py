@@ -327,8 +327,8 @@ class World:
                 return f"{machine.name} keeps {len(node.displaced_writes)} aside and {len(node.hints)} hints"
             if len(node.context.deadlines):
                 return f"{machine.name} has {len(node.context.deadlines)} conversations under way"
-            if len(node.locks.desk):
-                return f"{len(node.locks.desk)} wait for locks at {machine.name}"
+            if len(node.locks.proxy):
+                return f"{len(node.locks.proxy)} wait for locks at {machine.name}"
             if node.replica.states.corrupt or machine.folder.damaged:
                 return f"{machine.name} has damaged records"
         return ""

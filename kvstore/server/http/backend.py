@@ -22,11 +22,11 @@ from kvstore.cluster.model.requests import ListOutcome, ListRequest, ReadRequest
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
 from kvstore.cluster.runtime.tasks import set_result_once
-from kvstore.cluster.snapshots.restore import Restoring
-from kvstore.cluster.snapshots.service import Snapshots
+from kvstore.cluster.snapshots.restore import BackupRestorer
+from kvstore.cluster.snapshots.service import SnapshotService
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
-from kvstore.cluster.watching.events import Watcher
-from kvstore.cluster.watching.service import Watch
+from kvstore.cluster.watching.events import WatchSubscriber
+from kvstore.cluster.watching.service import WatchSubscription
 
 MemberState = Literal["self", "alive", "suspect", "down"]
 """A member's state as one node sees it: the node itself, heard from recently, silent for a while, or considered down.
@@ -70,11 +70,11 @@ class NodeBackend(Protocol):
         """The service that changes the cluster's membership."""
 
     @property
-    def snapshots(self) -> Snapshots:
+    def snapshots(self) -> SnapshotService:
         """The service that takes snapshots. Accessing it raises an error while this node is not a member."""
 
     @property
-    def restoring(self) -> Restoring:
+    def restoring(self) -> BackupRestorer:
         """The service that restores backups. Accessing it raises an error while this node is not a member."""
 
     @property
@@ -114,7 +114,7 @@ class NodeBackend(Protocol):
     async def list(self, request: ListRequest) -> ListOutcome:
         """Return one page of a key listing."""
 
-    async def watch(self, prefix: bytes, after: str, watcher: Watcher, timeout_s: float) -> Watch:
+    async def watch(self, prefix: bytes, after: str, watcher: WatchSubscriber, timeout_s: float) -> WatchSubscription:
         """Start sending changes under a prefix to `watcher`, resuming after the event id `after` if it is not empty."""
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:

@@ -46,12 +46,12 @@ from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK, SkewedClock
 from kvstore.cluster.runtime.tasks import Tasks, poll_until, set_result_once
-from kvstore.cluster.snapshots.errors import TooFew
-from kvstore.cluster.snapshots.restore import Restoring
-from kvstore.cluster.snapshots.service import Snapshots
+from kvstore.cluster.snapshots.errors import TooFewReplicas
+from kvstore.cluster.snapshots.restore import BackupRestorer
+from kvstore.cluster.snapshots.service import SnapshotService
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
-from kvstore.cluster.watching.events import Blind, Watcher
-from kvstore.cluster.watching.service import Watch
+from kvstore.cluster.watching.events import WatchSubscriber, WatchUnavailable
+from kvstore.cluster.watching.service import WatchSubscription
 from kvstore.server.config.node_config import ConfigError, NodeConfig
 from kvstore.server.http.backend import Unreachable
 from kvstore.server.http.file_limits import raise_open_file_limit
@@ -184,7 +184,7 @@ class Node:
             await poll_until(lambda: standing.topology().is_changed, 3 * FOUNDER_RETRY_S_MAX)
         if not standing.is_joining:
             await self._cluster.start()
-            self._tasks.spawn(self._cluster.restorer.follow_mark(), "follow the restore mark")
+            self._tasks.spawn(self._cluster.restorer.follow_marker(), "follow the restore mark")
         self._view.has_started()
         if standing.is_member and not standing.is_founding:
             await poll_until(lambda: not self._view.not_ready_reasons(), SHUT_S, SHUT_STEP_S)
@@ -255,7 +255,7 @@ class Node:
         self._transport.update_peers(topology)
         self.standing.enter(topology)
         if (reason := self.standing.why_outside()) is not None:
-            self._cluster.locks.desk.stop_waiting(reason)
+            self._cluster.locks.proxy.stop_waiting(reason)
 
     def successor(self) -> Node:
         """The member that this node has become, to be started when this one has stopped."""
@@ -286,18 +286,18 @@ class Node:
         return ReplicasUnavailable(needed, 0, (), self.standing.why_outside() or "")
 
     @property
-    def snapshots(self) -> Snapshots:
+    def snapshots(self) -> SnapshotService:
         """See Backend."""
         return self._as_member().snapshots
 
     @property
-    def restoring(self) -> Restoring:
+    def restoring(self) -> BackupRestorer:
         """See Backend."""
         return self._as_member().restorer
 
     def _as_member(self) -> ClusterNode:
         if not self.standing.is_serving:
-            raise TooFew("this node is no member of a cluster just now")
+            raise TooFewReplicas("this node is no member of a cluster just now")
         return self._cluster
 
     def register(self, key: bytes) -> Register:
@@ -338,7 +338,7 @@ class Node:
         """See Backend."""
         if not self.standing.is_serving:
             return self._unavailable(request.needed)
-        return await self._cluster.transactions.carry_out(request)
+        return await self._cluster.transactions.execute(request)
 
     def known_size(self, key: bytes) -> int | None:
         """See Backend."""
@@ -360,11 +360,11 @@ class Node:
             return self._unavailable(request.needed)
         return await self._cluster.page(request)
 
-    async def watch(self, prefix: bytes, after: str, watcher: Watcher, timeout_s: float) -> Watch:
+    async def watch(self, prefix: bytes, after: str, watcher: WatchSubscriber, timeout_s: float) -> WatchSubscription:
         """See Backend."""
         if not self.standing.is_serving:
-            raise Blind(self.standing.why_outside() or "the cluster's first topology is still forming")
-        return await self._cluster.watches.begin(prefix, after, watcher, timeout_s)
+            raise WatchUnavailable(self.standing.why_outside() or "the cluster's first topology is still forming")
+        return await self._cluster.watches.subscribe(prefix, after, watcher, timeout_s)
 
     @property
     def copies(self) -> ReplicaInspector:

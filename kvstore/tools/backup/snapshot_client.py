@@ -16,7 +16,7 @@ from kvstore.backends.cluster.older_nodes import ask_past_older
 from kvstore.backends.cluster.responses import read
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.workers import for_each_concurrently
-from kvstore.cluster.snapshots.restore import ENTRIES_MAX, Part
+from kvstore.cluster.snapshots.restore import ENTRIES_MAX, RestorePart
 from kvstore.cluster.snapshots.service import Snapshot
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import entries_of
@@ -71,7 +71,7 @@ async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[S
     """
     tails = [(one.tail.version, one.tail.fence, one.tail.value_bytes) for one in chain]
     version, fence, value_bytes = map(max, zip(*tails, strict=True))
-    part = Part(chain[-1].head.name, version, fence, value_bytes)
+    part = RestorePart(chain[-1].head.name, version, fence, value_bytes)
 
     async def send(entries: tuple[SnapshotEntry, ...], timeout_s: float = STEP_S) -> None:
         await _post(nodes, RESTORE, replace(part, entries=entries), dict, timeout_s)

@@ -15,7 +15,7 @@ from kvstore.cluster.model.requests import FencingToken
 from kvstore.cluster.protocol import watch_messages as watch
 from kvstore.cluster.protocol.messages import Forward, ForwardReply, IsTxnRunning, TxnRunningReply
 from kvstore.cluster.runtime.clock import SystemClock
-from kvstore.cluster.transactions.priority_lock import PRECEDENCE
+from kvstore.cluster.transactions.priority_lock import PRIORITY_LOCK_KEY
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
 
@@ -88,7 +88,7 @@ def test_intents_and_decisions_are_read_as_they_were_written() -> None:
 
 def test_precedence_and_random_keys_are_known_by_what_they_always_were() -> None:
     numbers = [intents.TxnAttempt(b"r", number, 0, 0).has_priority for number in (6, 7)]
-    assert (numbers, PRECEDENCE, GENERATED_KEY_PREFIX) == ([False, True], b"\0precedence", "kv-auto-")
+    assert (numbers, PRIORITY_LOCK_KEY, GENERATED_KEY_PREFIX) == ([False, True], b"\0precedence", "kv-auto-")
 
 
 def test_a_session_is_read_as_it_was_written() -> None:

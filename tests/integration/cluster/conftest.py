@@ -23,7 +23,7 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 @pytest.fixture
 def calm_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes that do by the second what they do all the time: for tests in which minutes pass."""
-    monkeypatch.setattr(manager, "TICK_S", 2.0)
+    monkeypatch.setattr(manager, "LEASE_CHECK_S", 2.0)
     monkeypatch.setattr(disk, "INTERVAL_S", 2.0)
 
 

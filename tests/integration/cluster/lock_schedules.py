@@ -120,4 +120,4 @@ async def run_schedule(seed: int) -> None:
     for lock in locks:
         if not isinstance(await last.acquire(0, lock, wait_s=60), LockGranted):
             raise Violation(f"{lock} can't be had though all is well (seed {seed})")
-    await until(lambda: not any(len(node.locks.desk) for node in cluster.nodes))
+    await until(lambda: not any(len(node.locks.proxy) for node in cluster.nodes))

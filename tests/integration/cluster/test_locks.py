@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection
 
 import pytest
 
-from kvstore.cluster.locks.manager import CONFIRM_S, SILENT_S
-from kvstore.cluster.locks.proxy import FRESH_SHARE, LockDesk
+from kvstore.cluster.locks.manager import CONFIRM_TIMEOUT_S, SKIP_UNRESPONSIVE_S
+from kvstore.cluster.locks.proxy import LEASE_USED_SHARE_MAX, LockProxy
 from kvstore.cluster.model.locks import lease_tracker
 from kvstore.cluster.model.locks import lock as lock_module
 from kvstore.cluster.model.locks.outcomes import LockBusy, LockGranted, LockNotHeld, LockReleased, LockStatus
@@ -147,7 +147,7 @@ async def test_a_grant_whose_desk_can_not_be_reached_is_given_back_and_the_next_
     began_s = asyncio.get_running_loop().time()
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
     assert isinstance(await following, LockGranted)
-    assert asyncio.get_running_loop().time() - began_s < 2 * SILENT_S
+    assert asyncio.get_running_loop().time() - began_s < 2 * SKIP_UNRESPONSIVE_S
     lost.cancel()
 
 
@@ -177,7 +177,7 @@ async def test_who_waits_is_not_taken_for_one_who_waited_before_its_node_died() 
     died = asyncio.ensure_future(lost.acquire(1, lock, wait_s=100))
     await asyncio.sleep(TURN_S)
     node = await cluster.begin(1, await cluster.end(1))
-    await until(lambda: node.locks.desk._context.peer_health.writable((0, 1, 2)) == [0, 1, 2])
+    await until(lambda: node.locks.proxy._context.peer_health.writable((0, 1, 2)) == [0, 1, 2])
     waiting = asyncio.ensure_future(waiter.acquire(1, lock, wait_s=100))
     await asyncio.sleep(TURN_S)
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
@@ -198,8 +198,8 @@ async def test_a_told_grant_is_not_given_back_when_a_second_keeper_offers_it_too
     await holder.acquire(0, lock)
     waiting = asyncio.ensure_future(waiter.acquire(keepers[2], lock, wait_s=100))
     await asyncio.sleep(TURN_S)
-    line = cluster.nodes[keepers[2]].locks.desk._muster(cluster_partition(cluster, lock))
-    second = cluster.nodes[keepers[1]].locks.keeper
+    line = cluster.nodes[keepers[2]].locks.proxy._waiters_in_partition(cluster_partition(cluster, lock))
+    second = cluster.nodes[keepers[1]].locks.manager
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
     granted = await waiting
     assert isinstance(granted, LockGranted)
@@ -221,9 +221,9 @@ async def test_a_told_grant_stands_when_its_desk_dies_and_a_second_keeper_finds_
     await holder.acquire(0, lock)
     waiting = asyncio.ensure_future(waiter.acquire(desk, lock, wait_s=100))
     await asyncio.sleep(TURN_S)
-    (in_line,) = cluster.nodes[desk].locks.desk._muster(cluster_partition(cluster, lock))
-    cluster.network.treat(Fate.DELIVERED, LockConfirm, source=second, answer_after_s=CONFIRM_S / 2)
-    cluster.nodes[second].locks.keeper._keep(lock_key(lock)).add(in_line)
+    (in_line,) = cluster.nodes[desk].locks.proxy._waiters_in_partition(cluster_partition(cluster, lock))
+    cluster.network.treat(Fate.DELIVERED, LockConfirm, source=second, answer_after_s=CONFIRM_TIMEOUT_S / 2)
+    cluster.nodes[second].locks.manager._managed_lock(lock_key(lock)).add(in_line)
     await asyncio.sleep(TURN_S)
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
     granted = await waiting
@@ -248,11 +248,11 @@ async def test_a_grant_that_a_second_keeper_has_told_meanwhile_is_not_given_back
     await holder.acquire(0, lock)
     waiting = asyncio.ensure_future(waiter.acquire(desk, lock, wait_s=100))
     await asyncio.sleep(TURN_S)
-    (in_line,) = cluster.nodes[desk].locks.desk._muster(cluster_partition(cluster, lock))
+    (in_line,) = cluster.nodes[desk].locks.proxy._waiters_in_partition(cluster_partition(cluster, lock))
     stays = asyncio.ensure_future(following.acquire(desk, lock, wait_s=100))
     await asyncio.sleep(TURN_S)
-    kept = cluster.nodes[second].locks.keeper._keep(lock_key(lock))
-    cluster.network.treat(Fate.DELIVERED, LockConfirm, source=0, answer_after_s=CONFIRM_S / 2)
+    kept = cluster.nodes[second].locks.manager._managed_lock(lock_key(lock))
+    cluster.network.treat(Fate.DELIVERED, LockConfirm, source=0, answer_after_s=CONFIRM_TIMEOUT_S / 2)
     cluster.network.treat(Fate.UNSENT, LockOffer, source=0, then=lambda: kept.add(in_line))
     released = asyncio.ensure_future(cluster.nodes[0].locks.release(lock, holder.token, 5.0))
     granted = await waiting
@@ -286,7 +286,7 @@ async def test_a_grant_that_its_client_can_not_be_told_of_is_given_back_at_once(
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
     assert isinstance(await following, LockGranted)
     assert offers == ["lost"]
-    assert asyncio.get_running_loop().time() - began_s < SILENT_S
+    assert asyncio.get_running_loop().time() - began_s < SKIP_UNRESPONSIVE_S
     assert await waiting is None or isinstance(waiting.result(), LockBusy)
 
 
@@ -337,7 +337,7 @@ async def test_a_grant_that_took_long_is_renewed_before_it_is_told() -> None:
     """The answer is on its way for most of the lease. The client hears of it only once the lease has begun anew."""
     cluster = await form_cluster()
     lock = lock_led_by(cluster, 0)
-    slow_s = 10 * FRESH_SHARE + 1
+    slow_s = 10 * LEASE_USED_SHARE_MAX + 1
     cluster.network.treat(Fate.DELIVERED, LockAcquire, answer_after_s=slow_s)
     locker = Locker(cluster, "slow", ttl_s=10)
     outcome = await locker.acquire(1, lock, timeout_s=8)
@@ -407,7 +407,7 @@ async def test_a_second_grant_by_a_keeper_that_wakes_up_is_given_back() -> None:
     loop = asyncio.get_running_loop()
     locker = Locker(cluster, "locker", ttl_s=LEASES_S)
     asked: list[LockAcquire] = []
-    keeper = cluster.nodes[0].locks.keeper
+    keeper = cluster.nodes[0].locks.manager
     handle = keeper.handle
 
     def asleep(request: object, age_ms: int, respond: object, token: int) -> None:
@@ -512,10 +512,10 @@ def fence_is_reset_on_release(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def told_grant_is_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
     """A desk that is offered a grant which it has told already says that nobody is there."""
-    monkeypatch.setattr(LockDesk, "_offered", lambda desk, number, granted: (
-        number in desk._waiters and desk._tell(desk._waiters[number], granted)
+    monkeypatch.setattr(LockProxy, "_on_offer", lambda desk, number, granted: (
+        number in desk._waiters and desk._deliver(desk._waiters[number], granted)
     ))  # fmt: skip
-    monkeypatch.setattr(LockDesk, "_confirm", lambda desk, number: True)
+    monkeypatch.setattr(LockProxy, "_confirm", lambda desk, number: True)
 
 
 @pytest.mark.parametrize(

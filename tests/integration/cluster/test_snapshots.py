@@ -9,8 +9,8 @@ import pytest
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.snapshot_messages import ResumeCommits
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
-from kvstore.cluster.snapshots.errors import TooFew
-from kvstore.cluster.snapshots.preimages import PAUSE_S_MAX, UNREAD_S_MAX
+from kvstore.cluster.snapshots.errors import TooFewReplicas
+from kvstore.cluster.snapshots.preimages import IDLE_S_MAX, PAUSE_S_MAX
 from tests.support.in_process_cluster import TURN_S, Fate, form_cluster, until
 
 
@@ -24,7 +24,7 @@ async def test_members_that_are_not_told_to_resume_do_so_by_themselves() -> None
 
     assert isinstance(await cluster.put(0, b"key", b"value", timeout_s=5), WriteOk)
     assert now_s() - began_s == pytest.approx(PAUSE_S_MAX, abs=0.2)
-    with pytest.raises(TooFew):
+    with pytest.raises(TooFewReplicas):
         await taking
 
 
@@ -32,7 +32,7 @@ async def test_a_snapshot_that_nobody_reads_is_dropped() -> None:
     cluster = await form_cluster()
     await cluster.nodes[0].snapshots.take()
     assert all(node.replica.states.preimage_hooks for node in cluster.nodes)
-    await asyncio.sleep(UNREAD_S_MAX + 2 * PAUSE_S_MAX)
+    await asyncio.sleep(IDLE_S_MAX + 2 * PAUSE_S_MAX)
     assert not any(node.replica.states.preimage_hooks for node in cluster.nodes)
 
 

@@ -13,7 +13,7 @@ from kvstore.cluster.model.operations import AtomicOperation, SetAction
 from kvstore.cluster.model.requests import ReadOk
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, PrepareMany, ReadRecord
 from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
-from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
+from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnIdempotencyKey
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 from tests.integration.cluster.test_prepare_rounds import higher, keys_of, put_all
@@ -35,9 +35,9 @@ async def with_two_keys() -> tuple[Cluster, list[bytes]]:
 
 async def write_new(cluster: Cluster, keys: list[bytes], needed: int = 2) -> object:
     request = TransactionRequest(
-        [(key, AtomicOperation(SetAction(b"new"))) for key in keys], needed, 5.0, Once(b"id", b"", True)
+        [(key, AtomicOperation(SetAction(b"new"))) for key in keys], needed, 5.0, TxnIdempotencyKey(b"id", b"", True)
     )
-    return await cluster.nodes[0].transactions.carry_out(request)
+    return await cluster.nodes[0].transactions.execute(request)
 
 
 def hold_back(cluster: Cluster, kind: type) -> list[tuple]:
@@ -55,7 +55,7 @@ async def test_it_responds_after_two_rounds() -> None:
     said = watch(cluster)
     now_s = asyncio.get_running_loop().time
     began_s = now_s()
-    assert isinstance(await write_new(cluster, keys), Ended)
+    assert isinstance(await write_new(cluster, keys), TxnCompleted)
     assert (now_s() - began_s) // SLOW_S == 2  # The clock is virtual.
     assert {type(request).__name__ for _, request in said} == {"Forward", "PrepareMany", "AcceptMany", "DigestRead"}
     await until(lambda: all(cluster.values_on_disk(key) == [b"new"] * 3 for key in keys))
@@ -63,14 +63,14 @@ async def test_it_responds_after_two_rounds() -> None:
 
 async def test_with_more_copies_than_a_majority_it_responds_after_the_unlock() -> None:
     cluster, keys = await with_two_keys()
-    assert isinstance(await write_new(cluster, keys, needed=3), Ended)
+    assert isinstance(await write_new(cluster, keys, needed=3), TxnCompleted)
     assert [cluster.values_on_disk(key) for key in keys] == [[b"new"] * 3] * 2
 
 
 async def test_while_an_older_node_runs_it_responds_after_the_unlock() -> None:
     cluster, keys = await with_two_keys()
     cluster.nodes[0].peer_health.protocols[2] = REQUEST_LOG_PROTOCOL
-    assert isinstance(await write_new(cluster, keys), Ended)
+    assert isinstance(await write_new(cluster, keys), TxnCompleted)
     assert all(cluster.values_on_disk(key).count(b"new") >= 2 for key in keys)
 
 
@@ -78,7 +78,7 @@ async def test_while_an_older_node_runs_it_responds_after_the_unlock() -> None:
 async def test_a_weak_read_shows_a_committed_value_before_the_unlock(level: Level, needed: int) -> None:
     cluster, keys = await with_two_keys()
     hold_back(cluster, ResolveIntent)
-    assert isinstance(await write_new(cluster, keys), Ended)
+    assert isinstance(await write_new(cluster, keys), TxnCompleted)
     assert all(is_intent(node.replica.peek(key).record) for node in cluster.nodes for key in keys)
     found = await asyncio.gather(*(cluster.get(2, key, level=level, needed=needed) for key in keys))
     assert [one.record.value for one in found] == [b"new", b"new"]
@@ -118,6 +118,6 @@ async def test_an_attempt_does_not_commit_if_a_write_has_replaced_one_of_its_int
             done.extend(cluster.nodes[node_id].on_request(overwrite, 0, lambda *_: None, 0) for node_id in (1, 2))
 
     cluster.network.treat(Fate.DELIVERED, DigestRead, then=write_over_the_intent)
-    assert isinstance(await write_new(cluster, keys), Ended)
+    assert isinstance(await write_new(cluster, keys), TxnCompleted)
     assert done
     assert [(await cluster.get(1, key)).record.value for key in keys] == [b"new", b"new"]

@@ -31,7 +31,7 @@ async def _drop_read_locks(self: Transaction, in_order: bool) -> object:
     self._propose = dropping
     obstacle = await _lock_all(self, in_order)
     self._propose = propose
-    return obstacle or self._answer()
+    return obstacle or self._compute_result()
 
 
 _lock_all = Transaction._lock_all
@@ -42,7 +42,7 @@ async def _presume_abort(attempt: TxnAttempt, key: bytes, propose: Propose) -> N
 
 
 async def _close_at_once(self: Transaction) -> None:
-    self.may_close = True
+    self.may_expire_record = True
 
 
 MISTAKES = {
@@ -56,7 +56,7 @@ MISTAKES = {
         lambda self, ballot: _record(replace(self, has_open_intents=False), ballot),
     ),
     "a late prepare counts as committed": (ResolveIntent, "commits", lambda self, intent: bool(self.committed)),
-    "a group goes over a verdict": (write_batcher, "EMPTY", ALWAYS),
+    "a group goes over a verdict": (write_batcher, "RECORD_ABSENT", ALWAYS),
     "a commit may come at any time": (CommitOrAbort, "is_too_late", lambda self, ballot: False),
     "an abort is not noted": (
         CommitOrAbort,

@@ -21,8 +21,8 @@ from kvstore.cluster.model.operations import AppendAction, AtomicOperation, GetA
 from kvstore.cluster.model.requests import Unknown
 from kvstore.cluster.protocol.messages import ReadBackResult
 from kvstore.cluster.transactions import transaction
-from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
-from kvstore.cluster.transactions.write_batcher import Group, Member
+from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnIdempotencyKey
+from kvstore.cluster.transactions.write_batcher import BatchTransaction, PendingTransaction
 from kvstore.storage.ballot import EPOCH_MS, ballot_of
 from kvstore.storage.record import Record
 
@@ -111,7 +111,7 @@ class World:
         self.calls.append(call)
         for _ in range(self.random.randint(1, 2)):
             attempt = TxnAttempt(mark, self.tick(), 0, self.now_ms)
-            request = TransactionRequest(edits, 0, 1.0, Once(mark, b""))
+            request = TransactionRequest(edits, 0, 1.0, TxnIdempotencyKey(mark, b""))
             self.go_on(self.coordinate([call], transaction.Transaction(request, attempt, propose, self.check)))
 
     async def check(self, locked: Mapping[bytes, ReadBackResult]) -> bool:
@@ -131,27 +131,27 @@ class World:
         members = []
         for call in calls:
             request = TransactionRequest(
-                [(key, AtomicOperation(AppendAction(call.mark, "", 99)))], 0, 1.0, Once(call.mark, b"")
+                [(key, AtomicOperation(AppendAction(call.mark, "", 99)))], 0, 1.0, TxnIdempotencyKey(call.mark, b"")
             )
-            members.append(Member(request, call.mark, 0))
+            members.append(PendingTransaction(request, call.mark, 0))
             if self.random.random() < 0.5:
                 attempt = TxnAttempt(call.mark, self.tick(), 0, self.now_ms)
                 self.go_on(self.coordinate([call], transaction.Transaction(request, attempt, propose, self.check)))
         attempt = TxnAttempt(b"group", self.tick(), 0, self.now_ms)
-        self.go_on(self.coordinate(calls, Group(members, attempt, propose, self.check)))
+        self.go_on(self.coordinate(calls, BatchTransaction(members, attempt, propose, self.check)))
 
     async def coordinate(self, calls: list[Call], one: transaction.Transaction) -> None:
         ended = await one.run(in_order=self.random.random() < 0.5, may_unlock_later=self.random.random() < 0.7)
-        for call in calls if isinstance(ended, Ended) else ():
+        for call in calls if isinstance(ended, TxnCompleted) else ():
             seen = [
                 (key, got.returned_value.value)
-                for key, got in zip(KEYS, ended.answer.results, strict=False)
+                for key, got in zip(KEYS, ended.result.results, strict=False)
                 if got.returned_value
             ]
             call.seen, call.end = [*call.seen, *seen], min(call.end, self.tick())
         if one.must_finish:
             await one.finish()
-        if one.may_close:
+        if one.may_expire_record:
             await propose([(one.attempt.record_key, AllowExpiry(one.attempt.number))])
 
     def go_on(self, work: Coroutine[Any, Any, Any], outcomes: list[Any] | None = None) -> None:

@@ -23,7 +23,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AtomicOperation, GetAction, OperationFailed
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
-from kvstore.cluster.transactions.outcomes import Once
+from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
 from kvstore.server.http.backend import ClusterView, NodeBackend, await_outcome
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.responses.problems import Problem, overloaded
@@ -109,7 +109,7 @@ class ValueBudget:
         return sizes, await self.reserve(context, sent + sum(map(sizes.__getitem__, keys)), began_s)
 
     async def reserve_transaction(
-        self, context: BudgetedRequest, edits: Edits, once: Once | None
+        self, context: BudgetedRequest, edits: Edits, once: TxnIdempotencyKey | None
     ) -> tuple[OperationFailed | None, float]:
         """Reserve memory for a transaction.
 
@@ -121,7 +121,7 @@ class ValueBudget:
             edit.action == GetAction() or getattr(edit.action, "returns_old", 0) for _, edit in edits
         ):
             # A retry loads the values that were recorded with the first response, even if the keys are gone by now.
-            record = once.register(min(key for key, _ in edits), self._view.topology.partitions)
+            record = once.record_key(min(key for key, _ in edits), self._view.topology.partitions)
             sent += (await self._sizes(context, (record,)))[record]
         if len(edits) == 1:
             return None, await self.reserve_key(context, edits[0][0], sent)

@@ -44,11 +44,11 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.protocol.retries import RETENTION_MS
 from kvstore.cluster.transactions.outcomes import (
-    Ended,
-    NameReused,
     NotYetSupported,
     TransactionOutcome,
     TransactionRequest,
+    TxnCompleted,
+    TxnKeyReused,
 )
 from kvstore.server.http.backend import await_outcome
 from kvstore.server.http.idempotency import atomic_writes, keys
@@ -170,7 +170,7 @@ def _request_id_of(
 
 async def _getset_as_transaction(
     context: RequestContext, edit: AtomicOperation, request_id: RequestId
-) -> tuple[list[OperationResult], Ended]:
+) -> tuple[list[OperationResult], TxnCompleted]:
     """Run a getset that was rejected because the previous value does not fit into the key's request log.
 
     The request log stores that rejection, so every attempt of the request ends up here. The transaction's idempotency
@@ -204,7 +204,7 @@ async def transact(
     fingerprints: Fingerprints | None,
     locations: Sequence[JsonObject] = ({},),
     timeout_s: float = inf,
-) -> tuple[list[OperationResult], Ended]:
+) -> tuple[list[OperationResult], TxnCompleted]:
     """Run operations as one transaction, or replay its recorded outcome. Raises Problem if it is not applied.
 
     Return the result of each operation, and the outcome of the transaction. `fingerprints` is None if the request needs
@@ -222,17 +222,17 @@ async def transact(
     else:
         too_large, left_s = await context.service.budget.reserve_transaction(context, edits, idempotency_key)
         request = TransactionRequest(
-            edits, params.writes_needed, min(left_s, timeout_s), idempotency_key, refusal=too_large
+            edits, params.writes_needed, min(left_s, timeout_s), idempotency_key, rejection=too_large
         )
-        context.traced_keys = chain((key for key, _ in edits), request.registers)
+        context.traced_keys = chain((key for key, _ in edits), request.record_keys)
         outcome = await context.service.backend.transact(request)
-    if isinstance(outcome, NameReused):
+    if isinstance(outcome, TxnKeyReused):
         assert fingerprints is not None
         outcome = atomic_writes.replay(context, outcome, fingerprints, len(edits))
     match outcome:
-        case Ended(txn_result, replicas, is_replay):
+        case TxnCompleted(txn_result, replicas, is_replay):
             # List no more replicas than were required, so that every replay gets the same receipt.
-            completed = Ended(txn_result, replicas[: params.writes_needed], is_replay)
+            completed = TxnCompleted(txn_result, replicas[: params.writes_needed], is_replay)
             context.has_idempotency_record = True
         case NotYetSupported(members):
             reason = f"an older release is running on {', '.join(members)}"
@@ -265,7 +265,11 @@ async def transact(
 
 
 def _failure_of_operation(
-    context: RequestContext, edits: atomic_writes.Edits, failed: OperationFailed, completed: Ended, location: JsonObject
+    context: RequestContext,
+    edits: atomic_writes.Edits,
+    failed: OperationFailed,
+    completed: TxnCompleted,
+    location: JsonObject,
 ) -> Problem:
     """Build the error response for a transaction in which one comparison or operation failed."""
     reason = failed.reason
@@ -281,7 +285,7 @@ def _failure_of_operation(
     return problem
 
 
-def success_headers(context: RequestContext, completed: Ended) -> str:
+def success_headers(context: RequestContext, completed: TxnCompleted) -> str:
     """Return the header lines of the response to a transaction that was applied."""
     return f"KV-Receipt: {_receipt(context, completed.replicas)}\r\n{REPLAYED * completed.is_replay}"
 

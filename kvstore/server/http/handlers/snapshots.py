@@ -15,9 +15,9 @@ from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, txn_record_of
 from kvstore.cluster.model.keys import KEY_BYTES_MAX, REGISTER_PREFIX, TOKENS_KEY
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
-from kvstore.cluster.snapshots.errors import Refusal, TooFew
-from kvstore.cluster.snapshots.restore import LOCKS, STEP_S, VOTES, Part
-from kvstore.cluster.snapshots.service import Gone
+from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
+from kvstore.cluster.snapshots.restore import LOCK_PREFIX, STEP_TIMEOUT_S, VOTE_PREFIX, RestorePart
+from kvstore.cluster.snapshots.service import SnapshotGone
 from kvstore.server.auth import tokens
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly
@@ -29,7 +29,7 @@ from kvstore.storage.record import Record
 SMALL_BODY_BYTES_MAX = 4 * KEY_BYTES_MAX
 """The size limit of a request body that contains at most one key in base64."""
 BACKED_UP_REGISTERS = (
-    (Right.LOCK, "locks and votes", (LOCKS, VOTES, RESTORE_KEY)),
+    (Right.LOCK, "locks and votes", (LOCK_PREFIX, VOTE_PREFIX, RESTORE_KEY)),
     (Right.ADMIN, "tokens", (TOKENS_KEY,)),
 )
 """The internal keys that a backup includes, as (required permission, description, key prefixes)."""
@@ -98,10 +98,10 @@ def _snapshot_errors() -> Iterator[None]:
     """Convert the exceptions of the snapshot service to error responses."""
     try:
         yield
-    except Gone as error:
+    except SnapshotGone as error:
         detail = f"Snapshot gone: too few members still have it ({error}). Take a new snapshot."
         raise Problem("snapshot-gone", detail) from None
-    except TooFew as error:
+    except TooFewReplicas as error:
         detail = (
             f"Quorum unavailable: a snapshot needs a majority of every key's replicas ({error}). "
             "Retry when those nodes are back."
@@ -113,20 +113,20 @@ async def restore(context: RequestContext) -> Response:
     """Handle POST /v1/restore: write one part of a backup."""
     backend = context.service.backend
     limit = context.service.value_bytes_max
-    part = await context.read_json(BATCH_BYTES_MAX + limit, lambda body: decode_json(body, Part))
+    part = await context.read_json(BATCH_BYTES_MAX + limit, lambda body: decode_json(body, RestorePart))
     rows = _validate_part(part, limit)
     context.audit_entries = [{"restored": len(part.entries)}]
     context.has_waited = True
     try:
-        await backend.restoring.take(part)
+        await backend.restoring.restore_part(part)
         if rows:
-            await tokens.add_missing(backend.register(TOKENS_KEY), rows, STEP_S)
-    except (TooFew, RegisterError) as error:
-        detail = f"Restore interrupted: {error if isinstance(error, TooFew) else 'too few members replied'}."
+            await tokens.add_missing(backend.register(TOKENS_KEY), rows, STEP_TIMEOUT_S)
+    except (TooFewReplicas, RegisterError) as error:
+        detail = f"Restore interrupted: {error if isinstance(error, TooFewReplicas) else 'too few members replied'}."
         if part.entries or part.is_last:
             raise Problem("outcome-unknown", f"{detail} It is safe to run it again.", outcome="unknown") from None
         raise Problem("quorum-unavailable", f"{detail} No key was written.") from None
-    except Refusal as error:
+    except SnapshotError as error:
         raise Problem("restore-refused", f"{error}. {_effect_of_rejection(part)}.") from None
     return json_response({})
 
@@ -137,25 +137,25 @@ async def accept_partial(context: RequestContext) -> Response:
     context.has_waited = True
     try:
         return json_response({"accepted": await context.service.backend.restoring.accept_partial()})
-    except (TooFew, NotChanged):
+    except (TooFewReplicas, NotChanged):
         raise Problem(
             "quorum-unavailable", "Quorum unavailable: too few members are up. Nothing was changed."
         ) from None
     except RegisterError:
         detail = "Timeout: too few members replied in time. The restore may have been ended. It is safe to retry."
         raise Problem("outcome-unknown", detail, outcome="unknown") from None
-    except Refusal as error:
+    except SnapshotError as error:
         raise Problem("restore-refused", f"{error}. Nothing was changed.") from None
 
 
-def _effect_of_rejection(part: Part) -> str:
+def _effect_of_rejection(part: RestorePart) -> str:
     """Return the sentence that tells the client what a rejected part of a restore means for the data."""
     if part.entries or part.is_last:
         return "This request wrote nothing, but earlier requests may have written data, including this part"
     return "Nothing was changed"
 
 
-def _validate_part(part: Part, value_bytes_max: int) -> list[tokens.Token]:
+def _validate_part(part: RestorePart, value_bytes_max: int) -> list[tokens.Token]:
     """Validate one part of a restore, and return the access tokens in it.
 
     Raises KvstoreError if the part contains anything that an application could not have written to this cluster.

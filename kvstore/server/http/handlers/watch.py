@@ -15,8 +15,8 @@ import msgspec
 from aiohttp import HttpVersion11
 
 from kvstore.api.paths import value_fields
-from kvstore.cluster.watching.events import Blind, Event
-from kvstore.cluster.watching.service import Watch
+from kvstore.cluster.watching.events import WatchEvent, WatchUnavailable
+from kvstore.cluster.watching.service import WatchSubscription
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.access.guard import cors_headers
 from kvstore.server.http.connections.connection import ServerConnection, track_client
@@ -59,7 +59,7 @@ class WatchStreams:
         self._is_stopping = False
         self._checker: asyncio.Task[None] | None = None
         self._due: deque[WatchStream] = deque()
-        self._event: Event | None = None
+        self._event: WatchEvent | None = None
         self._encoded: dict[bool, bytes] = {}
         """The encodings of the most recent event: with its value (True) and without its value (False)."""
 
@@ -76,9 +76,9 @@ class WatchStreams:
         service.overload.starting_watches += 1
         try:
             if self._is_stopping:
-                raise Blind(STOPPING)
+                raise WatchUnavailable(STOPPING)
             await stream.begin()
-        except Blind as error:
+        except WatchUnavailable as error:
             detail = f"Watch unavailable on this node: {error}. Use another node."
             raise Problem("quorum-unavailable", detail, close=True) from None
         finally:
@@ -93,7 +93,7 @@ class WatchStreams:
         for stream in self.open:
             stream.end(STOPPING)
 
-    def encode(self, event: Event, values: bool) -> bytes:
+    def encode(self, event: WatchEvent, values: bool) -> bytes:
         """Return a change as a server-sent event, including the new value if `values` is true."""
         if event is not self._event:
             self._event = event
@@ -141,7 +141,7 @@ class WatchStream(Response):
         self.wants_values = context.params.values
         self._is_chunked = context.request.version == HttpVersion11
         self._sees_all = context.caller.name is None
-        self.watch: Watch | None = None
+        self.watch: WatchSubscription | None = None
         self.is_due = False
         self._has_sent_headers = False
         self._was_reset = False
@@ -187,12 +187,12 @@ class WatchStream(Response):
             del self._streams.open[self]
             self._connection.end_stream()
 
-    async def _until_ended(self, watch: Watch) -> None:
+    async def _until_ended(self, watch: WatchSubscription) -> None:
         try:
             await watch.catch_up(self._wait_for_capacity)
             if self._resumes:  # send a heartbeat at the next check; its id tells the client that it has caught up
                 self._idle_checks = HEARTBEAT_AFTER_CHECKS - 1
-        except Blind as error:
+        except WatchUnavailable as error:
             self.end(str(error))
         await self._ended.wait()
 
@@ -206,7 +206,7 @@ class WatchStream(Response):
 
     # -- Watcher -----------------------------------------------------------------------------------------------------
 
-    def tell(self, event: Event) -> None:
+    def on_event(self, event: WatchEvent) -> None:
         """Queue an event for the client if the client may read the event's key."""
         if self._reset_reason is None and (self._sees_all or self._context.caller.rights.allow(Right.READ, event.key)):
             if self._backlog_bytes > BURST_BYTES_MAX:

@@ -18,7 +18,7 @@ from kvstore.api.idempotency.fingerprints import (
 )
 from kvstore.cluster.model.intents import TxnApplied, txn_record_of
 from kvstore.cluster.model.operations import AtomicOperation
-from kvstore.cluster.transactions.outcomes import Ended, NameReused
+from kvstore.cluster.transactions.outcomes import TxnCompleted, TxnKeyReused
 from kvstore.server.http.idempotency import keys
 from kvstore.server.http.idempotency.replays import NoRecord, read_record
 from kvstore.server.http.parsing.conditions import Preconditions
@@ -56,30 +56,30 @@ def _fingerprints(
     )
 
 
-async def read(context: RequestContext, first_key: bytes) -> NameReused:
+async def read(context: RequestContext, first_key: bytes) -> TxnKeyReused:
     """Read the stored outcome for a request's idempotency key, without locking any key.
 
     Raises NoRecord or RecordUnreadable.
     """
     found = await read_record(
         context,
-        keys.idempotency_key_of(context).register(first_key, context.service.view.topology.partitions),
+        keys.idempotency_key_of(context).record_key(first_key, context.service.view.topology.partitions),
     )
     if (stored := txn_record_of(found.record).outcome) is None:  # the record lists only aborted attempts
         raise NoRecord
     context.has_idempotency_record = True
-    return NameReused(stored, found.replicas)
+    return TxnKeyReused(stored, found.replicas)
 
 
-def replay(context: RequestContext, found: NameReused, fingerprints: Fingerprints, edit_count: int) -> Ended:
+def replay(context: RequestContext, found: TxnKeyReused, fingerprints: Fingerprints, edit_count: int) -> TxnCompleted:
     """Return the stored outcome if it belongs to this request. Raises Problem if the idempotency key was reused."""
-    stored = found.verdict
-    txn_result = found.verdict.result
+    stored = found.stored_outcome
+    txn_result = found.stored_outcome.result
     context.has_idempotency_record = True
     context.is_fingerprint_compared = True
     match = fingerprints.match(stored.versioned_fingerprint, stored.fingerprint)
     if match is FingerprintMatch.SAME:
-        return Ended(txn_result, found.replicas, is_replay=True)
+        return TxnCompleted(txn_result, found.replicas, is_replay=True)
     if (
         match is FingerprintMatch.UNSURE
         and isinstance(txn_result, TxnApplied)

@@ -12,7 +12,7 @@ from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.api.paths import GENERATED_KEY_PREFIX, GETSET
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.transactions.outcomes import Once
+from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
 from kvstore.server.http.access.authorization import secret_from_authorization
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.pipeline.context import RequestContext
@@ -31,7 +31,7 @@ def has_key(context: RequestContext) -> bool:
     return IDEMPOTENCY_KEY in context.request.headers or bool(context.params.idempotency)
 
 
-def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO_FINGERPRINTS) -> Once:
+def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO_FINGERPRINTS) -> TxnIdempotencyKey:
     """Return the idempotency key of a request, scoped to the caller's access token. Raises BadRequest."""
     keys = context.request.headers.getall(IDEMPOTENCY_KEY, ())
     if len(keys) != 1 or not _KEY.fullmatch(key := keys[0].strip('"')):
@@ -44,7 +44,7 @@ def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO
     if context.request.raw_path.startswith(GETSET) and request_ids.parse(key, 0) is not None:
         secret = ""  # A request id does not depend on the token, so its retry may come with a renewed one.
     name = msgpack.encode((key, secret))
-    return Once(name, fingerprints.legacy, is_unique, fingerprints.versioned)
+    return TxnIdempotencyKey(name, fingerprints.legacy, is_unique, fingerprints.versioned)
 
 
 def request_id_of(context: RequestContext, operation: bytes, value: bytes | None = None) -> RequestId | None:

@@ -36,10 +36,10 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.rebalancing.outcomes import ChangePlan
 from kvstore.cluster.runtime.clock import SystemClock
-from kvstore.cluster.snapshots.errors import TooFew
-from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
-from kvstore.cluster.watching.events import Blind, Watcher
-from kvstore.cluster.watching.service import Watch
+from kvstore.cluster.snapshots.errors import TooFewReplicas
+from kvstore.cluster.transactions.outcomes import NotYetSupported, TransactionOutcome, TransactionRequest, TxnCompleted
+from kvstore.cluster.watching.events import WatchSubscriber, WatchUnavailable
+from kvstore.cluster.watching.service import WatchSubscription
 from kvstore.server.http.backend import MemberView, Unreachable
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import ScanEntry
@@ -100,20 +100,20 @@ class HonestBackend:
 
     async def transact(self, request: TransactionRequest) -> TransactionOutcome:
         """It remembers no request."""
-        if request.once is not None:
+        if request.idempotency_key is not None:
             return NotYetSupported(("n2",))
         await self._arrive(request)
         records = dict(self.records)
         results = []
         names = self._names(request.needed)
-        for place, (key, edit) in enumerate(request.edits):
+        for place, (key, edit) in enumerate(request.operations):
             ran = evaluate([replace(edit, now_ms=NOW_MS)], records.get(key), self._ballot())
             if isinstance(ran, OperationFailed):
-                return Ended(OperationFailed(place, ran.reason), names)
+                return TxnCompleted(OperationFailed(place, ran.reason), names)
             records[key] = ran.record
             results = results + ran.results
         self.records.update(records)
-        return Ended(TxnApplied(results), names)
+        return TxnCompleted(TxnApplied(results), names)
 
     def write_above(self, version: int) -> None:
         """Its versions only grow."""
@@ -157,7 +157,7 @@ class HonestBackend:
 
     @property
     def snapshots(self) -> None:
-        raise TooFew("there are no replicas")
+        raise TooFewReplicas("there are no replicas")
 
     restoring = snapshots
 
@@ -193,9 +193,9 @@ class HonestBackend:
         entries = [self._entry(key, request.values) for key in page]
         return ListOk(entries, page[-1] if len(keys) > len(page) else None, len(names), names)
 
-    async def watch(self, prefix: bytes, after: str, watcher: Watcher, timeout_s: float) -> Watch:
+    async def watch(self, prefix: bytes, after: str, watcher: WatchSubscriber, timeout_s: float) -> WatchSubscription:
         """Streams are tested with real nodes."""
-        raise Blind("a stand-in keeps no log")
+        raise WatchUnavailable("a stand-in keeps no log")
 
     def known_size(self, key: bytes) -> int | None:
         return len(self.records[key].value or b"") if key in self.records else 0
