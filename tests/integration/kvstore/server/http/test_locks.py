@@ -342,9 +342,9 @@ FAILURES = [
         503,
         "quorum-unavailable",
         "not-applied",
-        "its clock is off. Ask",
+        "(its clock is off). Nothing was changed. Try",
     ),
-    (NodeOverloaded(2.5), 503, "overloaded", "not-applied", "nothing was changed"),
+    (NodeOverloaded(2.5), 503, "overloaded", "not-applied", "Nothing was changed"),
     (NoDiskSpace("64 MiB are left"), 507, "disk-full", "not-applied", "64 MiB are left"),
 ]
 
