@@ -169,7 +169,7 @@ class HttpServer:
     async def stop(self, timeout_s: float) -> None:
         """Stop accepting connections, give requests in flight `timeout_s` to finish, and close every connection.
 
-        Clients that are waiting for a lock are told at once to try another node. A second call does nothing.
+        Lock waiters get a 503 at once, so they can try another node. This method is idempotent.
         """
         if self._sockets is None:
             return

@@ -86,7 +86,7 @@ def _response_template(method: str, wait_s: int, receipt: str) -> Response:
     The template is cached because rejections are most frequent when the node has the least CPU time to spare.
     """
     problem = overloaded(OVERLOADED_DETAIL, float(wait_s))
-    problem.receipt = receipt
+    problem.receipt_header = receipt
     return problem_response(problem, method, _REQUEST_ID_PLACEHOLDER.decode())
 
 

@@ -254,7 +254,7 @@ async def transact(
                 verb,
                 unknown_advice=keys.RETRY_WITH_SAME_KEY if idempotency_key else READ_BEFORE_RETRY,
             )
-            problem.receipt = _receipt(context, getattr(failure, "replicas", ()))
+            problem.receipt_header = _receipt(context, getattr(failure, "replicas", ()))
             raise problem
     if isinstance(txn_result, OperationFailed):
         raise _failure_of_operation(context, edits, txn_result, completed, locations[txn_result.index])
@@ -276,7 +276,7 @@ def _failure_of_operation(
     problem = Problem.from_error(
         operation_error(edits[failed.index][1], reason, outcome_verb(edit for _, edit in edits))
     )
-    problem.receipt = _receipt(context, completed.replicas)
+    problem.receipt_header = _receipt(context, completed.replicas)
     problem.headers = REPLAYED * completed.is_replay
     if isinstance(reason, Conflict) and reason.queue_ticket:
         location = location | {"turn": reason.queue_ticket}

@@ -301,7 +301,7 @@ class KeyHandlers:
             ):
                 return Response(304, f"{_version_headers(record, now_ms)}KV-Receipt: {receipt}\r\n", b"")
         except Problem as problem:
-            problem.receipt = receipt
+            problem.receipt_header = receipt
             raise
         sandbox = "" if record.content_type == DEFAULT_CONTENT_TYPE else _SANDBOX
         headers = (

@@ -27,8 +27,8 @@ def render_problem(
 ) -> Response:
     """Return the error response for a problem, adding a KV-Receipt header if the path needs one."""
     problem = adjust_for_membership_change(problem, view)
-    if not problem.receipt and path.startswith(PATHS_WITH_RECEIPT):
-        problem.receipt = rejection_receipt(view, level)
+    if not problem.receipt_header and path.startswith(PATHS_WITH_RECEIPT):
+        problem.receipt_header = rejection_receipt(view, level)
     return problem_response(problem, method, request_id)
 
 

@@ -83,7 +83,7 @@ def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Excep
     else:
         problem = failure_problem(outcome, "read")
     acks = outcome.acks if isinstance(outcome, requests.Conflict) else getattr(outcome, "got", 0)
-    problem.receipt = format_receipt(view, request.level, request.needed, acks, getattr(outcome, "replicas", ()))
+    problem.receipt_header = format_receipt(view, request.level, request.needed, acks, getattr(outcome, "replicas", ()))
     return problem
 
 
@@ -98,7 +98,7 @@ def version_lost_problem(
     error = version_lost_error(request.at_least)
     code = error.code if has_session or outcome.is_before_restore else "quorum-unavailable"
     problem = Problem(code, error.detail, outcome="none", needed=outcome.needed, got=outcome.got, **error.fields)
-    problem.receipt = format_receipt(view, request.level, request.needed, outcome.got, outcome.replicas)
+    problem.receipt_header = format_receipt(view, request.level, request.needed, outcome.got, outcome.replicas)
     return problem
 
 

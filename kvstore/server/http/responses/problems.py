@@ -58,7 +58,7 @@ class Problem(KvstoreError):
         self.explicit_outcome = outcome
         self.headers = headers
         self.close = close
-        self.receipt = ""
+        self.receipt_header = ""
         """The value of the KV-Receipt header of the response. It is empty if no replica was contacted."""
 
     @classmethod
@@ -105,7 +105,7 @@ def problem_document(problem: Problem, default_outcome: Outcome, request_id: str
 def problem_response(problem: Problem, method: str, request_id: str) -> Response:
     """Return an HTTP response whose body is the problem document."""
     body = msgspec.json.encode(problem_document(problem, outcome_if_not_started(method), request_id))
-    receipt = f"KV-Receipt: {problem.receipt}\r\n" if problem.receipt else ""
+    receipt = f"KV-Receipt: {problem.receipt_header}\r\n" if problem.receipt_header else ""
     headers = f"{_PROBLEM_HEADERS}Cache-Control: no-store\r\n{receipt}{problem.headers}"
     response = Response(problem.status or CODES[problem.code][0], headers, body)
     response.keep_alive = not problem.close

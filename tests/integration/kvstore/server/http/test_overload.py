@@ -177,9 +177,9 @@ async def test_what_is_rendered_once_is_what_would_be_rendered_each_time(
 ) -> None:
     for request_id, wait_s in (("a-1", 0.2), ("b-22", 0.3), ("b-22", 1.7)):
         problem = overloaded(OVERLOADED_DETAIL, 1.0 if wait_s < 1 else 2.0)
-        problem.receipt = rejection_receipt(node.view, "") if is_receipted else ""
+        problem.receipt_header = rejection_receipt(node.view, "") if is_receipted else ""
         wanted = problem_response(problem, method, request_id)
-        answer = OverloadRejection(wait_s).response(method, problem.receipt, request_id)
+        answer = OverloadRejection(wait_s).response(method, problem.receipt_header, request_id)
         assert (answer.status, answer.headers, answer.body) == (wanted.status, wanted.headers, wanted.body)
 
 
