@@ -91,7 +91,7 @@ class Transactor(Client):
             told = [await self._send(host, request, deal)]
         else:
             request = replace(
-                request, once=TxnIdempotencyKey(self._new_value().encode(), b"same", random.random() < 0.5)
+                request, idempotency_key=TxnIdempotencyKey(self._new_value().encode(), b"same", random.random() < 0.5)
             )
             hosts = [host, self.node()] if random.random() < 0.2 else [host]
             told = await asyncio.gather(*(self._send(one, request, deal) for one in hosts))
