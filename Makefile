@@ -29,7 +29,7 @@ lint: $(VENV)/.develops
 docker-test: $(VENV)/.develops
 	@$(BIN)/python -m pytest -rs tests/e2e/docker/up_and_down.py
 
-# Every command of docs/production.md, as committed: on three containers with systemd and ssh, and with Compose.
+# Every command of docs/guides/production.md, as committed: on three containers with systemd and ssh, and with Compose.
 production-test: $(VENV)/.develops
 	@$(BIN)/python -m pytest -rs tests/e2e/docker/production.py
 
@@ -38,9 +38,9 @@ description: $(VENV)/.develops
 	@$(PIP) install --quiet schemathesis
 	@$(BIN)/python -m pytest -q --timeout=900 tests/e2e/server/openapi_conformance.py
 
-# Regenerates docs/http.md from kvstore/server/http/openapi.json and the request structs. It needs no running node.
+# Regenerates docs/reference/http.md from kvstore/server/http/openapi.json and the request structs. It needs no running node.
 http-reference: $(VENV)/.runs
-	$(BIN)/python -m kvstore.server.http.handlers.reference docs/http.md
+	$(BIN)/python -m kvstore.server.http.handlers.reference docs/reference/http.md
 
 # The five benchmarks below, one after the other: about four minutes. Each prints a Markdown table.
 bench: $(VENV)/.develops

@@ -15,7 +15,7 @@ from kvstore.client import locks
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.repository import ROOT
 
-PAGE = ROOT / "docs" / "client.md"
+PAGE = ROOT / "docs/guides/python-client.md"
 PAGES = (PAGE, PAGE.with_name("edits.md"))
 BLOCK = re.compile(r"^## (.*?)$|^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 PORTS = ("7001", "7002", "7003")

@@ -13,7 +13,7 @@ from kvstore.cli.main import COMMANDS
 from kvstore.server.config.settings import SETTINGS, Setting
 from tests.support.repository import ROOT
 
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("*/DESIGN.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/DESIGN.md")])
 OPERATIONS = (ROOT / "docs" / "operations.md").read_text("utf-8")
 SOURCES = ("cli", "cluster", "deploy", "kvstore", "loadtests", "storage", "tests")
 TEXTS = {".py", ".toml", ".json", ".yml", ".html"}
@@ -76,7 +76,7 @@ def test_every_metric_of_ours_is_explained() -> None:
 
 def test_limits_are_what_the_code_says() -> None:
     """Each row of the table of limits: the names in its first column have, in that module, the values in its second."""
-    page = (ROOT / "docs" / "architecture.md").read_text("utf-8")
+    page = (ROOT / "docs/design/architecture.md").read_text("utf-8")
     checked = 0
     for names, values, where in (cells for cells in rows_of(page) if len(cells) == 3 and cells[2].endswith(".py")):
         module = importlib.import_module(where.removesuffix(".py").replace("/", "."))
@@ -88,7 +88,7 @@ def test_limits_are_what_the_code_says() -> None:
 
 def test_the_way_of_a_request_is_that_of_the_code() -> None:
     """Each function in the second column of a table is in one of the files that the first one links."""
-    page = ROOT / "docs" / "architecture.md"
+    page = ROOT / "docs/design/architecture.md"
     checked = 0
     for files, functions, *_ in (cells for cells in rows_of(page.read_text("utf-8")) if "](" in cells[0]):
         sources = "".join((page.parent / file).read_text("utf-8") for file in re.findall(r"\((.*?\.py)\)", files))
@@ -123,7 +123,7 @@ def test_pages_that_code_and_messages_name_are_there() -> None:
     named = 0
     files = [path for folder in SOURCES for path in sorted((ROOT / folder).rglob("*")) if path.suffix in TEXTS]
     for file in [*files, *(ROOT / name for name in ("CHANGELOG.md", "Dockerfile", "Makefile", "docker-compose.yml"))]:
-        for name, anchor in re.findall(r"\b(docs/[\w-]+\.md)(?:#([\w-]+))?", file.read_text("utf-8")):
+        for name, anchor in re.findall(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", file.read_text("utf-8")):
             named += 1
             assert (ROOT / name).exists(), f"{name} in {file}"
             assert not anchor or anchor in headings_of(ROOT / name), f"{name}#{anchor} in {file}"

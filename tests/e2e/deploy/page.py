@@ -20,7 +20,7 @@ RESTORE = "Bring a backup back"
 ON_MACHINES = ("Three machines", "Install", "Start", APPLICATION, "Monitoring", "Backups", "New certificates")
 BLOCKS = {
     section.partition("\n")[0]: re.findall(r"^```\w*\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
-    for section in re.split(r"^##+ ", (ROOT / "docs/production.md").read_text("utf-8"), flags=re.MULTILINE)
+    for section in re.split(r"^##+ ", (ROOT / "docs/guides/production.md").read_text("utf-8"), flags=re.MULTILINE)
     if "```" in section
 }
 """By their heading."""

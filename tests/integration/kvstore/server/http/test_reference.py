@@ -22,7 +22,7 @@ from tests.integration.kvstore.server.http.conftest import Node
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.repository import ROOT
 
-PAGE = ROOT / "docs" / "http.md"
+PAGE = ROOT / "docs/reference/http.md"
 BROWSER = {"Accept": "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"}
 EXAMPLE = re.compile(r"^\$ (curl .*?) +# (\d+)\n(.*?)```", re.MULTILINE | re.DOTALL)
 
