@@ -34,7 +34,7 @@ from kvstore.cli.common.options import (
 from kvstore.cli.common.output import escape_unprintable, note, show_fields, show_rows, wants_json
 from kvstore.cli.common.signals import track_change
 from kvstore.errors import OutcomeUnknown
-from kvstore.server.auth.rights import Grant
+from kvstore.server.auth.rights import PermissionGrant
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes
@@ -81,7 +81,7 @@ def token_command() -> None:
 @click.argument("name", type=ParsedType("name", _parse_name))
 @option(
     "--allow",
-    type=ParsedType("permission", Grant.parse),
+    type=ParsedType("permission", PermissionGrant.parse),
     multiple=True,
     metavar="PERMISSION:PREFIX",
     help="Grant read, write, lock or admin permission for a key prefix, such as read:app/. Repeat the option for each "
@@ -102,7 +102,7 @@ def token_command() -> None:
 @output_option("With json, print all fields of the token. Otherwise only the token is printed, even to a pipe.")
 @click.pass_obj
 def create_command(
-    options: CliOptions, *, name: str, allow: tuple[Grant, ...], expires: float | None, out: Path | None
+    options: CliOptions, *, name: str, allow: tuple[PermissionGrant, ...], expires: float | None, out: Path | None
 ) -> None:
     """Create a token called NAME and print it.
 

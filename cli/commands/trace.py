@@ -26,7 +26,7 @@ from kvstore.cli.common.value_files import value_of
 from kvstore.cluster.protocol.trace_messages import FETCH_SPANS_TIMEOUT_S, TraceSpan
 from kvstore.cluster.tracing.attribution import walk
 from kvstore.errors import KvstoreError
-from kvstore.server.tracing.request_trace import HEADER, Story, in_words
+from kvstore.server.tracing.request_trace import HEADER, RequestTrace, describe_time_share
 from kvstore.values import Get, Put
 
 BAR_MIN = 10
@@ -79,7 +79,7 @@ def trace_command(choices: CliOptions, /, *, key: str, write: str | None) -> Non
 
 
 def _show(key: str, told: object, output: str | None) -> None:
-    story = msgspec.convert(told, Story)
+    story = msgspec.convert(told, RequestTrace)
     if wants_json(output):
         show_fields({"key": key, **msgspec.to_builtins(story)}, output)
         return
@@ -91,7 +91,7 @@ def _show(key: str, told: object, output: str | None) -> None:
     )
     print(*_waterfall(whole), "", "Where the time went", sep="\n")
     for share in story.spent:
-        print(f"{share.ms:9.2f} ms {share.ms / story.took_ms:4.0%}  {in_words(share)}")
+        print(f"{share.ms:9.2f} ms {share.ms / story.took_ms:4.0%}  {describe_time_share(share)}")
 
 
 def _waterfall(whole: TraceSpan) -> Iterator[str]:

@@ -30,16 +30,16 @@ def configure(config: NodeConfig) -> None:
     structlog.configure(
         processors=[*shared, renderer],
         wrapper_class=structlog.make_filtering_bound_logger(level),
-        logger_factory=structlog.PrintLoggerFactory(Stderr()),  # type: ignore[arg-type]  # all that it asks for
+        logger_factory=structlog.PrintLoggerFactory(LossyStderr()),  # type: ignore[arg-type]  # all that it asks for
         cache_logger_on_first_use=True,
     )
     structlog.contextvars.bind_contextvars(node=config.name)
-    handler = logging.StreamHandler(Stderr())
+    handler = logging.StreamHandler(LossyStderr())
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(processor=renderer, foreign_pre_chain=shared))
     logging.basicConfig(handlers=[handler], level=max(level, logging.WARNING), force=True)
 
 
-class Stderr:
+class LossyStderr:
     """Stderr for logs: a line that can't be written is lost.
 
     It may go to a file on the very disk that is full or fails, or to a reader who has gone. What it tells of must not
@@ -61,8 +61,10 @@ class Stderr:
 def escape_key(key: bytes) -> str:
     """A key as it may stand in a log or a terminal: control characters and what is not UTF-8 as escapes."""
     text = key.decode("utf-8", "backslashreplace")
-    shown = "".join(sign if sign.isprintable() else sign.encode("unicode_escape").decode() for sign in text)
-    return shown if len(shown) <= KEY_CHARACTERS_MAX else f"{shown[:KEY_CHARACTERS_MAX]}… ({len(key)} bytes)"
+    escaped = "".join(
+        character if character.isprintable() else character.encode("unicode_escape").decode() for character in text
+    )
+    return escaped if len(escaped) <= KEY_CHARACTERS_MAX else f"{escaped[:KEY_CHARACTERS_MAX]}… ({len(key)} bytes)"
 
 
 def _renderer(log_format: str) -> structlog.typing.Processor:

@@ -43,32 +43,36 @@ METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE", "POST"})
 SeriesKey = tuple[str, str, int]
 """Method, level and status."""
 Family = type[GaugeMetricFamily] | type[CounterMetricFamily]
-Reading = float | Mapping[tuple[str, ...], float]
+MetricValue = float | Mapping[tuple[str, ...], float]
 """A number, or one per tuple of label values."""
 
 
 @dataclass(slots=True)
-class Series:
+class LatencySeries:
     """How often something was done, and how long it took, in the buckets of LATENCY_BOUNDS_S."""
 
     count: int = 0
     seconds: float = 0.0
     buckets: list[int] = field(default_factory=lambda: [0] * (len(LATENCY_BOUNDS_S) + 1))
 
-    def took(self, seconds: float) -> None:
+    def observe(self, seconds: float) -> None:
         """Notes a time; `count` is the caller's, for not all is timed."""
         self.seconds += seconds
         self.buckets[bisect_left(LATENCY_BOUNDS_S, seconds)] += 1
 
-    def __add__(self, other: Series) -> Series:
-        return Series(self.count + other.count, self.seconds + other.seconds, [*map(add, self.buckets, other.buckets)])
+    def __add__(self, other: LatencySeries) -> LatencySeries:
+        return LatencySeries(
+            self.count + other.count, self.seconds + other.seconds, [*map(add, self.buckets, other.buckets)]
+        )
 
-    def __sub__(self, other: Series) -> Series:
-        return Series(self.count - other.count, self.seconds - other.seconds, [*map(sub, self.buckets, other.buckets)])
+    def __sub__(self, other: LatencySeries) -> LatencySeries:
+        return LatencySeries(
+            self.count - other.count, self.seconds - other.seconds, [*map(sub, self.buckets, other.buckets)]
+        )
 
-    def quantile_s(self, share: float) -> float:
+    def quantile_s(self, quantile: float) -> float:
         """Estimated as Prometheus does: times lie evenly within a bucket."""
-        rank = share * sum(self.buckets)
+        rank = quantile * sum(self.buckets)
         for (low_s, high_s), count in zip(pairwise((0, *LATENCY_BOUNDS_S)), self.buckets, strict=False):
             if count and rank <= count:
                 return low_s + (high_s - low_s) * rank / count
@@ -80,14 +84,14 @@ class Metrics(Collector):
     """Counts requests, and reads what others registered when it is scraped."""
 
     def __init__(self) -> None:
-        self._series: dict[SeriesKey, Series] = {}
-        self.commits = Series()
+        self._series: dict[SeriesKey, LatencySeries] = {}
+        self.commits = LatencySeries()
         self._registered: dict[str, Callable[[], Metric]] = {}
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
         # The library's own would each have a series beside them that only tells when they began.
         disable_created_metrics()  # type: ignore[no-untyped-call]
-        self.counter("kvstore_requests", "HTTP requests answered", self._answered, ("method", "level", "status"))
+        self.counter("kvstore_requests", "HTTP requests answered", self._request_counts, ("method", "level", "status"))
         told = "Requests about locks, votes and elections"
         self.lock_requests = Counter("kvstore_lock_requests", told, ("operation", "outcome"), registry=self._registry)
         """By how they ended: `ok`, `gone` or the code of the problem."""
@@ -101,20 +105,20 @@ class Metrics(Collector):
         series = self._series.get((method, level, status))
         if series is None:
             name = method if method in METHODS else "other"
-            series = self._series.setdefault((name, level, status), Series())
+            series = self._series.setdefault((name, level, status), LatencySeries())
         series.count += 1
         if seconds is not None:
-            series.took(seconds)
+            series.observe(seconds)
 
-    def requests(self) -> dict[SeriesKey, Series]:
+    def requests(self) -> dict[SeriesKey, LatencySeries]:
         """A copy of all that was counted so far."""
-        return {key: Series() + series for key, series in self._series.items()}
+        return {key: LatencySeries() + series for key, series in self._series.items()}
 
-    def gauge(self, name: str, help: str, read: Callable[[], Reading], labels: tuple[str, ...] = ()) -> None:
+    def gauge(self, name: str, help: str, read: Callable[[], MetricValue], labels: tuple[str, ...] = ()) -> None:
         """Registers a value that goes up and down, read at each scrape. Raises ValueError for a name given twice."""
         self._register(GaugeMetricFamily, name, help, read, labels)
 
-    def counter(self, name: str, help: str, read: Callable[[], Reading], labels: tuple[str, ...] = ()) -> None:
+    def counter(self, name: str, help: str, read: Callable[[], MetricValue], labels: tuple[str, ...] = ()) -> None:
         """Registers a value that only grows (the name without `_total`), read at each scrape."""
         self._register(CounterMetricFamily, name, help, read, labels)
 
@@ -130,34 +134,36 @@ class Metrics(Collector):
         yield _histogram("kvstore_commit_seconds", "Time to make a batch durable", {(): self.commits})
 
     def _register(
-        self, kind: Family, name: str, help: str, read: Callable[[], Reading], labels: tuple[str, ...]
+        self, kind: Family, name: str, help: str, read: Callable[[], MetricValue], labels: tuple[str, ...]
     ) -> None:
         if name in self._registered:
             raise ValueError(f"metric {name} is registered already")
         self._registered[name] = partial(_family, kind, name, help, read, labels)
 
-    def _answered(self) -> Reading:
-        return {(method, level, str(status)): one.count for (method, level, status), one in self._series.items()}
+    def _request_counts(self) -> MetricValue:
+        return {(method, level, str(status)): series.count for (method, level, status), series in self._series.items()}
 
     def _latencies(self) -> Metric:
-        latencies: defaultdict[tuple[str, ...], Series] = defaultdict(Series)
+        latencies: defaultdict[tuple[str, ...], LatencySeries] = defaultdict(LatencySeries)
         for (method, level, _), series in self._series.items():
             latencies[method, level] += series
         told = "Time from a request's head to its answer"
         return _histogram("kvstore_request_seconds", told, latencies, ("method", "level"))
 
 
-def _histogram(name: str, help: str, series: Mapping[tuple[str, ...], Series], labels: tuple[str, ...] = ()) -> Metric:
+def _histogram(
+    name: str, help: str, series: Mapping[tuple[str, ...], LatencySeries], labels: tuple[str, ...] = ()
+) -> Metric:
     family = HistogramMetricFamily(name, help, labels=labels)
     bounds = [*map(repr, LATENCY_BOUNDS_S), "+Inf"]
-    for values, taken in series.items():
-        family.add_metric(values, list(zip(bounds, accumulate(taken.buckets), strict=True)), taken.seconds)
+    for values, times in series.items():
+        family.add_metric(values, list(zip(bounds, accumulate(times.buckets), strict=True)), times.seconds)
     return family
 
 
-def _family(kind: Family, name: str, help: str, read: Callable[[], Reading], labels: tuple[str, ...]) -> Metric:
+def _family(kind: Family, name: str, help: str, read: Callable[[], MetricValue], labels: tuple[str, ...]) -> Metric:
     family = kind(name, help, labels=labels)
-    reading = read()
-    for values, value in reading.items() if isinstance(reading, Mapping) else [((), reading)]:
+    current = read()
+    for values, value in current.items() if isinstance(current, Mapping) else [((), current)]:
         family.add_metric(values, value)
     return family

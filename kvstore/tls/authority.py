@@ -50,17 +50,17 @@ class Authority:
         self.cert, self.key = self._files("ca")
         self.is_new = not (self.cert.exists() or self.key.exists())
         if self.is_new:
-            self._found()
+            self._create_ca()
         try:
             (self._certificate, *_), key = pem.read_pair(self.cert, self.key)
-        except ValueError as fault:
+        except ValueError as error:
             raise ValueError(
-                f"{fault}. The authority signs with both its files; a new one needs a new folder"
+                f"{error}. The authority signs with both its files; a new one needs a new folder"
             ) from None
         if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
             raise ValueError(f"{self.key} is neither an EC nor an RSA key: make a new authority in another folder")
-        if fault_of_date := pem.out_of_date(self._certificate):
-            raise ValueError(f"the authority {self.cert} {fault_of_date}; a new one needs a new folder")
+        if problem := pem.validity_problem(self._certificate):
+            raise ValueError(f"the authority {self.cert} {problem}; a new one needs a new folder")
         self._signer = key
 
     def node(self, name: str, hosts: Sequence[str] = (), days: float = DAYS, since: datetime | None = None) -> Issued:
@@ -82,30 +82,34 @@ class Authority:
     def _files(self, name: str) -> tuple[Path, Path]:
         return self.folder / f"{name}.pem", self.folder / f"{name}-key.pem"
 
-    def _found(self) -> None:
+    def _create_ca(self) -> None:
         key = ec.generate_private_key(ec.SECP256R1())
         now = datetime.now(UTC)
         name = f"kvstore authority {secrets.token_hex(4)}"  # two of one name are mistaken for each other
-        draft = _draft(name, key, now, now + timedelta(AUTHORITY_DAYS), signs=True).issuer_name(_subject(name))
+        builder = _certificate_builder(name, key, now, now + timedelta(AUTHORITY_DAYS), is_ca=True).issuer_name(
+            _subject(name)
+        )
         self.folder.mkdir(parents=True, exist_ok=True)
-        self._save("ca", draft.sign(key, hashes.SHA256()), key)
+        self._save("ca", builder.sign(key, hashes.SHA256()), key)
 
     def _issue(self, name: str, hosts: tuple[str, ...], days: float, since: datetime | None) -> Issued:
         key = ec.generate_private_key(ec.SECP256R1())
         since = since or datetime.now(UTC)
         until = min(since + timedelta(days), self._certificate.not_valid_after_utc)
-        draft = (
-            _draft(name, key, since, until, signs=False)
+        builder = (
+            _certificate_builder(name, key, since, until, is_ca=False)
             .issuer_name(self._certificate.subject)
-            .add_extension(self._identifier(), False)
-            .add_extension(x509.ExtendedKeyUsage([pem.AS_SERVER, pem.AS_CLIENT] if hosts else [pem.AS_CLIENT]), False)
+            .add_extension(self._key_identifier(), False)
+            .add_extension(
+                x509.ExtendedKeyUsage([pem.SERVER_AUTH, pem.CLIENT_AUTH] if hosts else [pem.CLIENT_AUTH]), False
+            )
         )
         if hosts:
-            draft = draft.add_extension(x509.SubjectAlternativeName(map(_alternative_name, hosts)), False)
-        self._save(name, draft.sign(self._signer, hashes.SHA256()), key)
+            builder = builder.add_extension(x509.SubjectAlternativeName(map(_alternative_name, hosts)), False)
+        self._save(name, builder.sign(self._signer, hashes.SHA256()), key)
         return Issued(name, *self._files(name), hosts, until)
 
-    def _identifier(self) -> x509.AuthorityKeyIdentifier:
+    def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
         """The one that the authority gives itself: tools derive it from the key in different ways."""
         with suppress(x509.ExtensionNotFound, *pem.MALFORMED):
             own = self._certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
@@ -114,20 +118,20 @@ class Authority:
 
     def _save(self, name: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
         cert_file, key_file = self._files(name)
-        with tempfile.TemporaryDirectory(prefix=".new-", dir=self.folder) as aside:
-            _write(Path(aside, "key"), pem.key_pem(key), 0o600)
-            _write(Path(aside, "cert"), pem.certificates_pem(certificate), 0o644)
-            Path(aside, "key").replace(key_file)
-            Path(aside, "cert").replace(cert_file)
+        with tempfile.TemporaryDirectory(prefix=".new-", dir=self.folder) as staging:
+            _write(Path(staging, "key"), pem.key_pem(key), 0o600)
+            _write(Path(staging, "cert"), pem.certificates_pem(certificate), 0o644)
+            Path(staging, "key").replace(key_file)
+            Path(staging, "cert").replace(cert_file)
 
 
-def _draft(
-    name: str, key: ec.EllipticCurvePrivateKey, since: datetime, until: datetime, *, signs: bool
+def _certificate_builder(
+    name: str, key: ec.EllipticCurvePrivateKey, since: datetime, until: datetime, *, is_ca: bool
 ) -> x509.CertificateBuilder:
     usage = x509.KeyUsage(
         digital_signature=True,
-        key_cert_sign=signs,
-        crl_sign=signs,
+        key_cert_sign=is_ca,
+        crl_sign=is_ca,
         content_commitment=False,
         key_encipherment=False,
         data_encipherment=False,
@@ -142,7 +146,7 @@ def _draft(
         .serial_number(x509.random_serial_number())
         .not_valid_before(since - _BACKDATED)
         .not_valid_after(until)
-        .add_extension(x509.BasicConstraints(signs, 0 if signs else None), True)
+        .add_extension(x509.BasicConstraints(is_ca, 0 if is_ca else None), True)
         .add_extension(usage, True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
     )

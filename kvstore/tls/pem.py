@@ -22,8 +22,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from kvstore.api.text_files import read_text, redact_path
 
-AS_SERVER = ExtendedKeyUsageOID.SERVER_AUTH
-AS_CLIENT = ExtendedKeyUsageOID.CLIENT_AUTH
+SERVER_AUTH = ExtendedKeyUsageOID.SERVER_AUTH
+CLIENT_AUTH = ExtendedKeyUsageOID.CLIENT_AUTH
 _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
 MALFORMED = (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
 """What a certificate raises when it is first asked for extensions that are."""
@@ -34,7 +34,7 @@ warnings.filterwarnings("ignore", "Parsed a (negative )?serial number")
 
 def read_certificates(path: Path) -> list[x509.Certificate]:
     """All that the file holds; at least one."""
-    blocks = _blocks(path, "CERTIFICATE")
+    blocks = _read_blocks(path, "CERTIFICATE")
     try:
         return [x509.load_pem_x509_certificate(block) for block in blocks]
     except (ValueError, x509.InvalidVersion):
@@ -46,18 +46,18 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
 def read_pair(cert: Path, key: Path) -> tuple[list[x509.Certificate], PrivateKeyTypes]:
     """The certificate of the key, followed by the rest of its chain; and the key."""
     chain = read_certificates(cert)
-    private = _read_key(key)
+    private_key = _read_key(key)
     try:
-        own = next((one for one in chain if one.public_key() == private.public_key()), None)
+        leaf = next((item for item in chain if item.public_key() == private_key.public_key()), None)
     except (ValueError, UnsupportedAlgorithm):
         raise ValueError(f"{cert} holds a certificate whose key is damaged, or is none for TLS") from None
-    if own is None:
+    if leaf is None:
         raise ValueError(f"the key in {key} does not match the certificate in {cert}: give the two that are a pair")
-    return [own, *(one for one in chain if one is not own)], private
+    return [leaf, *(item for item in chain if item is not leaf)], private_key
 
 
 def _read_key(path: Path) -> PrivateKeyTypes:
-    block = _blocks(path, "PRIVATE KEY")[0]
+    block = _read_blocks(path, "PRIVATE KEY")[0]
     try:  # the key is the operator's own, and testing its primes would hold a running node up
         return serialization.load_pem_private_key(block, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
@@ -69,7 +69,7 @@ def _read_key(path: Path) -> PrivateKeyTypes:
         raise ValueError(f"the key in {path} is damaged, or is none for TLS: copy it once more") from None
 
 
-def _blocks(path: Path, kind: str) -> list[bytes]:
+def _read_blocks(path: Path, kind: str) -> list[bytes]:
     try:
         text = "\n".join(line.strip() for line in _text_of(path).split("\n"))
     except OSError as error:
@@ -98,7 +98,7 @@ def _text_of(path: Path) -> str:
 
 def certificates_pem(*certificates: x509.Certificate) -> bytes:
     """As a file holds them."""
-    return b"".join(one.public_bytes(serialization.Encoding.PEM) for one in certificates)
+    return b"".join(item.public_bytes(serialization.Encoding.PEM) for item in certificates)
 
 
 def key_pem(key: PrivateKeyTypes) -> bytes:
@@ -117,8 +117,8 @@ def as_file(content: bytes) -> Iterator[str]:
             yield f"/proc/self/fd/{in_memory.fileno()}"
     else:
         # Windows cannot open a NamedTemporaryFile a second time. Only this user can enter the directory.
-        with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
-            path = Path(folder, "tls.pem")
+        with tempfile.TemporaryDirectory(prefix="kvstore-") as directory:
+            path = Path(directory, "tls.pem")
             path.write_bytes(content)
             yield str(path)
 
@@ -136,17 +136,17 @@ def names_of(certificate: x509.Certificate) -> list[str]:
     common = []
     with suppress(ValueError):  # OpenSSL takes subjects that can't be parsed here
         common = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-    return list(dict.fromkeys([*(str(one.value).lower() for one in common), *hosts_of(certificate)]))
+    return list(dict.fromkeys([*(str(item.value).lower() for item in common), *hosts_of(certificate)]))
 
 
-def may_serve(certificate: x509.Certificate, usage: x509.ObjectIdentifier) -> bool:
-    """Whether it is good AS_SERVER, or AS_CLIENT. One that does not say is good for both."""
+def allows_usage(certificate: x509.Certificate, usage: x509.ObjectIdentifier) -> bool:
+    """Whether it is good SERVER_AUTH, or CLIENT_AUTH. One that does not say is good for both."""
     with suppress(x509.ExtensionNotFound):
         return usage in certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     return True
 
 
-def out_of_date(certificate: x509.Certificate) -> str | None:
+def validity_problem(certificate: x509.Certificate) -> str | None:
     """Why it is not valid now, as the end of a sentence about it."""
     now = datetime.now(UTC)
     begins = certificate.not_valid_before_utc

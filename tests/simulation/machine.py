@@ -19,7 +19,7 @@ from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.config.node_config import NodeConfig, load_config
-from kvstore.server.node.membership_state import Standing
+from kvstore.server.node.membership_state import MembershipState
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageBatch
 from kvstore.storage.group_commit import GroupCommit
 from tests.simulation.loop import WALL_START_MS, Life, SimulationLoop
@@ -106,7 +106,7 @@ class Process:
         self.random = random
         self.is_serving = False
         self._commits = GroupCommit(engine, self._commit_failed)
-        self._standing = Standing(machine.config(), engine, self._commits, self.tasks)
+        self._standing = MembershipState(machine.config(), engine, self._commits, self.tasks)
         self.node: ClusterNode
 
     @property
@@ -125,7 +125,7 @@ class Process:
         place = f"{self.machine.place}{'-copied' if self.is_copy else ''}"
         await self.engine.open()
         try:
-            await standing.find(place, self.clock.wall_ms(), admitted_to)
+            await standing.load(place, self.clock.wall_ms(), admitted_to)
         except (CommitFailed, OutOfDiskSpace) as error:
             self._commit_failed(error)
             return
@@ -191,13 +191,13 @@ class Process:
         self.transport.meet(topology)
         self.topology = topology
         self._standing.enter(topology)
-        if (reason := self._standing.why_outside()) is not None:
+        if (reason := self._standing.not_serving_reason()) is not None:
             self.node.locks.proxy.stop_waiting(reason)
         if not self.is_copy:
             self.machine.entered(self.machine, topology)
 
     def _on_knock(self, cluster: str, candidate: Member | None) -> HandshakeRejected | None:
-        reason = self._standing.why_not_of(cluster)
+        reason = self._standing.check_discovery(cluster)
         if reason is None and candidate is not None:
             self.node.admin.note_candidate(candidate)
         return reason

@@ -427,7 +427,7 @@ def run_seed(seed: int, options: Options | None = None, *, tells: bool = False, 
         stack.callback(structlog.reset_defaults)
         structlog.configure(processors=[world.logged], cache_logger_on_first_use=False)
         stack.enter_context(patch("kvstore.server.node.joining.fetch_topology", world.network.knock))
-        stack.enter_context(patch("kvstore.server.node.joining._peers_told_at", _nobody_speaks_http))
+        stack.enter_context(patch("kvstore.server.node.joining._peer_addresses_over_http", _nobody_speaks_http))
         stack.enter_context(
             patch("kvstore.cluster.rebalancing.throttle.STEP_ROWS", 2)
         )  # so that few keys are many steps

@@ -28,7 +28,7 @@ from kvstore.cli.common.signals import run
 from kvstore.cli.common.store_probe import probe_members
 from kvstore.client.stores import store_for_address
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
-from kvstore.server.auth.rights import Grant, Right, Rights
+from kvstore.server.auth.rights import Permission, PermissionGrant, PermissionSet
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.fault import Fault
 from kvstore.tools.verify.faults.schedule import chosen_kinds
@@ -153,9 +153,9 @@ async def _too_new(plan: Plan, nodes: Nodes, addresses: Sequence[str]) -> dict[s
 
 def _require_rights(plan: Plan, allowed: Iterable[str]) -> None:
     """Raises CommandFailed where calls would be refused: a history of refusals is valid, and proves nothing."""
-    rights = Rights(map(Grant.parse, allowed))
-    needed = [Right.READ, Right.WRITE, *([Right.LOCK] if {"lock", "vote"} & set(plan.workloads) else [])]
-    if missing := [f"{right}:verify/" for right in needed if not rights.allow(right, plan.prefix.encode())]:
+    rights = PermissionSet(map(PermissionGrant.parse, allowed))
+    needed = [Permission.READ, Permission.WRITE, *([Permission.LOCK] if {"lock", "vote"} & set(plan.workloads) else [])]
+    if missing := [f"{right}:verify/" for right in needed if not rights.allows(right, plan.prefix.encode())]:
         told = f"the token lacks {', '.join(missing)}, so nothing was run; `kvstore token create` makes another"
         raise CommandFailed(told, ExitCode.NOT_ALLOWED)
 

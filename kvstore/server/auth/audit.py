@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-LOOK_EVERY_S = 1.0
+REOPEN_INTERVAL_S = 1.0
 """Whether the file was moved away, as logrotate does."""
 _encode_lines = msgspec.json.Encoder().encode_lines
 log = structlog.get_logger()
@@ -26,40 +26,40 @@ class AuditLog:
     def __init__(self, path: Path) -> None:
         """Raises OSError."""
         self._path = path
-        self._looked_s = time.monotonic()
+        self._opened_s = time.monotonic()
         try:
             self._file = self._open()
         except OSError as error:
             raise OSError(f"--audit-log {path} can't be written ({error.strerror}); name a file that can") from None
-        self._is_failing = self._is_amid_line = False
-        self.lost = 0
+        self._is_failing = self._has_partial_line = False
+        self.lost_lines = 0
         """Lines that could not be written."""
 
     def write(self, lines: Sequence[Mapping[str, object]]) -> None:
         """Appends them."""
-        self._follow()
-        left = b"\n" * self._is_amid_line + _encode_lines(lines)
+        self._reopen_if_due()
+        remaining = b"\n" * self._has_partial_line + _encode_lines(lines)
         try:
-            while left:
-                count = os.write(self._file, left)
-                left, self._is_amid_line = left[count:], left[count - 1 : count] != b"\n"
+            while remaining:
+                count = os.write(self._file, remaining)
+                remaining, self._has_partial_line = remaining[count:], remaining[count - 1 : count] != b"\n"
         except OSError as error:
-            self.lost += min(len(lines), left.count(b"\n"))
+            self.lost_lines += min(len(lines), remaining.count(b"\n"))
             if not self._is_failing:
                 log.error("the audit log loses lines; requests go on", file=str(self._path), reason=error.strerror)
-        self._is_failing = bool(left)
+        self._is_failing = bool(remaining)
 
     def close(self) -> None:
         """Nothing is written after this."""
         os.close(self._file)
-        self._file, self._looked_s = -1, float("inf")
+        self._file, self._opened_s = -1, float("inf")
 
     def _open(self) -> int:
         return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
 
-    def _follow(self) -> None:
-        if time.monotonic() - self._looked_s >= LOOK_EVERY_S:
-            self._looked_s = time.monotonic()
+    def _reopen_if_due(self) -> None:
+        if time.monotonic() - self._opened_s >= REOPEN_INTERVAL_S:
+            self._opened_s = time.monotonic()
             with suppress(OSError):  # the old one is better than none
                 self._file, old = self._open(), self._file
                 os.close(old)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 
 
-class Right(StrEnum):
+class Permission(StrEnum):
     """What may be done."""
 
     READ = "read"
@@ -25,73 +25,88 @@ class Right(StrEnum):
     """Tokens whose rights lie within the prefix; with the empty prefix the cluster, too."""
 
 
-class Span(NamedTuple):
+class NameRange(NamedTuple):
     """Names that stand together in byte order: all that begin with `start`, or that one alone."""
 
     start: bytes
     is_single: bool = False
 
-    def contains(self, other: Span) -> bool:
+    def contains(self, other: NameRange) -> bool:
         """Whether all of the other's names are among these."""
         return other == self if self.is_single else other.start.startswith(self.start)
 
 
-class Grant(NamedTuple):
+class PermissionGrant(NamedTuple):
     """A right for a prefix."""
 
-    right: Right
+    permission: Permission
     prefix: str
 
     @classmethod
-    def parse(cls, text: str) -> Grant:
+    def parse(cls, text: str) -> PermissionGrant:
         """`read:app/`, also written `read:app/*`; `read` is for all keys. Raises ValueError."""
-        right, _, written = text.partition(":")
-        if right.lower() not in tuple(Right):
-            raise ValueError(f"{text!a:.24} is no right; write RIGHT:PREFIX with one of {', '.join(Right)}")
-        prefix = written.removesuffix("*")
-        if "*" in prefix or (prefix != written and _ends_in_a_word(prefix)):
-            raise ValueError(f"{text!a:.80} has a pattern; write a prefix, such as {right}:app/")
-        if any(f",{other}:" in prefix.replace(" ", "") for other in Right):
+        permission, _, pattern = text.partition(":")
+        if permission.lower() not in tuple(Permission):
+            raise ValueError(f"{text!a:.24} is no right; write RIGHT:PREFIX with one of {', '.join(Permission)}")
+        prefix = pattern.removesuffix("*")
+        if "*" in prefix or (prefix != pattern and _ends_in_a_word(prefix)):
+            raise ValueError(f"{text!a:.80} has a pattern; write a prefix, such as {permission}:app/")
+        if any(f",{other}:" in prefix.replace(" ", "") for other in Permission):
             raise ValueError(f"{text!a:.80} are several rights; give each by itself")
         if not prefix.isprintable() or prefix != prefix.strip() or len(prefix.encode()) >= KEY_BYTES_MAX:
             raise ValueError(f"the prefix of {text!a:.80} is too long, or has control characters, or blanks around it")
-        return cls(Right(right.lower()), prefix)
+        return cls(Permission(permission.lower()), prefix)
 
     @property
-    def spans(self) -> tuple[Span, ...]:
+    def ranges(self) -> tuple[NameRange, ...]:
         """What it covers."""
         start = self.prefix.encode()
-        return (Span(start, is_single=True), Span(start + b"/")) if _ends_in_a_word(self.prefix) else (Span(start),)
+        return (
+            (NameRange(start, is_single=True), NameRange(start + b"/"))
+            if _ends_in_a_word(self.prefix)
+            else (NameRange(start),)
+        )
 
     def __str__(self) -> str:
-        return f"{self.right}:{self.prefix}"
+        return f"{self.permission}:{self.prefix}"
 
 
-class Rights:
+class PermissionSet:
     """All that somebody was granted."""
 
-    def __init__(self, grants: Iterable[Grant]) -> None:
+    def __init__(self, grants: Iterable[PermissionGrant]) -> None:
         self.grants = tuple(grants)
-        self._spans: dict[Right, list[Span]] = {right: [] for right in Right}
-        for right, span in sorted((grant.right, span) for grant in self.grants for span in grant.spans):
-            if not any(last.contains(span) for last in self._spans[right][-1:]):
-                self._spans[right].append(span)
-        self._starts = {
-            right: tuple(span.start for span in spans if not span.is_single) for right, spans in self._spans.items()
+        self._ranges: dict[Permission, list[NameRange]] = {permission: [] for permission in Permission}
+        for permission, name_range in sorted(
+            (grant.permission, name_range) for grant in self.grants for name_range in grant.ranges
+        ):
+            if not any(last.contains(name_range) for last in self._ranges[permission][-1:]):
+                self._ranges[permission].append(name_range)
+        self._prefixes = {
+            permission: tuple(name_range.start for name_range in ranges if not name_range.is_single)
+            for permission, ranges in self._ranges.items()
         }
 
-    def allow(self, right: Right, name: bytes) -> bool:
+    def allows(self, permission: Permission, name: bytes) -> bool:
         """Whether that may be done with this key or name."""
-        return name.startswith(self._starts[right]) or Span(name, is_single=True) in self._spans[right]
+        return (
+            name.startswith(self._prefixes[permission]) or NameRange(name, is_single=True) in self._ranges[permission]
+        )
 
-    def within(self, right: Right, prefix: bytes) -> list[Span]:
+    def permitted_ranges(self, permission: Permission, prefix: bytes) -> list[NameRange]:
         """Those of the names that begin so with which that may be done, in order."""
-        asked = Span(prefix)
-        return [asked] if prefix.startswith(self._starts[right]) else list(filter(asked.contains, self._spans[right]))
+        requested = NameRange(prefix)
+        return (
+            [requested]
+            if prefix.startswith(self._prefixes[permission])
+            else list(filter(requested.contains, self._ranges[permission]))
+        )
 
-    def administer(self, grant: Grant) -> bool:
+    def can_administer(self, grant: PermissionGrant) -> bool:
         """Whether that may be granted to others, and taken from them."""
-        return all(any(own.contains(span) for own in self._spans[Right.ADMIN]) for span in grant.spans)
+        return all(
+            any(own.contains(name_range) for own in self._ranges[Permission.ADMIN]) for name_range in grant.ranges
+        )
 
 
 def _ends_in_a_word(prefix: str) -> bool:
@@ -99,4 +114,4 @@ def _ends_in_a_word(prefix: str) -> bool:
     return bool(prefix) and unicodedata.category(prefix[-1])[0] in "LNM"
 
 
-ALL = Rights(Grant(right, "") for right in Right)
+ALL_PERMISSIONS = PermissionSet(PermissionGrant(permission, "") for permission in Permission)

@@ -14,7 +14,7 @@ import msgspec
 
 from kvstore.cluster.model.locks.register import Register
 from kvstore.errors import Exists, TooLarge
-from kvstore.server.auth.rights import Grant
+from kvstore.server.auth.rights import PermissionGrant
 
 TABLE_BYTES_MAX = 512 << 10
 """Some thousand tokens: every node reads them twice a second."""
@@ -24,12 +24,12 @@ ROOT = "root"
 """The name of the token of --root-token-file, which is a node's own and not in the table."""
 
 
-class Token(msgspec.Struct, frozen=True):
+class TokenRecord(msgspec.Struct, frozen=True):
     """One row. Times are Unix milliseconds."""
 
     name: str
     digest: bytes
-    grants: tuple[Grant, ...]
+    grants: tuple[PermissionGrant, ...]
     created_ms: int = 0
     created_by: str | None = None
     """None where a node without authentication was asked."""
@@ -50,25 +50,25 @@ def digest_of(secret: str) -> bytes:
     return sha256(secret.encode("utf-8", "replace")).digest()
 
 
-def without_secrets(text: str) -> str:
+def redact_secrets(text: str) -> str:
     """For logs: a path, in which somebody may have written a token by mistake."""
     return SECRET.sub("kvs_...", text)
 
 
-def decode(table: bytes | None) -> list[Token]:
+def decode(table: bytes | None) -> list[TokenRecord]:
     """The rows of the register's value."""
-    return msgspec.msgpack.decode(table, type=list[Token]) if table else []
+    return msgspec.msgpack.decode(table, type=list[TokenRecord]) if table else []
 
 
-async def add(register: Register, token: Token, timeout_s: float) -> None:
+async def add(register: Register, token: TokenRecord, timeout_s: float) -> None:
     """Raises Exists, TooLarge or RegisterError."""
 
-    def added(table: bytes | None, _: int) -> bytes | None:
+    def with_token(table: bytes | None, _: int) -> bytes | None:
         rows = decode(table)
-        grown = msgspec.msgpack.encode([*rows, token])
-        return None if len(grown) > TABLE_BYTES_MAX or any(row.name == token.name for row in rows) else grown
+        new_table = msgspec.msgpack.encode([*rows, token])
+        return None if len(new_table) > TABLE_BYTES_MAX or any(row.name == token.name for row in rows) else new_table
 
-    rows = decode((await register.change(added, timeout_s)).value)
+    rows = decode((await register.change(with_token, timeout_s)).value)
     if token in rows:
         return
     if any(row.name == token.name for row in rows):
@@ -77,23 +77,23 @@ async def add(register: Register, token: Token, timeout_s: float) -> None:
     raise TooLarge("The table of tokens is full, and none was made. Revoke those not in use.", limit=TABLE_BYTES_MAX)
 
 
-async def add_missing(register: Register, others: list[Token], timeout_s: float) -> None:
+async def add_missing(register: Register, incoming: list[TokenRecord], timeout_s: float) -> None:
     """Adds those whose names are free. Raises RegisterError."""
 
-    def joined(table: bytes | None, _: int) -> bytes:
-        return msgspec.msgpack.encode(list({row.name: row for row in (*others, *decode(table))}.values()))
+    def merged(table: bytes | None, _: int) -> bytes:
+        return msgspec.msgpack.encode(list({row.name: row for row in (*incoming, *decode(table))}.values()))
 
-    await register.change(joined, timeout_s)
+    await register.change(merged, timeout_s)
 
 
-async def remove(register: Register, is_meant: Callable[[Token], bool], timeout_s: float) -> Token | None:
+async def remove(register: Register, matches: Callable[[TokenRecord], bool], timeout_s: float) -> TokenRecord | None:
     """The token that is gone now; None where there was none. Raises RegisterError."""
-    meant = next(filter(is_meant, decode(await register.read(timeout_s))), None)
+    token = next(filter(matches, decode(await register.read(timeout_s))), None)
 
-    def removed(table: bytes | None, _: int) -> bytes | None:
+    def without_token(table: bytes | None, _: int) -> bytes | None:
         rows = decode(table)
-        return msgspec.msgpack.encode([row for row in rows if row != meant]) if meant in rows else None
+        return msgspec.msgpack.encode([row for row in rows if row != token]) if token in rows else None
 
-    if meant is not None:
-        await register.change(removed, timeout_s)
-    return meant
+    if token is not None:
+        await register.change(without_token, timeout_s)
+    return token

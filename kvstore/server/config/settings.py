@@ -70,33 +70,33 @@ class Setting:
         return "KVSTORE_" + self.name.upper()
 
 
-def _hosts(text: str) -> tuple[str, ...]:
+def _parse_hosts(text: str) -> tuple[str, ...]:
     try:
         return tuple(map(parse_host, split_list(text))) if text else ()
     except ValueError:
         raise ValueError("host names or IP addresses, joined by commas, without https:// and ports") from None
 
 
-def _seeds(text: str) -> tuple[HostPort, ...]:
+def _parse_seeds(text: str) -> tuple[HostPort, ...]:
     return tuple(parse_address(re.sub("^https?://|/+$", "", one)) for one in split_list(text)) if text else ()
 
 
-def _zone(text: str) -> str:
+def _parse_zone(text: str) -> str:
     return parse_name(text) if text else ""
 
 
-def _url(text: str) -> str:
+def _parse_url(text: str) -> str:
     if text and not re.fullmatch(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/\S*)?", text):
         raise ValueError("an address such as http://collector:4318")
     return text
 
 
-def _file(text: str) -> Path | None:
+def _parse_file(text: str) -> Path | None:
     return path(text) if strip_quotes(text) else None
 
 
-def _token_file(text: str) -> Path | None:
-    file = _file(text)
+def _parse_token_file(text: str) -> Path | None:
+    file = _parse_file(text)
     try:
         return file if file and read_token(file) else None
     except OSError as error:
@@ -132,11 +132,11 @@ class NodeConfig:
     """Ignored once the folder knows its cluster. With `join` it is this node alone."""
     join: tuple[HostPort, ...] = _setting(
         "HOST:PORT,...", "", "in place of --members: a member of a running cluster, which is to admit this node",
-        _seeds)
+        _parse_seeds)
     replicas: int = _setting("COUNT", "3", "how many nodes hold each key (N)", whole_number(1, REPLICAS_MAX))
     partitions: int = _setting("COUNT", "64", "slices of the key space; fixed once the cluster is made",
                                whole_number(1, PARTITIONS_MAX))
-    zone: str = _setting("ZONE", "", "where this node stands; what --members says of it, if it says anything", _zone)
+    zone: str = _setting("ZONE", "", "where this node stands; what --members says of it, if it says anything", _parse_zone)
     """Replicas are spread over zones. The others learn it when they meet."""
     cluster_name: str = _setting("NAME", "kvstore", "nodes of differently named clusters refuse each other", parse_name)
     new_cluster: bool = _setting(
@@ -146,24 +146,24 @@ class NodeConfig:
     """Without one, b"", on a machine of one's own only."""
     allow_insecure: bool = _setting(
         "", "false", "serve HTTP beyond this machine though it lacks TLS or authentication", switch)
-    tls_cert: Path | None = _setting("FILE", "", "this node's certificate, in PEM: it then serves HTTPS", _file)
-    tls_key: Path | None = _setting("FILE", "", "the private key of --tls-cert", _file, shown=False)
-    tls_client_ca: Path | None = _setting("FILE", "", "applications must show a certificate of this authority", _file)
+    tls_cert: Path | None = _setting("FILE", "", "this node's certificate, in PEM: it then serves HTTPS", _parse_file)
+    tls_key: Path | None = _setting("FILE", "", "the private key of --tls-cert", _parse_file, shown=False)
+    tls_client_ca: Path | None = _setting("FILE", "", "applications must show a certificate of this authority", _parse_file)
     peer_tls_ca: Path | None = _setting(
-        "FILE", "", "the authority of the nodes' certificates: they then speak mutual TLS with each other", _file)
-    peer_tls_cert: Path | None = _setting("FILE", "", "the certificate shown to nodes, if not --tls-cert", _file)
-    peer_tls_key: Path | None = _setting("FILE", "", "the private key of --peer-tls-cert", _file, shown=False)
+        "FILE", "", "the authority of the nodes' certificates: they then speak mutual TLS with each other", _parse_file)
+    peer_tls_cert: Path | None = _setting("FILE", "", "the certificate shown to nodes, if not --tls-cert", _parse_file)
+    peer_tls_key: Path | None = _setting("FILE", "", "the private key of --peer-tls-cert", _parse_file, shown=False)
     allow_plaintext: bool = _setting(
         "", "false", "while a cluster changes to TLS: speak in the clear with those who have none yet", switch)
     root_token_file: Path | None = _setting(
-        "FILE", "", "file with the token that may do everything: requests then need a token", _token_file, shown=False)
+        "FILE", "", "file with the token that may do everything: requests then need a token", _parse_token_file, shown=False)
     health_access: str = _setting("ACCESS", "open", "open, or closed: /livez and /readyz need a token where others do",
                                   one_of("open", "closed"))
     metrics_access: str = _setting("ACCESS", "closed", "open, or closed: /metrics needs a token where others do",
                                    one_of("open", "closed"))
-    audit_log: Path | None = _setting("FILE", "", "where to note who did what to which key, without values", _file)
+    audit_log: Path | None = _setting("FILE", "", "where to note who did what to which key, without values", _parse_file)
     allowed_hosts: tuple[str, ...] = _setting(
-        "HOST,...", "", "more names that may stand in a request's Host header", _hosts)
+        "HOST,...", "", "more names that may stand in a request's Host header", _parse_hosts)
     consistency: Level = _setting("LEVEL", "strong", "the level of requests that name none",
                                   lambda text: Level(one_of(*Level)(text)))
     value_bytes_max: int = _setting("BYTES", "1MiB", "the largest value", size(1, VALUE_BYTES_CEILING))
@@ -201,7 +201,7 @@ class NodeConfig:
     slow_request_s: float = _setting(
         "SECONDS", "0.25", "a request that takes so long is logged, with where its time went; or off",
         lambda text: inf if text.lower() in ("off", "false") else seconds(0, 3600)(text))
-    otlp_endpoint: str = _setting("URL", "", "an OpenTelemetry collector that is sent spans, over OTLP/HTTP", _url)
+    otlp_endpoint: str = _setting("URL", "", "an OpenTelemetry collector that is sent spans, over OTLP/HTTP", _parse_url)
     log_format: str = _setting("FORMAT", "auto", "auto, console or json; auto is console at a terminal",
                                one_of("auto", "console", "json"))
     log_level: str = _setting("LEVEL", "info", "debug, info, warning or error",
@@ -209,7 +209,7 @@ class NodeConfig:
     # fmt: on
 
     @property
-    def reached_at(self) -> HostPort:
+    def advertised_peer(self) -> HostPort:
         """Where the other nodes call this one: `peer` may be all addresses of its machine."""
         return next(member.peer for member in self.members if member.name == self.name)
 

@@ -6,7 +6,7 @@ from functools import partial
 
 from kvstore.api import paths
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
-from kvstore.server.auth.rights import Right
+from kvstore.server.auth.rights import Permission
 from kvstore.server.http.access.authorization import Requirement, Scope
 from kvstore.server.http.admission.overload import NODE, VITAL
 from kvstore.server.http.handlers import (
@@ -44,17 +44,17 @@ from kvstore.server.http.responses.response import Response
 KEY_PREFIXES = (paths.KEYS, paths.INCR, paths.APPEND, paths.TOUCH, paths.GETSET)
 """The path prefixes that are followed by a key. The other prefixes are followed by a name, such as a lock name."""
 
-READ = Requirement(Right.READ, Scope.NAME)
-WRITE = Requirement(Right.WRITE, Scope.NAME)
-READ_WRITE = Requirement(Right.WRITE, Scope.NAME, Right.READ)
-LOCK = Requirement(Right.LOCK, Scope.NAME)
-READ_KEY = Requirement(Right.READ, Scope.KEY)
-READ_SOME = Requirement(Right.READ, Scope.PREFIX)
-LOCK_SOME = Requirement(Right.LOCK, Scope.PREFIX)
-ADMIN_SOME = Requirement(Right.ADMIN, Scope.PREFIX)
-READ_WRITE_PREFIX = Requirement(Right.WRITE, Scope.WHOLE_PREFIX, Right.READ)
-READ_ALL = Requirement(Right.READ, Scope.EVERYTHING)
-ADMIN = Requirement(Right.ADMIN, Scope.EVERYTHING)
+READ = Requirement(Permission.READ, Scope.NAME)
+WRITE = Requirement(Permission.WRITE, Scope.NAME)
+READ_WRITE = Requirement(Permission.WRITE, Scope.NAME, Permission.READ)
+LOCK = Requirement(Permission.LOCK, Scope.NAME)
+READ_KEY = Requirement(Permission.READ, Scope.KEY)
+READ_SOME = Requirement(Permission.READ, Scope.PREFIX)
+LOCK_SOME = Requirement(Permission.LOCK, Scope.PREFIX)
+ADMIN_SOME = Requirement(Permission.ADMIN, Scope.PREFIX)
+READ_WRITE_PREFIX = Requirement(Permission.WRITE, Scope.WHOLE_PREFIX, Permission.READ)
+READ_ALL = Requirement(Permission.READ, Scope.EVERYTHING)
+ADMIN = Requirement(Permission.ADMIN, Scope.EVERYTHING)
 PER_OPERATION = Requirement(None, Scope.EACH)
 ANY_TOKEN = Requirement(None, Scope.NOTHING)
 HEALTH = Requirement(None, Scope.HEALTH)

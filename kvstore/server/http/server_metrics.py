@@ -79,5 +79,7 @@ def register_security_metrics(service: HttpService) -> None:
 
     metrics.counter("kvstore_auth_failures", "Requests that failed a token or permission check", failures, ("reason",))
     metrics.counter(
-        "kvstore_audit_lines_lost", "Audit log lines that could not be written", lambda: audit.lost if audit else 0
+        "kvstore_audit_lines_lost",
+        "Audit log lines that could not be written",
+        lambda: audit.lost_lines if audit else 0,
     )

@@ -34,10 +34,10 @@ from kvstore.server.http.parsing.conditions import fence_from_headers
 from kvstore.server.http.pipeline.context import ClientInfo, RequestContext
 from kvstore.server.http.pipeline.errors import loggable_path
 from kvstore.server.http.responses.response import JSON_NO_STORE_HEADERS, Response
-from kvstore.server.tracing.request_trace import HEADER, Story, in_words
+from kvstore.server.tracing.request_trace import HEADER, RequestTrace, describe_time_share
 
 if TYPE_CHECKING:
-    from kvstore.server.tracing.otlp import Exported, Exporter
+    from kvstore.server.tracing.otlp import ExportedSpan, OtlpExporter
 
 LOG_LINES_PER_S = 1
 """The rate limit for slow request log lines. When every request is slow, a few lines are enough to show why."""
@@ -150,7 +150,7 @@ class RequestTracer:
         arrived_s = last_data_s if last_data_s < context.started_s - RESOLUTION_S else context.started_s
         return _FinishedRequest(context, response.status, arrived_s, context.ended_s)
 
-    def _export(self, finished: _FinishedRequest) -> Exported | None:
+    def _export(self, finished: _FinishedRequest) -> ExportedSpan | None:
         if self._exporter is None:
             return None
         context = finished.context
@@ -167,20 +167,24 @@ class RequestTracer:
             "kvstore.request_id": context.request_id,
         }
         took_s = finished.ended_s - finished.arrived_s
-        return self._exporter.served(f"{request.method} {route}", request.headers, finished.status, took_s, attributes)
+        return self._exporter.export_request(
+            f"{request.method} {route}", request.headers, finished.status, took_s, attributes
+        )
 
-    async def _report(self, finished: _FinishedRequest, exported: Exported | None, unlogged_count: int | None) -> None:
+    async def _report(
+        self, finished: _FinishedRequest, exported: ExportedSpan | None, unlogged_count: int | None
+    ) -> None:
         """Build the trace of a request, then export it, log it, or both.
 
         `unlogged_count` is the number of slow requests skipped since the last log line, or None to write no log line.
         """
         trace = await self._build_trace(finished)
         if exported is not None:
-            exported.add(trace.span.spans)
+            exported.export_children(trace.span.spans)
         if unlogged_count is not None:
             _log_slow_request(finished.context, trace, unlogged_count)
 
-    async def _build_trace(self, finished: _FinishedRequest) -> Story:
+    async def _build_trace(self, finished: _FinishedRequest) -> RequestTrace:
         context, status, arrived_s, ended_s = finished
         started_s = context.started_s
         wait_s = context.admission_wait_s
@@ -197,7 +201,7 @@ class RequestTracer:
         role = _node_role(context, spans)
         root = TraceSpan(context.request.method, self._node, role, 1000 * arrived_s, 1000 * ended_s, spans=spans)
         root = shift_span(root, -root.start_ms)
-        return Story(context.request_id, str(context.level), status, root.end_ms, time_shares(root), root)
+        return RequestTrace(context.request_id, str(context.level), status, root.end_ms, time_shares(root), root)
 
 
 class _TokenBucket:
@@ -217,7 +221,7 @@ class _TokenBucket:
         return tokens >= 1
 
 
-def _log_slow_request(context: RequestContext, trace: Story, unlogged_count: int) -> None:
+def _log_slow_request(context: RequestContext, trace: RequestTrace, unlogged_count: int) -> None:
     shares = [share for share in trace.spent if share.ms >= LOGGED_SHARE_MIN * trace.spent[0].ms]
     trace_id = _TRACE_ID.match(context.request.headers.get("traceparent", ""))
     log.warning(
@@ -229,7 +233,7 @@ def _log_slow_request(context: RequestContext, trace: Story, unlogged_count: int
         took_ms=round(trace.took_ms, 1),
         cause=shares[0].cause.value,
         at=slowest_node(shares, trace.span.node),
-        spent="; ".join(f"{share.ms:.1f} ms {in_words(share)}" for share in shares),
+        spent="; ".join(f"{share.ms:.1f} ms {describe_time_share(share)}" for share in shares),
         request_id=trace.request_id,
         left_out=unlogged_count,
         **({"trace_id": trace_id[1]} if trace_id else {}),
@@ -280,14 +284,14 @@ def _seconds_since_last_data(client: ClientInfo) -> float:
     return 0.0
 
 
-def _create_exporter(config: NodeConfig) -> Exporter | None:
+def _create_exporter(config: NodeConfig) -> OtlpExporter | None:
     env = os.environ.get
     endpoint = config.otlp_endpoint or env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or env("OTEL_EXPORTER_OTLP_ENDPOINT")
     if not endpoint or env("OTEL_SDK_DISABLED", "").lower() == "true" or env("OTEL_TRACES_EXPORTER") == "none":
         return None
     try:
-        from kvstore.server.tracing.otlp import Exporter  # noqa: PLC0415 - OpenTelemetry is slow to import
+        from kvstore.server.tracing.otlp import OtlpExporter  # noqa: PLC0415 - OpenTelemetry is slow to import
 
-        return Exporter(config.otlp_endpoint, config.name)
+        return OtlpExporter(config.otlp_endpoint, config.name)
     except ValueError as error:
         raise ConfigError([f"Invalid OTEL_ environment variable: {error}"]) from None

@@ -12,9 +12,9 @@ from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.backend import MemberState, MemberView
-from kvstore.server.node.membership_state import Standing
+from kvstore.server.node.membership_state import MembershipState
 
-MEETING_S = 1.5
+PEER_WAIT_S = 1.5
 """How long a node that has just started waits for all its peers before it calls itself ready: nodes that see
 different peers disagree on who is primary, and then strong writes of one key may duel instead of queueing."""
 OFFER_CHECK_MS = 200
@@ -26,13 +26,13 @@ class NodeView:
     def __init__(
         self,
         config: NodeConfig,
-        standing: Standing,
+        state: MembershipState,
         cluster: ClusterNode,
         transport: PeerTransport,
         is_draining: Callable[[], bool],
     ) -> None:
-        self._why_outside = standing.why_outside
-        self._membership = standing.membership
+        self._not_serving_reason = state.not_serving_reason
+        self._membership = state.membership
         self._cluster = cluster
         self._transport = transport
         self._clock = transport.local.clock
@@ -40,13 +40,13 @@ class NodeView:
         self.node_id = cluster.node_id
         self.node_name = config.name
         self.cluster_name = config.cluster_name
-        self._met_by_s = float("inf")
+        self._peer_wait_deadline_s = float("inf")
         self._offers_ids = False
         self._offer_checked_ms = 0
 
-    def has_started(self) -> None:
+    def mark_started(self) -> None:
         """From now on the node meets its peers."""
-        self._met_by_s = self._clock.monotonic_s() + MEETING_S
+        self._peer_wait_deadline_s = self._clock.monotonic_s() + PEER_WAIT_S
 
     @property
     def topology(self) -> Topology:
@@ -76,9 +76,9 @@ class NodeView:
     @property
     def members(self) -> Sequence[MemberView]:
         """See ClusterView."""
-        return [self._view(node_id) for node_id in sorted(self.topology.by_node_id)]
+        return [self._member_view(node_id) for node_id in sorted(self.topology.by_node_id)]
 
-    def _view(self, node_id: int) -> MemberView:
+    def _member_view(self, node_id: int) -> MemberView:
         member = self.topology.by_node_id[node_id]
         identity = (
             self._transport.local.identity() if node_id == self.node_id else self._transport.identities.get(node_id)
@@ -91,7 +91,7 @@ class NodeView:
             zone=member.zone,
             state=self._state(node_id),
             incarnation=identity.data_dir_incarnation if identity is not None else None,
-            unfit=self._unfit(node_id),
+            unfit=self._health_problems(node_id),
             protocol=self._cluster.peer_health.protocols.get(node_id),
         )
 
@@ -102,24 +102,24 @@ class NodeView:
             return "alive"
         return "suspect" if self._transport.is_connected(node_id) else "down"
 
-    def _unfit(self, node_id: int) -> tuple[str, ...]:
+    def _health_problems(self, node_id: int) -> tuple[str, ...]:
         cluster = self._cluster
         if node_id == self.node_id:
-            return tuple(self._against_this_node())
-        seen = cluster.clock_monitor.rejection_reason(node_id)
-        said = cluster.peer_health.flags.get(node_id, HealthFlag(0)) & ~(
-            HealthFlag.BAD_CLOCK if seen else HealthFlag(0)
+            return tuple(self._own_health_problems())
+        clock_problem = cluster.clock_monitor.rejection_reason(node_id)
+        flags = cluster.peer_health.flags.get(node_id, HealthFlag(0)) & ~(
+            HealthFlag.BAD_CLOCK if clock_problem else HealthFlag(0)
         )
-        return (*(() if seen is None else (seen,)), *(FLAG_DESCRIPTIONS[bar] for bar in said))
+        return (*(() if clock_problem is None else (clock_problem,)), *(FLAG_DESCRIPTIONS[flag] for flag in flags))
 
-    def _against_this_node(self) -> list[str]:
+    def _own_health_problems(self) -> list[str]:
         """What stands against its taking part; where anything does, also why others refuse it."""
-        if (outside := self._why_outside()) is not None:
+        if (outside := self._not_serving_reason()) is not None:
             return [outside]
         reasons = list(self._cluster.health.reasons)
         if reasons:
-            refusals = self._transport.rejections()
-            reasons += [f"refused by {', '.join(names)}: {reason}" for reason, names in refusals.items()]
+            rejections = self._transport.rejections()
+            reasons += [f"refused by {', '.join(names)}: {reason}" for reason, names in rejections.items()]
         return reasons
 
     def primary(self, partition: int) -> str:
@@ -133,18 +133,18 @@ class NodeView:
     def convergence(self) -> dict[str, object]:
         """See ClusterView."""
         cluster = self._cluster
-        ledger = self._cluster.anti_entropy.stats
-        standing = ledger.sync_status()
-        last_s = ledger.last_round_s
+        stats = self._cluster.anti_entropy.stats
+        sync_status = stats.sync_status()
+        last_s = stats.last_round_s
         return {
-            "unfit": self._against_this_node(),
+            "unfit": self._own_health_problems(),
             "hints": len(cluster.hints),
             "hints_bytes": cluster.hints.size_bytes,
             "hints_sole": cluster.hints.only_copy_count,
             "kept_aside": len(cluster.displaced_writes),
-            "partitions_in_sync": standing.in_sync,
-            "partitions_differing": standing.differing,
-            "partitions_unchecked": standing.unchecked,
+            "partitions_in_sync": sync_status.in_sync,
+            "partitions_differing": sync_status.differing,
+            "partitions_unchecked": sync_status.unchecked,
             "anti_entropy_age_s": None if last_s is None else round(self._clock.monotonic_s() - last_s, 1),
             "quarantined": len(cluster.replica.states.corrupt),
             "recovering_partitions": len(cluster.health.recovering),
@@ -153,10 +153,10 @@ class NodeView:
 
     def not_ready_reasons(self) -> Sequence[str]:
         """See ClusterView."""
-        reasons = self._against_this_node()
+        reasons = self._own_health_problems()
         if self._is_draining():
             reasons.append("this node is stopping and finishes what it has begun")
-        if self._why_outside() is not None:
+        if self._not_serving_reason() is not None:
             return reasons
         if self.is_restore_unfinished:
             reasons.append(UNFINISHED)
@@ -165,7 +165,7 @@ class NodeView:
             reasons.append(f"the first topology waits to hear in which zone these members stand: {waiting}")
         members = self._membership.topology.members
         missing = [member.name for member in members if not self._transport.is_connected(member.node_id)]
-        if missing and self._clock.monotonic_s() < self._met_by_s:
+        if missing and self._clock.monotonic_s() < self._peer_wait_deadline_s:
             reasons.append(f"this node has just started and meets its peers first: {', '.join(missing)}")
         if not self._cluster.is_majority_visible():
             reasons.append("no replica set has a majority that is alive as seen from this node")

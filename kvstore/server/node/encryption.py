@@ -28,7 +28,7 @@ def start_tls(config: NodeConfig, tasks: Tasks) -> dict[str, PortTls]:
     except ValueError as fault:
         raise ConfigError([str(fault)]) from None
     for port, tls in ports.items():
-        tasks.spawn(tls.watch(), f"follow the certificates for {port}")
+        tasks.spawn(tls.run(), f"follow the certificates for {port}")
     if PEER not in ports and not (config.peer_listen or config.peer).is_loopback:
         log.warning("HTTP has TLS, but keys and values go to the other nodes in the clear; see --peer-tls-ca")
     if config.allow_plaintext:

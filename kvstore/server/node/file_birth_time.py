@@ -16,19 +16,19 @@ from pathlib import Path
 # linux/stat.h
 _AT_FDCWD = -100
 _STATX_BTIME = 0x800
-_MASK_AT = 0
-_BTIME_AT = 80
+_MASK_OFFSET = 0
+_BTIME_OFFSET = 80
 _STATX_BYTES = 256
 
 
-def born_at(path: Path) -> str:
+def file_birth_time(path: Path) -> str:
     """The moment, in seconds and nanoseconds; empty where the system does not tell."""
     if sys.platform != "linux":
         return str(getattr(path.stat(), "st_birthtime", ""))
     statx = getattr(ctypes.CDLL(None, use_errno=True), "statx", None)
-    told = ctypes.create_string_buffer(_STATX_BYTES)
-    if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, told) != 0:
+    buffer = ctypes.create_string_buffer(_STATX_BYTES)
+    if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, buffer) != 0:
         return ""
-    (mask,) = struct.unpack_from("I", told, _MASK_AT)
-    seconds, nanoseconds = struct.unpack_from("qI", told, _BTIME_AT)
+    (mask,) = struct.unpack_from("I", buffer, _MASK_OFFSET)
+    seconds, nanoseconds = struct.unpack_from("qI", buffer, _BTIME_OFFSET)
     return f"{seconds}.{nanoseconds:09}" if mask & _STATX_BTIME else ""

@@ -15,13 +15,13 @@ from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, admission_metadata, epoch_metadata
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.node.cluster_identity import CLUSTER, MEMBER, known_topology
-from kvstore.server.node.joining import Joining
+from kvstore.server.node.cluster_identity import CLUSTER, MEMBER, load_topology
+from kvstore.server.node.joining import Joiner
 from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch, StorageEngine
 from kvstore.storage.group_commit import GroupCommit
 
 
-class Standing:
+class MembershipState:
     """One node's, from find() on."""
 
     membership: Membership
@@ -43,41 +43,41 @@ class Standing:
         self._engine = engine
         self._commits = commits
         self._tasks = tasks
-        self._run = secrets.token_hex(8)
+        self._process_id = secrets.token_hex(8)
         self._tls = tls
-        self._joining = Joining(config, self.identity, tls)
+        self._joiner = Joiner(config, self.identity, tls)
         self._ownership = {MEMBER: config.name.encode(), CLUSTER: config.cluster_name.encode()}
-        self._waiting: asyncio.Task[None] | None = None
+        self._admission_task: asyncio.Task[None] | None = None
         self.is_serving = False
         """Whether it takes requests of applications."""
         self.admission: asyncio.Future[Topology] = asyncio.get_running_loop().create_future()
         """The topology that has made a member of it. It has another slot then, and starts anew."""
 
-    async def find(self, place: str, now_ms: int, admitted_to: Topology | None) -> None:
+    async def load(self, directory_identity: str, now_ms: int, admitted_to: Topology | None) -> None:
         """By its folder, else by its settings. admitted_to: the admission of its last start. Raises
         DataDirectoryUnusable."""
         config = self._config
         engine = self._engine
         if admitted_to is not None:
-            facts = admission_metadata(admitted_to, admitted_to.by_name[config.name].node_id)
-            await engine.write(StorageBatch(metadata=self._ownership | facts))
-        known = await known_topology(config, engine, place, now_ms, self._ask_members)
+            metadata = admission_metadata(admitted_to, admitted_to.by_name[config.name].node_id)
+            await engine.write(StorageBatch(metadata=self._ownership | metadata))
+        known = await load_topology(config, engine, directory_identity, now_ms, self._fetch_topology)
         self.is_joining = known is None and bool(config.join)
         self.is_founding = known is None and not config.join
-        topology, unheard = self._first() if known is None else (known, set())
-        self.membership = Membership(topology, unknown_zones=unheard, on_formed=self._note)
+        topology, unknown_zones = self._initial_topology() if known is None else (known, set())
+        self.membership = Membership(topology, unknown_zones=unknown_zones, on_formed=self._persist)
         self.node_id = int(engine.metadata.get(NODE_ID) or topology.by_name[config.name].node_id)
-        if known is None and not unheard:
-            self._note(topology)
+        if known is None and not unknown_zones:
+            self._persist(topology)
         if known is not None and config.join and len(known.members) == 1 and not known.is_changed:
-            await self._refuse_if_apart()
-        self._look()
+            await self._check_same_cluster_as_seeds()
+        self._update_serving()
 
-    def _first(self) -> tuple[Topology, set[str]]:
+    def _initial_topology(self) -> tuple[Topology, set[str]]:
         """The topology of a new folder, and who has still to be heard before it may be acted under."""
         config = self._config
         if config.join:
-            alone = (Member(config.name, 0, config.reached_at.host, config.reached_at.port, config.zone),)
+            alone = (Member(config.name, 0, config.advertised_peer.host, config.advertised_peer.port, config.zone),)
             return Topology(config.cluster_name, FORMING, alone, config.replicas, config.partitions), {config.name}
         zones = {member.name: member.zone for member in config.members} | {config.name: config.zone}
         addresses = {member.name: (member.host, member.port) for member in config.members}
@@ -88,13 +88,13 @@ class Standing:
         )
         return topology, {name for name, zone in zones.items() if config.zone and not zone}
 
-    async def _ask_members(self, known: Topology, peers: list[HostPort]) -> Topology | DiscoveryFailure:
-        return await Joining(self._config, lambda: self.identity(known), self._tls).ask(peers)
+    async def _fetch_topology(self, known: Topology, peers: list[HostPort]) -> Topology | DiscoveryFailure:
+        return await Joiner(self._config, lambda: self.identity(known), self._tls).fetch_from_peers(peers)
 
-    async def _refuse_if_apart(self) -> None:
+    async def _check_same_cluster_as_seeds(self) -> None:
         """Who was a cluster of one would go on as that, and its operator wait for it to join."""
-        told = await self._joining.ask_seeds()
-        if isinstance(told, DiscoveryFailure) and told.is_other_cluster:
+        result = await self._joiner.fetch_from_seeds()
+        if isinstance(result, DiscoveryFailure) and result.is_other_cluster:
             raise DataDirectoryUnusable(
                 f"{self._config.data} belongs to a cluster of its own, whose keys can't be merged into another's. "
                 "Nothing was touched; to join, give this node an empty folder"
@@ -114,7 +114,7 @@ class Standing:
             REBALANCING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION,
             topology.cluster_id,
             config.name,
-            f"{self._engine.incarnation}.{self._run}",
+            f"{self._engine.incarnation}.{self._process_id}",
             topology.by_name.get(config.name, config).zone,
             str(config.http),
         )
@@ -125,15 +125,15 @@ class Standing:
         member = self.topology().by_name.get(self._config.name)
         return not self.is_joining and member is not None and member.node_id == self.node_id
 
-    def why_outside(self) -> str | None:
+    def not_serving_reason(self) -> str | None:
         """That it is no member, or soon none, in words."""
         topology = self.topology()
         if not self.is_member:
             how = "is no member of a cluster" if self.is_joining else "was removed from its cluster, and may be stopped"
-            return f"this node {how}; {self._joining.state}"
+            return f"this node {how}; {self._joiner.status}"
         return "this node is leaving its cluster" if topology.is_ending and self.node_id in topology.leaving else None
 
-    def why_not_of(self, cluster: str) -> HandshakeRejected | None:
+    def check_discovery(self, cluster: str) -> HandshakeRejected | None:
         """Why it can't speak for the cluster with that id or name."""
         if not self.is_member or not self.membership.is_formed:
             return HandshakeRejected("Not a member: the node at this address does not belong to a cluster itself")
@@ -156,17 +156,19 @@ class Standing:
     def enter(self, topology: Topology) -> None:
         """From now on it goes by this one."""
         self.membership.enter(topology)
-        self._note(topology)
+        self._persist(topology)
 
-    def _note(self, topology: Topology) -> None:
-        for fact in (self._ownership | epoch_metadata(topology, self.node_id)).items():
-            self._commits.set_metadata(*fact)
-        self._look()
+    def _persist(self, topology: Topology) -> None:
+        for entry in (self._ownership | epoch_metadata(topology, self.node_id)).items():
+            self._commits.set_metadata(*entry)
+        self._update_serving()
 
-    def _look(self) -> None:
-        self.is_serving = self.membership.is_formed and self.why_outside() is None
-        if not self.is_member and self._waiting is None:
-            self._waiting = self._tasks.spawn(self._wait(), "wait to be admitted")
+    def _update_serving(self) -> None:
+        self.is_serving = self.membership.is_formed and self.not_serving_reason() is None
+        if not self.is_member and self._admission_task is None:
+            self._admission_task = self._tasks.spawn(self._wait_for_admission(), "wait to be admitted")
 
-    async def _wait(self) -> None:
-        set_result_once(self.admission, await self._joining.admitted(None if self.is_joining else self.topology()))
+    async def _wait_for_admission(self) -> None:
+        set_result_once(
+            self.admission, await self._joiner.wait_for_admission(None if self.is_joining else self.topology())
+        )

@@ -10,7 +10,7 @@ from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.server.http.backend import ClusterView
 from kvstore.server.metrics import Metrics
-from kvstore.server.stats.node_stats import Vitals
+from kvstore.server.stats.node_stats import NodeStats
 from kvstore.storage.engine import StorageEngine
 from kvstore.storage.group_commit import GroupCommit
 
@@ -133,7 +133,7 @@ class Measures:
         }
 
 
-def register_health(metrics: Metrics, view: ClusterView, vitals: Vitals) -> None:
+def register_health(metrics: Metrics, view: ClusterView, vitals: NodeStats) -> None:
     """Whether the node is ready, gets to run, and hears its peers."""
 
     def peers() -> Labelled:

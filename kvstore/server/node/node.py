@@ -62,13 +62,13 @@ from kvstore.server.metrics import Metrics
 from kvstore.server.node.allocator import return_large_blocks
 from kvstore.server.node.cluster_view import NodeView
 from kvstore.server.node.encryption import start_tls
-from kvstore.server.node.file_birth_time import born_at
-from kvstore.server.node.membership_state import Standing
+from kvstore.server.node.file_birth_time import file_birth_time
+from kvstore.server.node.membership_state import MembershipState
 from kvstore.server.node.metrics import Measures, register_health, register_tls
 from kvstore.server.node.prerequisites import ListenAddresses, wait_for_prerequisites
 from kvstore.server.node.timed_engine import TimedEngine
-from kvstore.server.stats.collector import survey
-from kvstore.server.stats.node_stats import Vitals
+from kvstore.server.stats.collector import collect_cluster_stats
+from kvstore.server.stats.node_stats import NodeStats
 from kvstore.server.tls.files import HTTP, PEER
 from kvstore.storage import engine
 from kvstore.storage.ballot import unix_ms_of
@@ -118,9 +118,9 @@ class Node:
             await self._engine.open()
         except engine.DataDirectoryCorrupt as damage:
             await self._begin_anew(damage)
-        place = born_at(config.data / DATABASE_NAME)
-        standing = self.standing = Standing(config, self._engine, self._commits, self._tasks, tls.get(PEER))
-        await standing.find(place, self._clock.wall_ms(), self._admitted_to)
+        place = file_birth_time(config.data / DATABASE_NAME)
+        standing = self.standing = MembershipState(config, self._engine, self._commits, self._tasks, tls.get(PEER))
+        await standing.load(place, self._clock.wall_ms(), self._admitted_to)
         self.node_id, self._membership, topology = standing.node_id, standing.membership, standing.topology()
         home = LocalNode(
             identity=standing.identity,
@@ -185,7 +185,7 @@ class Node:
         if not standing.is_joining:
             await self._cluster.start()
             self._tasks.spawn(self._cluster.restorer.follow_marker(), "follow the restore mark")
-        self._view.has_started()
+        self._view.mark_started()
         if standing.is_member and not standing.is_founding:
             await poll_until(lambda: not self._view.not_ready_reasons(), SHUT_S, SHUT_STEP_S)
         await self._http.start(tls.get(HTTP), self._addresses.http)
@@ -195,9 +195,9 @@ class Node:
     def _measure(self) -> None:
         cluster = self._cluster
         topology = self.standing.topology
-        vitals = Vitals(cluster, self._commits, self.metrics, topology)
+        vitals = NodeStats(cluster, self._commits, self.metrics, topology)
         self._commits.commit_timer = vitals.commit_timer
-        cluster.attach_stats(vitals.heard, vitals.figures)
+        cluster.attach_stats(vitals.record_round_trip, vitals.sample)
         self._tasks.spawn(vitals.run(), "take the pulse")
         Measures(cluster, self._engine, self._commits, topology, self._clock).register(self.metrics)
         register_health(self.metrics, self._view, vitals)
@@ -254,7 +254,7 @@ class Node:
     def _enter(self, topology: Topology) -> None:
         self._transport.update_peers(topology)
         self.standing.enter(topology)
-        if (reason := self.standing.why_outside()) is not None:
+        if (reason := self.standing.not_serving_reason()) is not None:
             self._cluster.locks.proxy.stop_waiting(reason)
 
     def successor(self) -> Node:
@@ -271,7 +271,7 @@ class Node:
             respond(token, Unhealthy("this node's topology is still forming"))
 
     def _on_knock(self, cluster: str, candidate: Member | None) -> HandshakeRejected | None:
-        reason = self.standing.why_not_of(cluster)
+        reason = self.standing.check_discovery(cluster)
         if reason is None and candidate is not None:
             self.admin.note_candidate(candidate)
         return reason
@@ -283,7 +283,7 @@ class Node:
     # -- Backend -----------------------------------------------------------------------------------------------
 
     def _unavailable(self, needed: int) -> ReplicasUnavailable:
-        return ReplicasUnavailable(needed, 0, (), self.standing.why_outside() or "")
+        return ReplicasUnavailable(needed, 0, (), self.standing.not_serving_reason() or "")
 
     @property
     def snapshots(self) -> SnapshotService:
@@ -363,7 +363,9 @@ class Node:
     async def watch(self, prefix: bytes, after: str, watcher: WatchSubscriber, timeout_s: float) -> WatchSubscription:
         """See Backend."""
         if not self.standing.is_serving:
-            raise WatchUnavailable(self.standing.why_outside() or "the cluster's first topology is still forming")
+            raise WatchUnavailable(
+                self.standing.not_serving_reason() or "the cluster's first topology is still forming"
+            )
         return await self._cluster.watches.subscribe(prefix, after, watcher, timeout_s)
 
     @property
@@ -379,12 +381,12 @@ class Node:
 
     async def stats(self) -> StatsReport:
         """See Backend."""
-        return await survey(self._config.name, self._membership.topology.members, self._cluster.context)
+        return await collect_cluster_stats(self._config.name, self._membership.topology.members, self._cluster.context)
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """See Backend."""
         if not self.standing.is_serving:
-            return self.standing.why_outside() or "the cluster's first topology is still forming"
+            return self.standing.not_serving_reason() or "the cluster's first topology is still forming"
         return await self._cluster.repair(partition, timeout_s)
 
     # -- failing -----------------------------------------------------------------------------------------------

@@ -66,10 +66,10 @@ async def _check_certificates(files: TlsFiles) -> None:
 
     try:
         load(files)
-    except NotYetValid as fault:
-        raise _NotYet(fault) from None
-    except ValueError as fault:
-        raise ConfigError([str(fault)]) from None
+    except NotYetValid as error:
+        raise _NotYet(error) from None
+    except ValueError as error:
+        raise ConfigError([str(error)]) from None
 
 
 async def _local_addresses(flag: str, host: str) -> Addresses:

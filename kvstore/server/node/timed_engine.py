@@ -18,8 +18,8 @@ T = TypeVar("T")
 class TimedEngine(SqliteEngine):
     """Notes the three calls that requests wait for."""
 
-    def __init__(self, folder: Path, recorder: WaitRecorder, on_failure: Callable[[BaseException], None]) -> None:
-        super().__init__(folder, on_failure=on_failure)
+    def __init__(self, directory: Path, recorder: WaitRecorder, on_failure: Callable[[BaseException], None]) -> None:
+        super().__init__(directory, on_failure=on_failure)
         self._recorder = recorder
         self._commit_wait: RecordedWait | None = None
 
@@ -42,9 +42,9 @@ class TimedEngine(SqliteEngine):
         """See Engine."""
         return await self._timed((), super().scan(prefix, after, limit, values, value_bytes_max))
 
-    async def _timed(self, keys: Sequence[bytes], reading: Awaitable[T]) -> T:
+    async def _timed(self, keys: Sequence[bytes], read: Awaitable[T]) -> T:
         wait = self._recorder.begin(LOAD, join_keys(keys), monotonic())
         try:
-            return await reading
+            return await read
         finally:
             self._recorder.end(wait, monotonic())

@@ -12,14 +12,14 @@ from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages import NoReply, PeerResult
 from kvstore.cluster.protocol.stats_messages import StatsReply, StatsRequest
 from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
-from kvstore.server.stats.slow_node import judge
+from kvstore.server.stats.slow_node import find_slow_members
 
-ANSWER_S = 1.5
+REPLY_TIMEOUT_S = 1.5
 """A member that takes longer is silent."""
 
 
-async def survey(node: str, members: Sequence[Member], context: ProtocolContext) -> StatsReport:
-    """What this node finds within ANSWER_S."""
+async def collect_cluster_stats(node: str, members: Sequence[Member], context: ProtocolContext) -> StatsReport:
+    """What this node finds within REPLY_TIMEOUT_S."""
     protocols = context.peer_health.protocols
     requests: dict[int, StatsRequest] = {}
     states: dict[int, tuple[StatsStatus, StatsSample | None]] = {}
@@ -32,10 +32,10 @@ async def survey(node: str, members: Sequence[Member], context: ProtocolContext)
                 "older" if protocol and context.transport.is_alive(member.node_id) else "down",
                 None,
             )
-    for node_id, result in (await broadcast(context.transport, requests, ANSWER_S)).items():
+    for node_id, result in (await broadcast(context.transport, requests, REPLY_TIMEOUT_S)).items():
         states[node_id] = _state_of(result)
-    found = [MemberStats(member.name, member.zone, *states[member.node_id]) for member in members]
-    return StatsReport(node, found, judge(found))
+    member_stats = [MemberStats(member.name, member.zone, *states[member.node_id]) for member in members]
+    return StatsReport(node, member_stats, find_slow_members(member_stats))
 
 
 def _state_of(result: PeerResult) -> tuple[StatsStatus, StatsSample | None]:

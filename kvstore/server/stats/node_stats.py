@@ -13,30 +13,30 @@ from typing import NamedTuple
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.cluster.node import ClusterNode
-from kvstore.server.metrics import Metrics, Series, SeriesKey
-from kvstore.server.stats.windows import NOW_S, WINDOW_S, Samples, in_ms, traffic
+from kvstore.server.metrics import LatencySeries, Metrics, SeriesKey
+from kvstore.server.stats.windows import RECENT_S, WINDOW_S, DurationSamples, to_rounded_ms, traffic_between
 from kvstore.storage.engine import StorageError
 from kvstore.storage.group_commit import GroupCommit
 
-PULSES_S = (0.017, 0.041, 0.023, 0.037, 0.029)
+LAG_PROBE_INTERVALS_S = (0.017, 0.041, 0.023, 0.037, 0.029)
 """Uneven, so that no throttle keeps step with them."""
-PROBED = "disk_probed"
+DISK_PROBE_KEY = "disk_probed"
 """The fact that is written only to time the disk."""
-PROBES = 5
-PROBING_S = 0.4
+DISK_PROBES = 5
+DISK_PROBE_TIMEOUT_S = 0.4
 """So many commits make a median; so long an answer waits for them."""
 
 
-class _Counts(NamedTuple):
+class _CounterSnapshot(NamedTuple):
     at_s: float
     cpu_s: float
-    requests: Mapping[SeriesKey, Series]
+    requests: Mapping[SeriesKey, LatencySeries]
 
 
 class CommitTimer:
     """A reusable context manager that times each commit."""
 
-    def __init__(self, now_s: Callable[[], float], samples: Samples, metrics: Metrics) -> None:
+    def __init__(self, now_s: Callable[[], float], samples: DurationSamples, metrics: Metrics) -> None:
         self._now_s = now_s
         self._samples = samples
         self._metrics = metrics
@@ -51,10 +51,10 @@ class CommitTimer:
             seconds = self._now_s() - self.since_s
             self.since_s = None
             self._samples.add(seconds)
-            self._metrics.commits.took(seconds)
+            self._metrics.commits.observe(seconds)
 
 
-class Vitals:
+class NodeStats:
     """One node's."""
 
     def __init__(
@@ -65,18 +65,18 @@ class Vitals:
         self._metrics = metrics
         self._topology = topology
         self._now_s = now_s = cluster.context.clock.monotonic_s
-        self._lags = Samples(now_s)
-        self._stalls = Samples(now_s)
-        self._commit_times = Samples(now_s)
-        self._round_trips: defaultdict[int, Samples] = defaultdict(lambda: Samples(now_s))
+        self._lags = DurationSamples(now_s)
+        self._stalls = DurationSamples(now_s)
+        self._commit_times = DurationSamples(now_s)
+        self._round_trips: defaultdict[int, DurationSamples] = defaultdict(lambda: DurationSamples(now_s))
         self.commit_timer = CommitTimer(now_s, self._commit_times, metrics)
-        self._counts = deque([self._count()], maxlen=WINDOW_S + 1)
+        self._snapshots = deque([self._snapshot_counters()], maxlen=WINDOW_S + 1)
         self.stalled_s = 0.0
         """For how long the process was due to run and did not, since its start."""
 
     async def run(self) -> None:
         """Takes the pulse, for ever. A timer that is later than the process's own work explains was kept waiting."""
-        for pause_s in cycle(PULSES_S):
+        for pause_s in cycle(LAG_PROBE_INTERVALS_S):
             due_s = self._now_s() + pause_s
             cpu_s = time.process_time()
             await asyncio.sleep(pause_s)
@@ -85,33 +85,35 @@ class Vitals:
             self._lags.add(late_s)
             self._stalls.add(stalled_s)
             self.stalled_s += stalled_s
-            if self._now_s() - self._counts[-1].at_s >= 1:
-                self._counts.append(self._count())
+            if self._now_s() - self._snapshots[-1].at_s >= 1:
+                self._snapshots.append(self._snapshot_counters())
 
-    def heard(self, node_id: int, round_trip_s: float) -> None:
+    def record_round_trip(self, node_id: int, round_trip_s: float) -> None:
         """A peer has answered a heartbeat."""
         self._round_trips[node_id].add(round_trip_s)
 
     def round_trips(self) -> dict[str, LatencyStats]:
         """By name, of the peers that have answered lately."""
         members = self._topology().members
-        return {member.name: times for member in members if (times := self._round_trips[member.node_id].times())}
+        return {
+            member.name: times for member in members if (times := self._round_trips[member.node_id].latency_stats())
+        }
 
-    async def figures(self) -> StatsSample:
-        """As they are now; takes PROBING_S at most."""
+    async def sample(self) -> StatsSample:
+        """As they are now; takes DISK_PROBE_TIMEOUT_S at most."""
         await self._probe_disk()
-        first = self._counts[0]
-        last = self._count()
+        first = self._snapshots[0]
+        last = self._snapshot_counters()
         window_s = last.at_s - first.at_s
-        total, requests = traffic(first.requests, last.requests, window_s)
+        total, requests = traffic_between(first.requests, last.requests, window_s)
         return StatsSample(
             window_s=round(window_s, 1),
             total=total,
             requests=requests,
             round_trips=self.round_trips(),
-            commit=self._commit(),
-            loop_lag=self._lags.times(),
-            stalled=round(min(1.0, sum(self._stalls.within(NOW_S)) / NOW_S), 2),
+            commit=self._commit_latency(),
+            loop_lag=self._lags.latency_stats(),
+            stalled=round(min(1.0, sum(self._stalls.within(RECENT_S)) / RECENT_S), 2),
             cpu=round((last.cpu_s - first.cpu_s) / window_s, 2),
             disk_free_bytes=self._cluster.disk_monitor.free_bytes,
             unfit=list(self._cluster.health.reasons),
@@ -122,19 +124,21 @@ class Vitals:
         if self._cluster.health.flags:
             return
         with suppress(TimeoutError, StorageError):
-            async with asyncio.timeout(PROBING_S):
-                while len(self._commit_times.within(NOW_S / 2)) < PROBES:
-                    await self._commits.wait(self._commits.set_metadata(PROBED, b"%d" % self._commits.open_batch))
+            async with asyncio.timeout(DISK_PROBE_TIMEOUT_S):
+                while len(self._commit_times.within(RECENT_S / 2)) < DISK_PROBES:
+                    await self._commits.wait(
+                        self._commits.set_metadata(DISK_PROBE_KEY, b"%d" % self._commits.open_batch)
+                    )
 
-    def _commit(self) -> LatencyStats | None:
+    def _commit_latency(self) -> LatencyStats | None:
         """A commit that hangs counts with what it has taken so far."""
-        times = self._commit_times.times()
+        times = self._commit_times.latency_stats()
         since_s = self.commit_timer.since_s
-        if since_s is None or self._commit_times.within(NOW_S / 2):
+        if since_s is None or self._commit_times.within(RECENT_S / 2):
             return times
-        so_far_ms = in_ms(self._now_s() - since_s)
+        so_far_ms = to_rounded_ms(self._now_s() - since_s)
         times = times or LatencyStats(so_far_ms, so_far_ms, so_far_ms)
         return LatencyStats(times.p50_ms, max(times.p99_ms, so_far_ms), max(times.now_ms, so_far_ms))
 
-    def _count(self) -> _Counts:
-        return _Counts(self._now_s(), time.process_time(), self._metrics.requests())
+    def _snapshot_counters(self) -> _CounterSnapshot:
+        return _CounterSnapshot(self._now_s(), time.process_time(), self._metrics.requests())

@@ -8,16 +8,16 @@ from http import HTTPStatus
 from statistics import median_low
 
 from kvstore.cluster.model.stats import LatencyStats, TrafficStats
-from kvstore.server.metrics import Series, SeriesKey
+from kvstore.server.metrics import LatencySeries, SeriesKey
 
 WINDOW_S = 10
-NOW_S = 4
+RECENT_S = 4
 """What verdicts rest on: longer than a hiccup, and short enough to see a remedy work."""
 SAMPLES_MAX = 4_096
 """A node that commits more often than that in a window tells of a shorter time."""
 
 
-class Samples:
+class DurationSamples:
     """Durations in seconds, with when each has ended."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
@@ -33,39 +33,43 @@ class Samples:
         since_s = self._now_s() - last_s
         return [seconds for at_s, seconds in self._samples if at_s >= since_s]
 
-    def times(self) -> LatencyStats | None:
+    def latency_stats(self) -> LatencyStats | None:
         """Of the window; None if it is empty."""
-        if not (taken := sorted(self.within(WINDOW_S))):
+        if not (ordered := sorted(self.within(WINDOW_S))):
             return None
-        now = self.within(NOW_S) or taken
-        return LatencyStats(in_ms(median_low(taken)), in_ms(taken[len(taken) * 99 // 100]), in_ms(median_low(now)))
+        recent = self.within(RECENT_S) or ordered
+        return LatencyStats(
+            to_rounded_ms(median_low(ordered)),
+            to_rounded_ms(ordered[len(ordered) * 99 // 100]),
+            to_rounded_ms(median_low(recent)),
+        )
 
 
-def traffic(
-    before: Mapping[SeriesKey, Series], after: Mapping[SeriesKey, Series], seconds: float
+def traffic_between(
+    before: Mapping[SeriesKey, LatencySeries], after: Mapping[SeriesKey, LatencySeries], seconds: float
 ) -> tuple[TrafficStats, list[TrafficStats]]:
     """What was answered between two copies of the counts: in all, and by operation and level."""
     total = ("all", "")
-    answered: defaultdict[tuple[str, str], Series] = defaultdict(Series)
+    by_row: defaultdict[tuple[str, str], LatencySeries] = defaultdict(LatencySeries)
     errors: defaultdict[tuple[str, str], int] = defaultdict(int)
     for key, series in after.items():
         method, level, status = key
-        new = series - before.get(key, Series())
+        added = series - before.get(key, LatencySeries())
         is_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR
-        is_onlooker = method in ("GET", "HEAD") and not level  # probes, scrapes, this very question
-        if new.count and not is_onlooker:
+        is_monitoring = method in ("GET", "HEAD") and not level  # probes, scrapes, this very question
+        if added.count and not is_monitoring:
             for row in (total, (method.lower() if level else "other", level)):
-                answered[row] += new
-                errors[row] += new.count if is_error else 0
+                by_row[row] += added
+                errors[row] += added.count if is_error else 0
 
-    def told(row: tuple[str, str]) -> TrafficStats:
-        one = answered[row]
-        p50, p99 = (in_ms(one.quantile_s(share)) if any(one.buckets) else None for share in (0.5, 0.99))
+    def stats_for(row: tuple[str, str]) -> TrafficStats:
+        one = by_row[row]
+        p50, p99 = (to_rounded_ms(one.quantile_s(quantile)) if any(one.buckets) else None for quantile in (0.5, 0.99))
         return TrafficStats(*row, one.count, round(one.count / seconds, 1), errors[row], p50, p99)
 
-    return told(total), [told(row) for row in sorted(answered.keys() - {total})]
+    return stats_for(total), [stats_for(row) for row in sorted(by_row.keys() - {total})]
 
 
-def in_ms(seconds: float) -> float:
+def to_rounded_ms(seconds: float) -> float:
     """To a hundredth."""
     return round(seconds * 1000, 2)

@@ -9,7 +9,7 @@ from typing import Any
 
 HTTP = "http"
 PEER = "peer"
-FLAGS = {HTTP: "HTTPS (--tls-cert, --tls-key, --tls-client-ca)", PEER: "TLS between nodes (--peer-tls-ca)"}
+PORT_LABELS = {HTTP: "HTTPS (--tls-cert, --tls-key, --tls-client-ca)", PEER: "TLS between nodes (--peer-tls-ca)"}
 """What a fault in a port's files is told under."""
 
 

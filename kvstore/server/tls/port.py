@@ -15,15 +15,15 @@ from cryptography import x509
 
 from kvstore.cluster.link.tls import TlsLayer
 from kvstore.cluster.link.tls_failures import EXPIRED, UNKNOWN_CA, TlsFailure
-from kvstore.server.tls.credentials import load, why_not_of_node
+from kvstore.server.tls.credentials import load, node_certificate_problem
 from kvstore.server.tls.files import TlsFiles
 from kvstore.tls import pem
 
-LOOK_EVERY_S = 0.5
+CHECK_INTERVAL_S = 0.5
 """Files are taken up when two looks have found the same: whoever writes them is through by then."""
-GRACE_LOOKS = 6
+GRACE_CHECKS = 6
 """For so long a connection outlives its certificate: a node that has a new one calls anew meanwhile."""
-QUIET_S = 10.0
+LOG_WINDOW_S = 10.0
 LOG_LINES_MAX = 20
 """In that time each host's failure of one kind is logged once, and so many in all."""
 OWN_EXPIRED = TlsFailure(EXPIRED.label, "this node's own certificate has expired; renew it")
@@ -31,14 +31,14 @@ log = structlog.get_logger()
 
 
 @dataclass(slots=True)
-class _Shown:
+class _RemoteCertificate:
     """The certificate at the other end of a connection."""
 
     certificate: x509.Certificate
     expires: datetime
-    authorities: frozenset[x509.Certificate] | None
+    verified_by: frozenset[x509.Certificate] | None
     """Those among which its own is known to be."""
-    looks_overdue: int = 0
+    failed_checks: int = 0
 
 
 class PortTls:
@@ -48,10 +48,10 @@ class PortTls:
         self._port = port
         self._files = files
         self.allows_plaintext = allows_plaintext
-        self._taken = self._seen = self._contents()
+        self._loaded_contents = self._last_contents = self._read_files()
         self._credentials = load(files)
-        self._shown: dict[TlsLayer, _Shown] = {}
-        self._refused = ""
+        self._remote_certificates: dict[TlsLayer, _RemoteCertificate] = {}
+        self._reload_error = ""
         self._is_expired = False
         self._logged: set[tuple[str, TlsFailure]] = set()
         self.failures = Counter({EXPIRED.label: 0, UNKNOWN_CA.label: 0})
@@ -70,7 +70,7 @@ class PortTls:
 
     def context(self, *, listens: bool) -> ssl.SSLContext:
         """See Tls."""
-        return self._credentials.listening if listens else self._credentials.dialling
+        return self._credentials.server_context if listens else self._credentials.client_context
 
     def opened(self, layer: TlsLayer, session: ssl.SSLObject) -> None:
         """See Tls. OpenSSL does not look at the certificate of a session that is resumed."""
@@ -78,52 +78,54 @@ class PortTls:
             return
         certificate = x509.load_der_x509_certificate(encoded)
         is_current = session.context is self.context(listens=session.server_side)
-        authorities = self._credentials.authorities if is_current else None
-        shown = self._shown[layer] = _Shown(certificate, certificate.not_valid_after_utc, authorities)
-        if failure := self._objection(shown, datetime.now(UTC)):
+        cas = self._credentials.trusted_cas if is_current else None
+        remote = self._remote_certificates[layer] = _RemoteCertificate(
+            certificate, certificate.not_valid_after_utc, cas
+        )
+        if failure := self._check_remote(remote, datetime.now(UTC)):
             layer.refuse(failure)
 
     def closed(self, layer: TlsLayer) -> None:
         """See Tls."""
-        self._shown.pop(layer, None)
+        self._remote_certificates.pop(layer, None)
 
     def failed(self, layer: TlsLayer, failure: TlsFailure) -> None:
         """See Tls."""
         self.failures[failure.label] += 1
         if not self._logged:
-            asyncio.get_running_loop().call_later(QUIET_S, self._logged.clear)
+            asyncio.get_running_loop().call_later(LOG_WINDOW_S, self._logged.clear)
         if (layer.host, failure) not in self._logged and len(self._logged) < LOG_LINES_MAX:
             self._logged.add((layer.host, failure))
             log.warning("a TLS connection failed", port=self._port, host=layer.host, reason=failure.message)
 
     def check_node_certificate(self, layer: TlsLayer, name: str) -> str | None:
         """See Tls."""
-        if (fault := why_not_of_node(self._shown[layer].certificate, name)) is None:
+        if (fault := node_certificate_problem(self._remote_certificates[layer].certificate, name)) is None:
             return None
         self.failures["wrong-name"] += 1
         return f"the certificate shown for {name:.64} {fault}"
 
     def is_outdated(self, layer: TlsLayer) -> bool:
         """See Tls."""
-        is_overdue = layer in self._shown and self._shown[layer].looks_overdue > 0
-        return is_overdue or layer.get_extra_info("sslcontext") is not self._credentials.dialling
+        is_invalid = layer in self._remote_certificates and self._remote_certificates[layer].failed_checks > 0
+        return is_invalid or layer.get_extra_info("sslcontext") is not self._credentials.client_context
 
-    def _objection(self, shown: _Shown, now: datetime) -> TlsFailure | None:
-        authorities = self._credentials.authorities
-        if shown.authorities is not authorities:
-            are_kept = shown.authorities is not None and shown.authorities <= authorities
-            if not are_kept and not self._credentials.has_issuer_of(shown.certificate):
+    def _check_remote(self, remote: _RemoteCertificate, now: datetime) -> TlsFailure | None:
+        cas = self._credentials.trusted_cas
+        if remote.verified_by is not cas:
+            are_still_trusted = remote.verified_by is not None and remote.verified_by <= cas
+            if not are_still_trusted and not self._credentials.has_issuer_of(remote.certificate):
                 return UNKNOWN_CA
-            shown.authorities = authorities
-        return EXPIRED if now > shown.expires else None
+            remote.verified_by = cas
+        return EXPIRED if now > remote.expires else None
 
     # -- as time goes by ---------------------------------------------------------------------------------------
 
-    async def watch(self) -> None:
+    async def run(self) -> None:
         """Until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
-            await self._follow_files()
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            await self._reload_if_changed()
             now = datetime.now(UTC)
             was_expired = self._is_expired
             self._is_expired = now > self.expires
@@ -131,30 +133,30 @@ class PortTls:
                 log.error("this node's certificate has expired, or its authority; replace the file",
                           port=self._port, file=str(self._files.cert))  # fmt: skip
             # Peers that called under an earlier certificate would go on handing work to a node that can call nobody.
-            is_shut_out = self._files.node and now > self._credentials.chain[0].not_valid_after_utc
-            for layer, shown in list(self._shown.items()):
-                failure = self._objection(shown, now) or (OWN_EXPIRED if is_shut_out else None)
-                shown.looks_overdue = shown.looks_overdue + 1 if failure else 0
-                if failure and shown.looks_overdue > GRACE_LOOKS:
+            is_own_expired = self._files.node and now > self._credentials.chain[0].not_valid_after_utc
+            for layer, remote in list(self._remote_certificates.items()):
+                failure = self._check_remote(remote, now) or (OWN_EXPIRED if is_own_expired else None)
+                remote.failed_checks = remote.failed_checks + 1 if failure else 0
+                if failure and remote.failed_checks > GRACE_CHECKS:
                     layer.refuse(failure)
 
-    async def _follow_files(self) -> None:
+    async def _reload_if_changed(self) -> None:
         """What was refused is tried again: it may have become valid."""
-        before = self._seen
-        self._seen = await asyncio.to_thread(self._contents)
-        if self._seen != before:
-            self._refused = ""
-        elif self._seen != self._taken:
+        before = self._last_contents
+        self._last_contents = await asyncio.to_thread(self._read_files)
+        if self._last_contents != before:
+            self._reload_error = ""
+        elif self._last_contents != self._loaded_contents:
             try:
                 self._credentials = await asyncio.to_thread(load, self._files)
-                self._taken = self._seen
+                self._loaded_contents = self._last_contents
                 log.info("certificates were reloaded", port=self._port, expires=self.expires.isoformat())
             except ValueError as fault:
-                if str(fault) != self._refused:
-                    self._refused = str(fault)
+                if str(fault) != self._reload_error:
+                    self._reload_error = str(fault)
                     log.error("new certificates can't be used; the old ones stay", port=self._port, reason=str(fault))
 
-    def _contents(self) -> list[bytes]:
+    def _read_files(self) -> list[bytes]:
         """Times and sizes would miss some ways to replace a file."""
         contents = []
         for path in filter(None, (self._files.cert, self._files.key, self._files.ca)):

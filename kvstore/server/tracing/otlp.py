@@ -25,37 +25,39 @@ from kvstore.cluster.protocol.trace_messages import TraceSpan
 from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.server.metrics import VERSION
 
-TRACES = "/v1/traces"
-LAST_SPANS_S = 1.0
+TRACES_PATH = "/v1/traces"
+FLUSH_TIMEOUT_S = 1.0
 """How long a node that stops waits for its collector."""
-COMPLAINT_S = 60.0
+WARNING_INTERVAL_S = 60.0
 """Between two lines about a collector that is away."""
 log = structlog.get_logger()
 
 
-class Exporter:
+class OtlpExporter:
     """One node's."""
 
     def __init__(self, endpoint: str, node: str) -> None:
         """endpoint: empty where OTEL_EXPORTER_OTLP_* say it. Raises ValueError for a variable that can't be used."""
         sdk_log = logging.getLogger("opentelemetry")
-        sdk_log.handlers = [_Complaints()]
+        sdk_log.handlers = [_SdkLogHandler()]
         sdk_log.propagate = False
         protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
         if protocol and protocol != "http/protobuf":
             log.warning("spans are sent as http/protobuf only; collectors take that on port 4318", asked_for=protocol)
-        ours = Resource.create({"service.name": "kvstore", "service.version": VERSION, "service.instance.id": node})
-        self._provider = TracerProvider(resource=ours.merge(OTELResourceDetector().detect()), shutdown_on_exit=False)
-        url = endpoint.rstrip("/").removesuffix(TRACES) + TRACES if endpoint else None
+        defaults = Resource.create({"service.name": "kvstore", "service.version": VERSION, "service.instance.id": node})
+        self._provider = TracerProvider(
+            resource=defaults.merge(OTELResourceDetector().detect()), shutdown_on_exit=False
+        )
+        url = endpoint.rstrip("/").removesuffix(TRACES_PATH) + TRACES_PATH if endpoint else None
         self._provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(url)))
         self._tracer = self._provider.get_tracer("kvstore", VERSION)
 
-    def served(
-        self, name: str, headers: Mapping[str, str], status: int, took_s: float, attributes: Mapping[str, str]
-    ) -> Exported | None:
+    def export_request(
+        self, name: str, headers: Mapping[str, str], status: int, duration_s: float, attributes: Mapping[str, str]
+    ) -> ExportedSpan | None:
         """Sends the span of a request that has just ended, below its `traceparent`; None where it is not sampled."""
         end_ns = time.time_ns()
-        start_ns = end_ns - int(took_s * 1e9)
+        start_ns = end_ns - int(duration_s * 1e9)
         parent = TraceContextTextMapPropagator().extract(headers)
         span = self._tracer.start_span(name, parent, trace.SpanKind.SERVER, attributes, start_time=start_ns)
         if not span.is_recording():
@@ -64,42 +66,44 @@ class Exporter:
         if status >= 500:
             span.set_status(trace.StatusCode.ERROR)
         span.end(end_ns)
-        return Exported(self._tracer, span, start_ns)
+        return ExportedSpan(self._tracer, span, start_ns)
 
     async def close(self) -> None:
         """Sends what is left, if the collector takes it soon."""
         closing = threading.Thread(target=self._provider.shutdown, name="last spans", daemon=True)
         closing.start()
-        await poll_until(lambda: not closing.is_alive(), LAST_SPANS_S)
+        await poll_until(lambda: not closing.is_alive(), FLUSH_TIMEOUT_S)
 
 
-class Exported:
+class ExportedSpan:
     """A span that was sent, of a request that came at zero_ns."""
 
-    def __init__(self, tracer: trace.Tracer, span: trace.Span, zero_ns: int) -> None:
+    def __init__(self, tracer: trace.Tracer, span: trace.Span, request_start_ns: int) -> None:
         self._tracer = tracer
         self._span = span
-        self._zero_ns = zero_ns
+        self._request_start_ns = request_start_ns
 
-    def add(self, spans: tuple[TraceSpan, ...]) -> None:
+    def export_children(self, spans: tuple[TraceSpan, ...]) -> None:
         """Sends these as its children."""
         parent = trace.set_span_in_context(self._span)
-        for one in spans:
-            child = self._tracer.start_span(one.what, parent, start_time=self._zero_ns + int(one.start_ms * 1e6))
-            child.set_attributes(
-                {"kvstore.node": one.node, "kvstore.cause": one.cause.value, "kvstore.awaited": one.awaited}
+        for span in spans:
+            child = self._tracer.start_span(
+                span.what, parent, start_time=self._request_start_ns + int(span.start_ms * 1e6)
             )
-            child.end(self._zero_ns + int(one.end_ms * 1e6))
-            Exported(self._tracer, child, self._zero_ns).add(one.spans)
+            child.set_attributes(
+                {"kvstore.node": span.node, "kvstore.cause": span.cause.value, "kvstore.awaited": span.awaited}
+            )
+            child.end(self._request_start_ns + int(span.end_ms * 1e6))
+            ExportedSpan(self._tracer, child, self._request_start_ns).export_children(span.spans)
 
 
-class _Complaints(logging.Handler):
+class _SdkLogHandler(logging.Handler):
     """Takes the SDK's lines: they are many, and may quote a header with the collector's secret."""
 
     _next_s = -inf
 
     def emit(self, record: logging.LogRecord) -> None:
         if time.monotonic() >= self._next_s:
-            self._next_s = time.monotonic() + COMPLAINT_S
+            self._next_s = time.monotonic() + WARNING_INTERVAL_S
             reason = record.getMessage() if record.name.startswith("opentelemetry.exporter") else str(record.msg)
             log.warning("spans may be lost; check the collector and the OTEL_ variables", reason=reason)

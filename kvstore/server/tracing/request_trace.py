@@ -9,7 +9,7 @@ from kvstore.cluster.tracing.attribution import TimeShare
 
 HEADER = "KV-Trace"
 """With `true`, a request for a key is answered with its story."""
-_IN_WORDS = {
+_DESCRIPTIONS = {
     DelayCause.DOOR: "waiting at the door of {}",
     DelayCause.STALL: "{} was paused or busy",
     DelayCause.DISK: "the disk of {}",
@@ -21,7 +21,7 @@ _IN_WORDS = {
 }
 
 
-class Story(msgspec.Struct, frozen=True):
+class RequestTrace(msgspec.Struct, frozen=True):
     """Times are in milliseconds from when the request reached the node."""
 
     request_id: str
@@ -33,6 +33,6 @@ class Story(msgspec.Struct, frozen=True):
     span: TraceSpan
 
 
-def in_words(share: TimeShare) -> str:
+def describe_time_share(share: TimeShare) -> str:
     """Such as `the disk of n2`."""
-    return _IN_WORDS[share.cause].format(share.node, share.asked_by)
+    return _DESCRIPTIONS[share.cause].format(share.node, share.asked_by)

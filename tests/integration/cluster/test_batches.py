@@ -40,7 +40,7 @@ from kvstore.cluster.protocol.messages import (
     Unhealthy,
     has_more,
 )
-from kvstore.server.auth.keyring import ANYBODY
+from kvstore.server.auth.keyring import AUTH_DISABLED
 from kvstore.server.http.handlers import batch_run
 from kvstore.server.http.handlers.batch_parsing import parse_batch
 from kvstore.server.http.handlers.batch_run import BatchRun
@@ -351,7 +351,7 @@ async def test_a_batch_goes_on_while_some_of_it_hang() -> None:
     service = SimpleNamespace(
         backend=cluster.nodes[0], value_bytes_max=1 << 20, view=ThreeNodes(), overload=ROOM, access=None
     )
-    run = BatchRun(cast(HttpService, service), QueryParams(Level.STRONG, 2, 2, 0.5), "id", ANYBODY)
+    run = BatchRun(cast(HttpService, service), QueryParams(Level.STRONG, 2, 2, 0.5), "id", AUTH_DISABLED)
     results = await run.results(parse_batch(json.dumps(body).encode()))
     assert [result["status"] for result in results].count(200) == len(MANY_KEYS) - 2
 
@@ -395,7 +395,7 @@ async def test_operations_of_one_key_take_effect_in_their_order(seed: int, monke
                 expected.append((412 if is_refused else 200, None))
                 there[key] = there[key] if is_refused else value
         run = BatchRun(
-            cast(HttpService, service), QueryParams(Level.STRONG, 2, random.choice([2, 3]), 20.0), "id", ANYBODY
+            cast(HttpService, service), QueryParams(Level.STRONG, 2, random.choice([2, 3]), 20.0), "id", AUTH_DISABLED
         )
         results = await run.results(parse_batch(json.dumps({"operations": operations}).encode()))
         assert [(result["status"], result.get("value")) for result in results] == expected

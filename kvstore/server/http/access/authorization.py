@@ -19,7 +19,7 @@ from kvstore.api.paths import KEYS, LIVE
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import FencingToken
 from kvstore.server.auth.keyring import ROOT, Caller, Keyring
-from kvstore.server.auth.rights import Grant, Right, Span
+from kvstore.server.auth.rights import NameRange, Permission, PermissionGrant
 from kvstore.server.auth.tokens import SECRET
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.backend import ClusterView
@@ -77,9 +77,9 @@ class Scope(Enum):
 class Requirement(NamedTuple):
     """The permission that a route requires from the caller's token."""
 
-    permission: Right | None
+    permission: Permission | None
     scope: Scope
-    second_permission: Right | None = None
+    second_permission: Permission | None = None
     """Another permission that is required for the same scope."""
 
 
@@ -162,7 +162,7 @@ class AccessControl:
         if cached is not None:
             caller, prefixes, loads, until_s, until_ms = cached
             is_cache_valid = (
-                loads == self.keyring.readings and context.started_s < until_s and self._wall_ms() < until_ms
+                loads == self.keyring.generation and context.started_s < until_s and self._wall_ms() < until_ms
             )
             if is_cache_valid and rest_of_path.startswith(prefixes):
                 context.caller = caller
@@ -179,21 +179,23 @@ class AccessControl:
             # The parse cache is not empty, so these headers have been seen before and are worth caching a result for.
             context.parse_cache[route.kind] = self._cache_entry(context.caller, permission)
 
-    def _cache_entry(self, caller: Caller, permission: Right) -> _CachedAuthorization:
-        prefixes = (span.start.decode() for span in caller.rights.within(permission, b"") if not span.is_single)
+    def _cache_entry(self, caller: Caller, permission: Permission) -> _CachedAuthorization:
+        prefixes = (
+            span.start.decode() for span in caller.permissions.permitted_ranges(permission, b"") if not span.is_single
+        )
         keyring = self.keyring
         # The cached prefixes are compared with a path that is still percent-encoded, where '%' has another meaning.
         literal_prefixes = tuple(prefix for prefix in prefixes if "%" not in prefix)
         return (
             caller,
             literal_prefixes,
-            keyring.readings,
-            keyring.until_s,
-            min(keyring.until_ms, caller.expires_ms or keyring.until_ms),
+            keyring.generation,
+            keyring.valid_until_s,
+            min(keyring.valid_until_ms, caller.expires_ms or keyring.valid_until_ms),
         )
 
     def _check_permission(
-        self, context: AuthContext, route: ProtectedRoute, permission: Right, rest_of_path: str
+        self, context: AuthContext, route: ProtectedRoute, permission: Permission, rest_of_path: str
     ) -> None:
         caller = context.caller
         scope = route.requires.scope
@@ -202,18 +204,18 @@ class AccessControl:
             headers = context.request.headers
             fence = None
             if KV_FENCE in headers:
-                fence = fence_from_headers(headers, Level.STRONG, is_read=permission is Right.READ)
+                fence = fence_from_headers(headers, Level.STRONG, is_read=permission is Permission.READ)
             self.require(caller, permission, name if type(name) is bytes else name.encode(), fence)
             return
         if scope is Scope.EVERYTHING:
             self.require(caller, permission, b"")
             return
         params = route.query_parser.parse(context.query, self._view.topology.n)
-        spans = caller.rights.within(permission, params.prefix.encode())
+        spans = caller.permissions.permitted_ranges(permission, params.prefix.encode())
         if scope is Scope.KEY:
             self.require(caller, permission, params.key)
-        elif not spans or (scope is Scope.WHOLE_PREFIX and spans != [Span(params.prefix.encode())]):
-            problem = self.permission_denied(caller, Grant(permission, params.prefix))
+        elif not spans or (scope is Scope.WHOLE_PREFIX and spans != [NameRange(params.prefix.encode())]):
+            problem = self.permission_denied(caller, PermissionGrant(permission, params.prefix))
             if spans:
                 problem.detail = (
                     f"Permission denied: the token {caller.name} has the permission `{permission}` for only some of "
@@ -222,22 +224,22 @@ class AccessControl:
                 )
             raise problem
 
-    def require(self, caller: Caller, permission: Right, name: bytes, fence: FencingToken | None = None) -> None:
+    def require(self, caller: Caller, permission: Permission, name: bytes, fence: FencingToken | None = None) -> None:
         """Raise Problem forbidden unless the caller has the permission for a key or lock name.
 
         A request with a fencing token can shut out other writers, so it also needs the `lock` permission for that lock.
         """
-        if not caller.rights.allow(permission, name):
-            raise self.permission_denied(caller, Grant(permission, name.decode()))
+        if not caller.permissions.allows(permission, name):
+            raise self.permission_denied(caller, PermissionGrant(permission, name.decode()))
         if fence is not None:
-            self.require(caller, Right.LOCK, fence.lock.encode())
+            self.require(caller, Permission.LOCK, fence.lock.encode())
 
-    def permission_denied(self, caller: Caller, grant: Grant) -> Problem:
+    def permission_denied(self, caller: Caller, grant: PermissionGrant) -> Problem:
         """Count an authorization failure, and return the 403 problem for a caller whose token lacks `grant`."""
         self.failures["forbidden"] += 1
         target = repr(grant.prefix) if grant.prefix else "everything"
         detail = (
-            f"Permission denied: the token {caller.name} lacks the permission `{grant.right}` for {target}. "
+            f"Permission denied: the token {caller.name} lacks the permission `{grant.permission}` for {target}. "
             f"Nothing was done. Use a token that was created with `--allow {grant}`. "
             "`kvstore token whoami` shows the permissions of your token."
         )
@@ -249,7 +251,7 @@ class AccessControl:
         Raises Problem if the token is missing or invalid, or TokenRefreshNeeded if the check must be repeated later.
         """
         header = context.request.headers.get(hdrs.AUTHORIZATION, "")
-        caller = self.keyring.met.get(header) or self._look_up_caller(context, header)
+        caller = self.keyring.callers_by_header.get(header) or self._look_up_caller(context, header)
         if caller is not ROOT:
             now_ms = self._wall_ms()
             if not self.keyring.is_fresh(now_ms):
@@ -271,14 +273,14 @@ class AccessControl:
             if SECRET.fullmatch(secret) and not context.token_refresh_succeeded and context.caller.name is None:
                 raise self._cannot_verify(context)
             raise self._invalid_token(context, "wrong", "the token is unknown to this cluster, or was revoked")
-        if len(self.keyring.met) < CACHED_HEADERS_MAX:
-            self.keyring.met[header] = caller
+        if len(self.keyring.callers_by_header) < CACHED_HEADERS_MAX:
+            self.keyring.callers_by_header[header] = caller
         return caller
 
     def _cannot_verify(self, context: AuthContext) -> Exception:
         """Return TokenRefreshNeeded if the request can still wait for the tokens to be reloaded, or else a 503."""
         if context.token_refresh_succeeded is None and context.route is None:
-            return TokenRefreshNeeded(self.keyring.next_reading())
+            return TokenRefreshNeeded(self.keyring.request_refresh())
         self.failures["unconfirmed"] += 1
         return Problem(
             "quorum-unavailable",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from kvstore.server.auth.rights import Span
+from kvstore.server.auth.rights import NameRange
 
 T = TypeVar("T")
 Page = tuple[list[tuple[bytes, T]], bytes | None]
@@ -13,7 +13,7 @@ Page = tuple[list[tuple[bytes, T]], bytes | None]
 
 
 async def fetch_permitted_page(
-    spans: Sequence[Span], after: bytes, limit: int, fetch: Callable[[bytes, int], Awaitable[Page[T]]]
+    spans: Sequence[NameRange], after: bytes, limit: int, fetch: Callable[[bytes, int], Awaitable[Page[T]]]
 ) -> Page[T]:
     """Return up to `limit` items that sort after `after` and lie in the permitted key ranges `spans`.
 
@@ -21,7 +21,7 @@ async def fetch_permitted_page(
     permitted ranges are scanned, so the cursor for the next page never reveals a name that the caller may not see.
     """
     items: list[tuple[bytes, T]] = []
-    remaining = [span for span in spans if after < span.start or span.contains(Span(after, is_single=True))]
+    remaining = [span for span in spans if after < span.start or span.contains(NameRange(after, is_single=True))]
     for span in remaining or spans[-1:]:
         if len(items) == limit:
             return items, items[-1][0]

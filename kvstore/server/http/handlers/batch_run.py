@@ -33,7 +33,7 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.auth.keyring import Caller
-from kvstore.server.auth.rights import Right
+from kvstore.server.auth.rights import Permission
 from kvstore.server.http.admission.value_budget import BUDGET_BYTES, SMALL_BYTES
 from kvstore.server.http.handlers.batch_parsing import ReceivedOperation, parse_operation, summarize
 from kvstore.server.http.handlers.listing import expires_in_field
@@ -128,7 +128,7 @@ class BatchRun:
         """Yield an audit log entry for each operation, with its status if the operation has finished by then."""
         for summary, result in zip(map(summarize, operations), self._results, strict=False):
             if summary.op in ("get", "put", "delete") and isinstance(summary.key, str):
-                right = Right.READ if summary.op == "get" else Right.WRITE
+                right = Permission.READ if summary.op == "get" else Permission.WRITE
                 key = summary.key[:KEY_BYTES_MAX]
                 yield {"method": summary.op.upper(), "right": right, "key": key, "status": result.get("status")}
 
@@ -142,7 +142,7 @@ class BatchRun:
             try:
                 request = parse_operation(operation, params, value_bytes_max)
                 if (access := self._service.access) is not None:
-                    right = Right.READ if type(request) is ReadRequest else Right.WRITE
+                    right = Permission.READ if type(request) is ReadRequest else Permission.WRITE
                     access.require(self._caller, right, request.key, request.fence)
             except KvstoreError as error:
                 self._results[index] = self._rejected_result(operation, Problem.from_error(error))

@@ -9,7 +9,7 @@ from kvstore.cluster.model.requests import (
     ListRequest,
 )
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
-from kvstore.server.auth.rights import Right
+from kvstore.server.auth.rights import Permission
 from kvstore.server.http.access.guard import cors_headers
 from kvstore.server.http.access.paging import Page, fetch_permitted_page
 from kvstore.server.http.pipeline import sessions
@@ -60,7 +60,7 @@ async def readable_page(context: RequestContext, after: bytes, limit: int) -> tu
         receipt = format_receipt(service.view, level, needed, outcome.acks, outcome.replicas)
         return [(entry.key, entry) for entry in outcome.entries], outcome.next_after
 
-    readable = context.caller.rights.within(Right.READ, params.prefix.encode())
+    readable = context.caller.permissions.permitted_ranges(Permission.READ, params.prefix.encode())
     return await fetch_permitted_page(readable, after, limit, fetch), receipt
 
 

@@ -21,7 +21,7 @@ from kvstore.cluster.model.locks import outcomes
 from kvstore.cluster.model.locks.state import LockRequest, token_digest
 from kvstore.cluster.model.locks.vote import VoteDecision, VoteOutcome
 from kvstore.errors import KvstoreError
-from kvstore.server.auth.rights import Right
+from kvstore.server.auth.rights import Permission
 from kvstore.server.http.access.paging import Page, fetch_permitted_page
 from kvstore.server.http.connections.connection import ServerConnection, track_client
 from kvstore.server.http.connections.waiting_client import WaitingClient
@@ -156,7 +156,7 @@ class LeaseHandlers:
                 raise failure_problem(held, "read")
             return [(lock.name.encode(), lock) for lock in held.locks], (held.next_after or "").encode() or None
 
-        visible = context.caller.rights.within(Right.LOCK, params.prefix.encode())
+        visible = context.caller.permissions.permitted_ranges(Permission.LOCK, params.prefix.encode())
         locks, next_after = await fetch_permitted_page(visible, params.after.encode(), params.limit, fetch)
         describe = partial(_describe_lock_in_detail, context.service.wall_ms()) if params.details else self.describe
         page: JsonObject = {"locks": [describe(lock) for _, lock in locks]}

@@ -9,7 +9,7 @@ from typing import Any
 from kvstore.api.error_mapping import rfc3339
 from kvstore.api.paths import value_fields
 from kvstore.cluster.coordination.reading.replica_inspector import KeyComparison, ReplicaCopy, ReplicaInspector
-from kvstore.server.auth.rights import Right
+from kvstore.server.auth.rights import Permission
 from kvstore.server.http.access.paging import Page, fetch_permitted_page
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
@@ -33,7 +33,7 @@ async def list_compared(context: RequestContext) -> Response:
         unresponsive.update(page.unresponsive)
         return [(compared.key, compared) for compared in page.keys], page.next_after
 
-    readable = context.caller.rights.within(Right.READ, params.prefix.encode())
+    readable = context.caller.permissions.permitted_ranges(Permission.READ, params.prefix.encode())
     found, next_after = await fetch_permitted_page(readable, after, params.limit, fetch)
     live = [compared for _, compared in found if any(copy.state == "value" for copy in compared.copies)]
     shown = [_describe_key(compared) for compared in live if compared.agreement == "different" or not params.different]

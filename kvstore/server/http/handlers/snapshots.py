@@ -19,7 +19,7 @@ from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
 from kvstore.cluster.snapshots.restore import LOCK_PREFIX, STEP_TIMEOUT_S, VOTE_PREFIX, RestorePart
 from kvstore.cluster.snapshots.service import SnapshotGone
 from kvstore.server.auth import tokens
-from kvstore.server.auth.rights import Right
+from kvstore.server.auth.rights import Permission
 from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
@@ -29,8 +29,8 @@ from kvstore.storage.record import Record
 SMALL_BODY_BYTES_MAX = 4 * KEY_BYTES_MAX
 """The size limit of a request body that contains at most one key in base64."""
 BACKED_UP_REGISTERS = (
-    (Right.LOCK, "locks and votes", (LOCK_PREFIX, VOTE_PREFIX, RESTORE_KEY)),
-    (Right.ADMIN, "tokens", (TOKENS_KEY,)),
+    (Permission.LOCK, "locks and votes", (LOCK_PREFIX, VOTE_PREFIX, RESTORE_KEY)),
+    (Permission.ADMIN, "tokens", (TOKENS_KEY,)),
 )
 """The internal keys that a backup includes, as (required permission, description, key prefixes)."""
 
@@ -64,7 +64,7 @@ async def read(context: RequestContext) -> Response:
         omitted.append("the keys that an unfinished restore had not written yet")
     permitted: tuple[bytes, ...] = ()
     for right, description, prefixes in BACKED_UP_REGISTERS:
-        if context.caller.rights.allow(right, b""):
+        if context.caller.permissions.allows(right, b""):
             permitted += prefixes
         elif any(key.startswith(prefixes) for key in page.records):
             omitted.append(f"{description}, for which the access token needs `--allow {right}`")
@@ -155,7 +155,7 @@ def _effect_of_rejection(part: RestorePart) -> str:
     return "Nothing was changed"
 
 
-def _validate_part(part: RestorePart, value_bytes_max: int) -> list[tokens.Token]:
+def _validate_part(part: RestorePart, value_bytes_max: int) -> list[tokens.TokenRecord]:
     """Validate one part of a restore, and return the access tokens in it.
 
     Raises KvstoreError if the part contains anything that an application could not have written to this cluster.

@@ -19,8 +19,8 @@ from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.server.auth import tokens
 from kvstore.server.auth.keyring import Caller
-from kvstore.server.auth.rights import Grant, Right
-from kvstore.server.auth.tokens import Token
+from kvstore.server.auth.rights import Permission, PermissionGrant
+from kvstore.server.auth.tokens import TokenRecord
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.pipeline.context import RequestContext
@@ -64,16 +64,16 @@ async def create(context: RequestContext) -> Response:
     caller = context.caller
     access = context.service.access
     try:
-        grants = tuple(dict.fromkeys(map(Grant.parse, new.allow)))
+        grants = tuple(dict.fromkeys(map(PermissionGrant.parse, new.allow)))
     except ValueError as error:
         raise invalid_parameter("allow", str(error)) from None
     context.audit_entries = [{"name": name, "allow": list(map(str, grants))}]
     if access is not None and (unmanaged := _first_unmanaged_grant(caller, grants)) is not None:
-        raise access.permission_denied(caller, Grant(Right.ADMIN, unmanaged.prefix))
+        raise access.permission_denied(caller, PermissionGrant(Permission.ADMIN, unmanaged.prefix))
     secret = tokens.new_secret()
     now_ms = context.service.wall_ms()
     expiries = (caller.expires_ms, None if new.expires is None else now_ms + _lifetime_ms(new.expires))
-    token = Token(
+    token = TokenRecord(
         name, tokens.digest_of(secret), grants, now_ms, caller.name, min(filter(None, expiries), default=None)
     )
     with _token_table(context, "changed", CREATE_UNKNOWN) as register:
@@ -109,7 +109,7 @@ async def revoke(context: RequestContext) -> Response:
     if revoked is None:
         raise Problem("not-found", "Token not found. Run `kvstore token list` to see the tokens you can manage.")
     if service.access is not None:
-        await service.access.keyring.next_reading()
+        await service.access.keyring.request_refresh()
     return json_response(_describe_token(revoked, service.wall_ms()))
 
 
@@ -121,12 +121,19 @@ async def whoami(context: RequestContext) -> Response:
     )
 
 
-def _first_unmanaged_grant(caller: Caller, grants: tuple[Grant, ...]) -> Grant | None:
+def _first_unmanaged_grant(caller: Caller, grants: tuple[PermissionGrant, ...]) -> PermissionGrant | None:
     """Return the first permission that the caller may not grant or revoke, or None if there is no such permission.
 
     Managing a token without permissions, such as one for monitoring, requires `admin` for all keys.
     """
-    return next((grant for grant in grants or (Grant(Right.ADMIN, ""),) if not caller.rights.administer(grant)), None)
+    return next(
+        (
+            grant
+            for grant in grants or (PermissionGrant(Permission.ADMIN, ""),)
+            if not caller.permissions.can_administer(grant)
+        ),
+        None,
+    )
 
 
 def _validate_name(name: str) -> str:
@@ -163,7 +170,7 @@ def _token_table(context: RequestContext, verb: str, advice: str = "") -> Iterat
         raise failure_problem(cast(Failure, error.reason), verb, unknown_advice=advice) from None
 
 
-def _describe_token(token: Token, now_ms: int) -> dict[str, object]:
+def _describe_token(token: TokenRecord, now_ms: int) -> dict[str, object]:
     return {
         "name": token.name,
         "allow": list(map(str, token.grants)),

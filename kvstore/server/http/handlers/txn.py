@@ -16,7 +16,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, SetAction, TouchAction
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.errors import KvstoreError
-from kvstore.server.auth.rights import Right
+from kvstore.server.auth.rights import Permission
 from kvstore.server.http.handlers.atomic_operations import JsonObject, result_fields, success_headers, transact
 from kvstore.server.http.handlers.operation_fields import parse_condition, parse_fence_field, parse_value, reject_fields
 from kvstore.server.http.idempotency import atomic_writes
@@ -145,7 +145,7 @@ def _parse_element(
         raise Problem(error.code, error.detail, **error.fields, **location) from None
 
 
-def _required_permissions(op: str) -> tuple[Right, ...]:
+def _required_permissions(op: str) -> tuple[Permission, ...]:
     if op in ("compare", "get"):
-        return (Right.READ,)
-    return (Right.WRITE, Right.READ) if op in ("incr", "getset") else (Right.WRITE,)
+        return (Permission.READ,)
+    return (Permission.WRITE, Permission.READ) if op in ("incr", "getset") else (Permission.WRITE,)

@@ -17,7 +17,7 @@ from aiohttp import HttpVersion11
 from kvstore.api.paths import value_fields
 from kvstore.cluster.watching.events import WatchEvent, WatchUnavailable
 from kvstore.cluster.watching.service import WatchSubscription
-from kvstore.server.auth.rights import Right
+from kvstore.server.auth.rights import Permission
 from kvstore.server.http.access.guard import cors_headers
 from kvstore.server.http.connections.connection import ServerConnection, track_client
 from kvstore.server.http.pipeline.context import RequestContext
@@ -208,7 +208,9 @@ class WatchStream(Response):
 
     def on_event(self, event: WatchEvent) -> None:
         """Queue an event for the client if the client may read the event's key."""
-        if self._reset_reason is None and (self._sees_all or self._context.caller.rights.allow(Right.READ, event.key)):
+        if self._reset_reason is None and (
+            self._sees_all or self._context.caller.permissions.allows(Permission.READ, event.key)
+        ):
             if self._backlog_bytes > BURST_BYTES_MAX:
                 self.reset(TOO_SLOW)
             else:

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 from aiohttp import hdrs
 
 from kvstore.api.error_mapping import rfc3339
-from kvstore.server.auth.tokens import without_secrets
+from kvstore.server.auth.tokens import redact_secrets
 from kvstore.server.http.access.authorization import Scope
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.route_table import RouteTable
@@ -36,7 +36,7 @@ def audit_lines(context: RequestContext, routes: RouteTable, response: Response 
         "node": context.service.view.node_name,
         "token": context.caller.name,
         "address": context.client.address,
-        "request_id": without_secrets(context.request_id),
+        "request_id": redact_secrets(context.request_id),
         "method": context.request.method,
         "path": _decode_and_redact(path.removesuffix(name)) if by_method else None,
         "right": route and route.requires.permission,
@@ -57,4 +57,4 @@ def audit_lines(context: RequestContext, routes: RouteTable, response: Response 
 
 
 def _decode_and_redact(raw: str) -> str:
-    return without_secrets(unquote(raw.encode("utf-8", "surrogateescape")))
+    return redact_secrets(unquote(raw.encode("utf-8", "surrogateescape")))

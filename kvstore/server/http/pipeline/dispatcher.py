@@ -24,7 +24,7 @@ from kvstore.cluster.admission.controller import SHORT_QUEUE
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.errors import KvstoreError
-from kvstore.server.auth.keyring import ANYBODY, NOBODY
+from kvstore.server.auth.keyring import AUTH_DISABLED, UNAUTHENTICATED
 from kvstore.server.http.access.authorization import TokenRefreshNeeded
 from kvstore.server.http.access.guard import RequestGuard, to_origin_form
 from kvstore.server.http.admission.overload import NODE, VITAL
@@ -81,7 +81,7 @@ class Dispatcher:
         self.bodies = service.bodies
         self._access = service.access
         self._audit = service.audit
-        self.anonymous_caller = ANYBODY if service.access is None else NOBODY
+        self.anonymous_caller = AUTH_DISABLED if service.access is None else UNAUTHENTICATED
         """The caller of a request until its token is checked. It has all permissions if authentication is off."""
         self.clock: Callable[[], float] = monotonic
         """The clock for request durations. uvloop's clock counts whole milliseconds, and most reads take less."""

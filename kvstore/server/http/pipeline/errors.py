@@ -6,7 +6,7 @@ import structlog
 from aiohttp import web
 
 from kvstore.api.paths import BATCH, LISTING, TOKENS
-from kvstore.server.auth.tokens import without_secrets
+from kvstore.server.auth.tokens import redact_secrets
 from kvstore.server.http.backend import ClusterView
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.http.responses.problems import Problem, adjust_for_membership_change, problem_response
@@ -49,6 +49,6 @@ def unexpected_error_problem(error: Exception, request: AnyRequest, request_id: 
 
 def loggable_path(request: AnyRequest) -> str:
     """Return the request's path in a form that is safe to log: escaped, and without the query or any token."""
-    path = without_secrets(request.raw_path.partition("?")[0])
+    path = redact_secrets(request.raw_path.partition("?")[0])
     path = TOKENS if path.startswith(TOKENS) else path  # A request to revoke a token may have the secret in its path.
     return escape_key(path.encode("utf-8", "surrogateescape")[:LOGGED_PATH_BYTES_MAX])

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from kvstore.api.paths import KEYS
 from kvstore.cluster.admission.controller import AdmissionController
-from kvstore.server.auth.failed_attempts import Attempts
+from kvstore.server.auth.failed_attempts import FailedAttempts
 from kvstore.server.http.access.authorization import InvalidToken
 from kvstore.server.http.admission.overload import OVERLOADED_DETAIL, OverloadRejection
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
@@ -46,7 +46,7 @@ class RejectionSender:
         self._metrics = service.metrics
         self._overload = service.overload
         self._is_every_request_logged = log_requests or service.audit is not None
-        self._failed_attempts = Attempts()
+        self._failed_attempts = FailedAttempts()
 
     def reject(self, context: RequestContext, error: Exception) -> None:
         """End a request with the error response for an exception."""
@@ -70,9 +70,9 @@ class RejectionSender:
     def _reject_invalid_token(self, context: RequestContext, error: InvalidToken) -> None:
         """Send a 401 response, delayed if the client's address has recently sent several invalid tokens."""
         address = context.client.address
-        delay_s = self._failed_attempts.failed(address, self._dispatcher.clock())
+        delay_s = self._failed_attempts.record_failure(address, self._dispatcher.clock())
         if delay_s:
-            asyncio.get_running_loop().call_later(delay_s, self._failed_attempts.answered, address)
+            asyncio.get_running_loop().call_later(delay_s, self._failed_attempts.finish_delay, address)
             self._send_later(context, context.error_response(error), delay_s)
         else:
             context.send(context.error_response(error.too_many_attempts() if delay_s is None else error))

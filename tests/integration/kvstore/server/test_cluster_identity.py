@@ -14,7 +14,7 @@ from kvstore.cluster.membership.topology import Member, encode_topology, initial
 from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.node.cluster_identity import TOPOLOGY, known_topology
+from kvstore.server.node.cluster_identity import TOPOLOGY, load_topology
 from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
@@ -59,8 +59,8 @@ async def copy(*, is_torn: bool = False, place: bytes = b"here") -> MemoryEngine
 async def test_what_was_true_of_the_originals_is_forgotten() -> None:
     """But for whose folder each member has: an empty one among the copies must not pass for whole."""
     engine = await copy()
-    topology = await known_topology(ALL, engine, "there", 0)
-    assert topology == await known_topology(ALL, engine, "there", 0), "a flag that stays does nothing more"
+    topology = await load_topology(ALL, engine, "there", 0)
+    assert topology == await load_topology(ALL, engine, "there", 0), "a flag that stays does nothing more"
     assert engine.metadata[RECOVERY] == b""
     remembered = PeerHistory(engine.metadata[PEERS]).history_for(0, 8)
     assert remembered is not None
@@ -70,31 +70,31 @@ async def test_what_was_true_of_the_originals_is_forgotten() -> None:
 async def test_a_copy_that_is_not_whole_learns_the_rest_from_the_others() -> None:
     """Files that are copied one by one while the node writes may miss what was between them."""
     engine = await copy(is_torn=True)
-    await known_topology(ALL, engine, "there", 0)
+    await load_topology(ALL, engine, "there", 0)
     assert b"not all is in it" in engine.metadata[RECOVERY]
 
 
 async def test_hints_for_members_that_are_not_copied_go() -> None:
     engine = await copy()
-    await known_topology(ALONE, engine, "there", 0)
+    await load_topology(ALONE, engine, "there", 0)
     assert {number: hint.targets for number, hint in engine.folder.hints.items()} == {1: (2,)}
 
 
 async def test_a_node_that_is_no_copy_does_not_leave_its_cluster() -> None:
     engine = await copy()
     with pytest.raises(DataDirectoryUnusable, match="would leave them for good"):
-        await known_topology(IN_PLACE, engine, "here", 0)
-    assert await known_topology(IN_PLACE, engine, "there", 0) != KNOWN, "put back from a copy"
+        await load_topology(IN_PLACE, engine, "here", 0)
+    assert await load_topology(IN_PLACE, engine, "there", 0) != KNOWN, "put back from a copy"
     engine = await copy(place=b"here before")
-    assert await known_topology(IN_PLACE, engine, "here", 0) != KNOWN, "the same, and it has run since"
+    assert await load_topology(IN_PLACE, engine, "here", 0) != KNOWN, "the same, and it has run since"
 
 
 async def test_a_cluster_of_one_goes_on_at_another_peer_address_and_in_another_zone() -> None:
     """Nobody else goes by them: a node that was moved, or started on another port, was refused as a copy."""
     engine = await copy()
-    alone = await known_topology(ALONE, engine, "there", 0)
+    alone = await load_topology(ALONE, engine, "there", 0)
     elsewhere = replace(told("n3=127.0.0.1:4"), new_cluster=False, zone="attic")
-    moved = await known_topology(elsewhere, engine, "there", 0)
+    moved = await load_topology(elsewhere, engine, "there", 0)
     assert alone is not None
     assert moved is not None
     assert moved.cluster_id == alone.cluster_id
@@ -115,7 +115,7 @@ async def test_a_cluster_of_one_goes_on_at_another_peer_address_and_in_another_z
 @pytest.mark.parametrize("recorded", [b"here", b""], ids=["the original", "written by an older release"])
 async def test_the_stored_members_win_over_settings_that_are_written_differently(members: str, recorded: bytes) -> None:
     engine = await copy(place=recorded)
-    assert await known_topology(replace(told(members), new_cluster=False), engine, "here", 0) == KNOWN
+    assert await load_topology(replace(told(members), new_cluster=False), engine, "here", 0) == KNOWN
 
 
 @pytest.mark.parametrize(
@@ -125,4 +125,4 @@ async def test_the_stored_members_win_over_settings_that_are_written_differently
 )
 async def test_a_data_directory_that_is_started_elsewhere_is_refused(members: str, place: str) -> None:
     with pytest.raises(DataDirectoryUnusable, match="add --new-cluster"):
-        await known_topology(replace(told(members), new_cluster=False), await copy(), place, 0)
+        await load_topology(replace(told(members), new_cluster=False), await copy(), place, 0)

@@ -34,8 +34,8 @@ GOOD: dict[str, str | None] = {
 def faults(environ: dict[str, str] | None = None, toml: Path | None = None, **flags: str | None) -> tuple[str, ...]:
     with pytest.raises(ConfigError) as caught:
         load_config(GOOD | flags, environ or {}, toml)
-    assert str(caught.value) == "\n".join(caught.value.faults)
-    return caught.value.faults
+    assert str(caught.value) == "\n".join(caught.value.problems)
+    return caught.value.problems
 
 
 def test_defaults() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.api.stats_report import MemberStats
 from kvstore.cluster.model.stats import LatencyStats, StatsSample, TrafficStats
-from kvstore.server.stats.slow_node import judge
+from kvstore.server.stats.slow_node import find_slow_members
 
 
 def member(name: str, commit: float = 2, lag: float = 0, stalled: float = 0, **trips: float) -> MemberStats:
@@ -40,4 +40,4 @@ CASES = {
 
 @pytest.mark.parametrize(("members", "blamed"), CASES.values(), ids=CASES)
 def test_the_verdict(members: list[MemberStats], blamed: list[str]) -> None:
-    assert [f"{slow.member} {slow.cause}" for slow in judge(members)] == blamed
+    assert [f"{slow.member} {slow.cause}" for slow in find_slow_members(members)] == blamed

@@ -66,7 +66,7 @@ def needed(method: str, path: str) -> str | None:
 
 
 async def test_every_route_asks_for_its_right(closed: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failed_attempts, "FREE", 1_000)
+    monkeypatch.setattr(failed_attempts, "UNDELAYED_FAILURES", 1_000)
     queries = dict.fromkeys(("/v1/kv", "/v1/locks", "/v1/count", "/v1/watch", "/v1/replicas"), "?prefix=app/")
     queries["/v1/cluster/partitions"] = queries["/v1/replicas/values"] = "?key=app/x"
     neighbour = await make(closed, *(f"{right}:{prefix}" for right in RIGHTS for prefix in ("ap", "apple", "app/x/y")))
@@ -248,10 +248,13 @@ async def test_a_body_that_comes_after_its_token_was_revoked_is_not_written(clos
 async def test_wrong_tokens_wait_and_right_ones_do_not(closed: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failed_attempts, "DELAY_S", 600)
     monkeypatch.setattr(failed_attempts, "DELAY_S_MAX", 600)
-    count = failed_attempts.FREE + failed_attempts.HELD_OF_ONE_MAX + 2
+    count = failed_attempts.UNDELAYED_FAILURES + failed_attempts.DELAYED_PER_ADDRESS_MAX + 2
     asked = [asyncio.ensure_future(closed.ask("GET", "/v1/kv/k", headers=bearer("guess"))) for _ in range(count)]
-    await until(lambda: sum(one.done() for one in asked) == failed_attempts.FREE + 2)
+    await until(lambda: sum(one.done() for one in asked) == failed_attempts.UNDELAYED_FAILURES + 2)
 
     assert (await closed.ask("PUT", "/v1/kv/k", headers=bearer(await make(closed, "write")))).status == 200
-    assert sorted(one.result().status for one in asked if not one.cancel()) == [401] * failed_attempts.FREE + [429] * 2
+    assert (
+        sorted(one.result().status for one in asked if not one.cancel())
+        == [401] * failed_attempts.UNDELAYED_FAILURES + [429] * 2
+    )
     assert sample(closed, 'kvstore_auth_failures_total{reason="wrong"} ') == count

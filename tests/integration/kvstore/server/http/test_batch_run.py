@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import WriteOutcome, WriteRequest
-from kvstore.server.auth.keyring import ANYBODY
+from kvstore.server.auth.keyring import AUTH_DISABLED
 from kvstore.server.http.handlers import batch_run
 from kvstore.server.http.handlers.batch_parsing import parse_batch
 from kvstore.server.http.handlers.batch_run import BatchRun
@@ -44,7 +44,7 @@ def codes(results: list[dict[str, Any]]) -> list[Any]:
 
 def run_of(node: Node, *operations: Any, timeout_s: float = 5.0) -> asyncio.Task[list[dict[str, Any]]]:
     """The batch without HTTP around it."""
-    run = BatchRun(node.server.service, QueryParams(Level.STRONG, 2, 2, timeout_s), "id", ANYBODY)
+    run = BatchRun(node.server.service, QueryParams(Level.STRONG, 2, 2, timeout_s), "id", AUTH_DISABLED)
     raw = parse_batch(json.dumps({"operations": operations}).encode())
     return asyncio.get_running_loop().create_task(run.results(raw))
 
