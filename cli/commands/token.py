@@ -34,7 +34,7 @@ from kvstore.cli.common.options import (
 from kvstore.cli.common.output import escape_unprintable, note, show_fields, show_rows, wants_json
 from kvstore.cli.common.signals import track_change
 from kvstore.errors import OutcomeUnknown
-from kvstore.server.auth.rights import PermissionGrant
+from kvstore.server.auth.permissions import PermissionGrant
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes

@@ -28,7 +28,7 @@ from kvstore.cli.common.signals import run
 from kvstore.cli.common.store_probe import probe_members
 from kvstore.client.stores import store_for_address
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
-from kvstore.server.auth.rights import Permission, PermissionGrant, PermissionSet
+from kvstore.server.auth.permissions import Permission, PermissionGrant, PermissionSet
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.fault import Fault
 from kvstore.tools.verify.faults.schedule import chosen_kinds

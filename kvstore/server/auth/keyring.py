@@ -18,7 +18,7 @@ from kvstore.api.text_files import read_token
 from kvstore.cluster.model.locks.register import NotChanged, Register
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.server.auth import tokens
-from kvstore.server.auth.rights import ALL_PERMISSIONS, PermissionSet
+from kvstore.server.auth.permissions import ALL_PERMISSIONS, PermissionSet
 
 VALID_FOR_S = 4.0
 """Five seconds are promised; the rest is for requests that are under way."""

@@ -14,7 +14,7 @@ import msgspec
 
 from kvstore.cluster.model.locks.register import Register
 from kvstore.errors import Exists, TooLarge
-from kvstore.server.auth.rights import PermissionGrant
+from kvstore.server.auth.permissions import PermissionGrant
 
 TABLE_BYTES_MAX = 512 << 10
 """Some thousand tokens: every node reads them twice a second."""

@@ -6,7 +6,7 @@ from functools import partial
 
 from kvstore.api import paths
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
-from kvstore.server.auth.rights import Permission
+from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.authorization import Requirement, Scope
 from kvstore.server.http.admission.overload import NODE, VITAL
 from kvstore.server.http.handlers import (

@@ -19,7 +19,7 @@ from kvstore.api.paths import KEYS, LIVE
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import FencingToken
 from kvstore.server.auth.keyring import ROOT, Caller, Keyring
-from kvstore.server.auth.rights import NameRange, Permission, PermissionGrant
+from kvstore.server.auth.permissions import NameRange, Permission, PermissionGrant
 from kvstore.server.auth.tokens import SECRET
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.backend import ClusterView

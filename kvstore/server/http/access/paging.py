@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from kvstore.server.auth.rights import NameRange
+from kvstore.server.auth.permissions import NameRange
 
 T = TypeVar("T")
 Page = tuple[list[tuple[bytes, T]], bytes | None]

@@ -33,7 +33,7 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.auth.keyring import Caller
-from kvstore.server.auth.rights import Permission
+from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.admission.value_budget import BUDGET_BYTES, SMALL_BYTES
 from kvstore.server.http.handlers.batch_parsing import ReceivedOperation, parse_operation, summarize
 from kvstore.server.http.handlers.listing import expires_in_field

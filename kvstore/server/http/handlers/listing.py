@@ -9,7 +9,7 @@ from kvstore.cluster.model.requests import (
     ListRequest,
 )
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
-from kvstore.server.auth.rights import Permission
+from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.guard import cors_headers
 from kvstore.server.http.access.paging import Page, fetch_permitted_page
 from kvstore.server.http.pipeline import sessions

@@ -21,7 +21,7 @@ from kvstore.cluster.model.locks import outcomes
 from kvstore.cluster.model.locks.state import LockRequest, token_digest
 from kvstore.cluster.model.locks.vote import VoteDecision, VoteOutcome
 from kvstore.errors import KvstoreError
-from kvstore.server.auth.rights import Permission
+from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.paging import Page, fetch_permitted_page
 from kvstore.server.http.connections.connection import ServerConnection, track_client
 from kvstore.server.http.connections.waiting_client import WaitingClient

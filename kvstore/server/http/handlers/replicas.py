@@ -9,7 +9,7 @@ from typing import Any
 from kvstore.api.error_mapping import rfc3339
 from kvstore.api.paths import value_fields
 from kvstore.cluster.coordination.reading.replica_inspector import KeyComparison, ReplicaCopy, ReplicaInspector
-from kvstore.server.auth.rights import Permission
+from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.paging import Page, fetch_permitted_page
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem

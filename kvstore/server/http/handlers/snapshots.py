@@ -19,7 +19,7 @@ from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
 from kvstore.cluster.snapshots.restore import LOCK_PREFIX, STEP_TIMEOUT_S, VOTE_PREFIX, RestorePart
 from kvstore.cluster.snapshots.service import SnapshotGone
 from kvstore.server.auth import tokens
-from kvstore.server.auth.rights import Permission
+from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem

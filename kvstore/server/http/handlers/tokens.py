@@ -19,7 +19,7 @@ from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.server.auth import tokens
 from kvstore.server.auth.keyring import Caller
-from kvstore.server.auth.rights import Permission, PermissionGrant
+from kvstore.server.auth.permissions import Permission, PermissionGrant
 from kvstore.server.auth.tokens import TokenRecord
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.parsing.parameters import duration_ms

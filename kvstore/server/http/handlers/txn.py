@@ -16,7 +16,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, SetAction, TouchAction
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.errors import KvstoreError
-from kvstore.server.auth.rights import Permission
+from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.handlers.atomic_operations import JsonObject, result_fields, success_headers, transact
 from kvstore.server.http.handlers.operation_fields import parse_condition, parse_fence_field, parse_value, reject_fields
 from kvstore.server.http.idempotency import atomic_writes
