@@ -30,3 +30,5 @@ TRANSACTION_KEYS_MAX = 100
 TOKEN_CHARACTERS_MAX = 256
 """Ours have 32; a longer one is none of ours, and not worth more of a look."""
 FENCE_MAX = (1 << 63) - 1
+PARTITIONS_MAX = 4_096
+"""The most partitions that a cluster can have. Every node keeps the replica set of each partition in memory."""

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from matplotlib import pyplot
 
-from kvstore.server.config.settings import PARTITIONS_MAX
+from kvstore.api.limits import PARTITIONS_MAX
 from loadtests.scale.figures import Figures, figures_of
 
 PAGE = Path(__file__).parents[2] / "docs" / "scale.md"

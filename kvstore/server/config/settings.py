@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.api.addresses import HostPort, MemberAddress, parse_address, parse_host, parse_members, parse_name
-from kvstore.api.limits import VALUE_BYTES_CEILING
+from kvstore.api.limits import PARTITIONS_MAX, VALUE_BYTES_CEILING
 from kvstore.api.text_files import read_token
 from kvstore.api.text_values import (
     any_path,
@@ -34,8 +34,6 @@ from kvstore.api.text_values import (
 )
 from kvstore.cluster.model.consistency import Level
 
-PARTITIONS_MAX = 4_096
-"""Each has a replica set that every node keeps in memory."""
 REPLICAS_MAX = 9
 """Beyond this a majority waits for the slowest of five and more, and durability gains nothing."""
 

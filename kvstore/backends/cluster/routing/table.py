@@ -28,9 +28,9 @@ from typing import Annotated
 
 import msgspec
 
+from kvstore.api.limits import PARTITIONS_MAX
 from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.cluster.model.placement import replica_set
-from kvstore.server.config.settings import PARTITIONS_MAX
 from kvstore.storage.ballot import NODE_IDS_MAX
 from kvstore.storage.keyspace import partition_of
 
