@@ -35,7 +35,8 @@ def serve_command(config: Path | None, **flags: str | None) -> int:
     On SIGTERM or SIGINT, the node finishes the requests in progress and stops. Command-line options take precedence
     over environment variables, which take precedence over the TOML file.
     """
-    from kvstore.server.config.node_config import ConfigError, describe_unknown_variables, load_config  # noqa: PLC0415 - `serve --help` needs no configuration
+    from kvstore.server.config.environment import describe_unknown_variables  # noqa: PLC0415 - `serve --help` needs no configuration
+    from kvstore.server.config.node_config import ConfigError, load_config  # noqa: PLC0415 - `serve --help` needs no configuration
 
     if unknown := describe_unknown_variables(os.environ):
         note(f"kvstore: ignoring environment variables that are not node settings: {', '.join(unknown)}")

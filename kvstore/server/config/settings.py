@@ -1,12 +1,12 @@
-"""The settings of a node, written once, as the fields of NodeConfig: the command line, the environment and the TOML
-file all read this table.
+"""Defines every setting of a node once, as a field of NodeConfig.
 
-A setting called `cache_bytes_max` is `--cache-bytes-max`, `KVSTORE_CACHE_BYTES_MAX` and the TOML key
-`cache_bytes_max`. Each comes in as text and is parsed by the function in its row (values.py), which raises ValueError
-with a text that says what would be right.
+The command line, the environment variables and the TOML file all use these definitions. For example, the setting
+`cache_bytes_max` is the flag `--cache-bytes-max`, the variable `KVSTORE_CACHE_BYTES_MAX` and the TOML key
+`cache_bytes_max`. Each value arrives as text and is converted by the setting's parser (see kvstore/api/text_values.py).
+For invalid text, a parser raises ValueError with a phrase that completes the sentence "it must be ...".
 """
 
-# ruff: noqa: RUF009 - what _setting() makes is a field, and no default that instances share
+# ruff: noqa: RUF009 - _setting() returns a dataclass field, not a default value that instances would share
 
 from __future__ import annotations
 
@@ -35,36 +35,43 @@ from kvstore.api.text_values import (
 from kvstore.cluster.model.consistency import Level
 
 REPLICAS_MAX = 9
-"""Beyond this a majority waits for the slowest of five and more, and durability gains nothing."""
+"""The highest replication factor. With more replicas, every quorum would wait for the slowest of more than five nodes,
+without a useful gain in durability.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One row: how a setting is called, what it means, what it is when nobody says."""
+    """Describes one node setting: its name, help text, default value and parser."""
 
     name: str
     metavar: str
-    """What stands for the value in help texts; empty for a switch."""
+    """The placeholder for the setting's value in `--help`, or an empty string for an on/off flag."""
     default: str | None
-    """As somebody would write it. None: it must be given."""
+    """The default value as an operator would type it, or None if the setting is required."""
     help: str
     parse: Callable[[str], Any]
     is_secret: bool = False
-    """Whether it names the file of a secret, which somebody may give in its place."""
+    """True if the setting is the path of a secret file. Error messages redact such a value, because an operator may
+    have passed the secret itself by mistake.
+    """
 
     def read(self, text: str) -> Any:
-        """The value that this text means, with whatever a file or a program left around it."""
-        is_path = self.metavar in ("DIR", "FILE")  # something of just this name, blanks and all, may be there
+        """Parse a value of this setting, ignoring surrounding quotes and whitespace. Raises ValueError if it is
+        invalid.
+        """
+        # A file may exist under the exact name, including spaces and quotes, so path parsers get the original text.
+        is_path = self.metavar in ("DIR", "FILE")
         return self.parse(text if is_path else strip_quotes(text))
 
     @property
     def flag(self) -> str:
-        """Its option on the command line."""
+        """The setting's command-line flag, such as `--cache-bytes-max`."""
         return "--" + self.name.replace("_", "-")
 
     @property
     def variable(self) -> str:
-        """Its environment variable."""
+        """The setting's environment variable, such as `KVSTORE_CACHE_BYTES_MAX`."""
         return "KVSTORE_" + self.name.upper()
 
 
@@ -72,11 +79,11 @@ def _parse_hosts(text: str) -> tuple[str, ...]:
     try:
         return tuple(map(parse_host, split_list(text))) if text else ()
     except ValueError:
-        raise ValueError("host names or IP addresses, joined by commas, without https:// and ports") from None
+        raise ValueError("host names or IP addresses, separated by commas, without https:// and ports") from None
 
 
 def _parse_seeds(text: str) -> tuple[HostPort, ...]:
-    return tuple(parse_address(re.sub("^https?://|/+$", "", one)) for one in split_list(text)) if text else ()
+    return tuple(parse_address(re.sub("^https?://|/+$", "", seed)) for seed in split_list(text)) if text else ()
 
 
 def _parse_zone(text: str) -> str:
@@ -85,7 +92,7 @@ def _parse_zone(text: str) -> str:
 
 def _parse_url(text: str) -> str:
     if text and not re.fullmatch(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/\S*)?", text):
-        raise ValueError("an address such as http://collector:4318")
+        raise ValueError("a URL such as http://collector:4318")
     return text
 
 
@@ -100,116 +107,288 @@ def _parse_token_file(text: str) -> Path | None:
     except OSError as error:
         raise ValueError(f"a file that can be read ({error.strerror})") from None
     except ValueError as error:
-        raise ValueError(f"a file with a token; {error}") from None
+        raise ValueError(f"a file that contains a token ({error})") from None
 
 
 def _setting(
-    metavar: str, default: str | None, help: str, parse: Callable[[str], Any], *, name: str = "", shown: bool = True
+    metavar: str,
+    default: str | None,
+    help: str,
+    parse: Callable[[str], Any],
+    *,
+    name: str = "",
+    is_secret: bool = False,
 ) -> Any:
-    """A field of NodeConfig, with its row of the table. name: of the setting, where the field has another."""
+    """Return a dataclass field for NodeConfig whose metadata describes the setting.
+
+    `name` is needed only if the setting and the field have different names. A secret field is left out of the repr.
+    """
     row = {"metavar": metavar, "default": default, "help": help, "parse": parse} | ({"name": name} if name else {})
-    return field(default=MISSING if default is None else parse(default), repr=shown, metadata=row)
+    return field(default=MISSING if default is None else parse(default), repr=not is_secret, metadata=row)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """What a node is told once, when it starts. Limits are explained where they are enforced."""
+    """The validated settings of a node. They are read once at startup and do not change while the node runs."""
 
-    # fmt: off
-    name: str = _setting("NAME", None, "this node's name: one of --members, or a new one with --join", parse_name)
-    data: Path = _setting("DIR", None, "folder for this node's data; made when it is not there", any_path)
-    http: HostPort = _setting("HOST:PORT", None, "where applications reach this node; port 0 takes a free one",
-                             lambda text: parse_address(text, port_min=0))
-    peer: HostPort = _setting("HOST:PORT", None, "where the other nodes reach this node", parse_address)
+    name: str = _setting(
+        "NAME",
+        None,
+        "The name of this node. It must be listed in --members, unless the node is started with --join.",
+        parse_name,
+    )
+    data: Path = _setting("DIR", None, "The node's data directory. It is created if it does not exist.", any_path)
+    http: HostPort = _setting(
+        "HOST:PORT",
+        None,
+        "The address on which the node serves the HTTP API to clients. Port 0 picks a free port.",
+        lambda text: parse_address(text, port_min=0),
+    )
+    peer: HostPort = _setting(
+        "HOST:PORT", None, "The address at which the other nodes connect to this node.", parse_address
+    )
     peer_listen: HostPort | None = _setting(
-        "HOST:PORT", "", "where this node listens for them, if something between forwards to it",
-        lambda text: parse_address(text) if text else None)
+        "HOST:PORT",
+        "",
+        "The address on which to listen for other nodes, if it differs from --peer, for example behind NAT or a proxy.",
+        lambda text: parse_address(text) if text else None,
+    )
     members: tuple[MemberAddress, ...] = _setting(
-        "NAME=HOST:PORT[@ZONE],...", None, "every first member's peer address, this node too; the same on every node",
-        lambda text: parse_members(",".join(split_list(text))))
-    """Ignored once the folder knows its cluster. With `join` it is this node alone."""
+        "NAME=HOST:PORT[@ZONE],...",
+        None,
+        "The names and peer addresses of the cluster's initial members, including this node. Use the same list on "
+        "every node.",
+        lambda text: parse_members(",".join(split_list(text))),
+    )
+    """The initial members. Once the data directory has stored a topology, the stored members are used instead. With
+    `join`, this tuple contains only this node."""
     join: tuple[HostPort, ...] = _setting(
-        "HOST:PORT,...", "", "in place of --members: a member of a running cluster, which is to admit this node",
-        _parse_seeds)
-    replicas: int = _setting("COUNT", "3", "how many nodes hold each key (N)", whole_number(1, REPLICAS_MAX))
-    partitions: int = _setting("COUNT", "64", "slices of the key space; fixed once the cluster is made",
-                               whole_number(1, PARTITIONS_MAX))
-    zone: str = _setting("ZONE", "", "where this node stands; what --members says of it, if it says anything", _parse_zone)
-    """Replicas are spread over zones. The others learn it when they meet."""
-    cluster_name: str = _setting("NAME", "kvstore", "nodes of differently named clusters refuse each other", parse_name)
+        "HOST:PORT,...",
+        "",
+        "The addresses of members of a running cluster that this node should join. Use this instead of --members.",
+        _parse_seeds,
+    )
+    replicas: int = _setting(
+        "COUNT",
+        "3",
+        "The number of nodes that store each key (the replication factor N). Applies only when a cluster is created.",
+        whole_number(1, REPLICAS_MAX),
+    )
+    partitions: int = _setting(
+        "COUNT",
+        "64",
+        "The number of partitions that the key space is divided into. It cannot be changed after the cluster is "
+        "created.",
+        whole_number(1, PARTITIONS_MAX),
+    )
+    zone: str = _setting(
+        "ZONE",
+        "",
+        "The failure domain of this node, such as a rack or a data centre. Replicas are spread across zones. Defaults "
+        "to the node's zone in --members.",
+        _parse_zone,
+    )
+    """This node's zone, or an empty string. The other nodes learn the zone when they first connect to this node."""
+    cluster_name: str = _setting(
+        "NAME",
+        "kvstore",
+        "The name of the cluster. Nodes with different cluster names reject each other's connections.",
+        parse_name,
+    )
     new_cluster: bool = _setting(
-        "", "false", "makes copies of a cluster's folders a cluster of their own; on each of them", switch)
-    cluster_secret: bytes = _setting("FILE", "", "file with the secret that nodes prove to each other", secret,
-                                     name="cluster_secret_file", shown=False)
-    """Without one, b"", on a machine of one's own only."""
+        "",
+        "false",
+        "Start a separate cluster from copies of another cluster's data directories. Set this on every node of the "
+        "new cluster.",
+        switch,
+    )
+    cluster_secret: bytes = _setting(
+        "FILE",
+        "",
+        "A file with the shared secret that nodes use to authenticate each other.",
+        secret,
+        name="cluster_secret_file",
+        is_secret=True,
+    )
+    """The contents of the secret file. Empty if there is no secret, which is allowed only on a loopback address or with
+    mutual TLS."""
     allow_insecure: bool = _setting(
-        "", "false", "serve HTTP beyond this machine though it lacks TLS or authentication", switch)
-    tls_cert: Path | None = _setting("FILE", "", "this node's certificate, in PEM: it then serves HTTPS", _parse_file)
-    tls_key: Path | None = _setting("FILE", "", "the private key of --tls-cert", _parse_file, shown=False)
-    tls_client_ca: Path | None = _setting("FILE", "", "applications must show a certificate of this authority", _parse_file)
+        "", "false", "Allow serving HTTP on a non-loopback address without TLS or without authentication.", switch
+    )
+    tls_cert: Path | None = _setting(
+        "FILE", "", "This node's certificate, in PEM format. Setting it turns on HTTPS.", _parse_file
+    )
+    tls_key: Path | None = _setting(
+        "FILE", "", "The private key for --tls-cert, in PEM format.", _parse_file, is_secret=True
+    )
+    tls_client_ca: Path | None = _setting(
+        "FILE",
+        "",
+        "A CA certificate. If set, HTTP clients must present a certificate that this CA issued.",
+        _parse_file,
+    )
     peer_tls_ca: Path | None = _setting(
-        "FILE", "", "the authority of the nodes' certificates: they then speak mutual TLS with each other", _parse_file)
-    peer_tls_cert: Path | None = _setting("FILE", "", "the certificate shown to nodes, if not --tls-cert", _parse_file)
-    peer_tls_key: Path | None = _setting("FILE", "", "the private key of --peer-tls-cert", _parse_file, shown=False)
+        "FILE",
+        "",
+        "The certificate of the CA that issued the nodes' certificates. Setting it turns on mutual TLS between nodes.",
+        _parse_file,
+    )
+    peer_tls_cert: Path | None = _setting(
+        "FILE", "", "The certificate that this node presents to other nodes. Defaults to --tls-cert.", _parse_file
+    )
+    peer_tls_key: Path | None = _setting(
+        "FILE", "", "The private key for --peer-tls-cert, in PEM format.", _parse_file, is_secret=True
+    )
     allow_plaintext: bool = _setting(
-        "", "false", "while a cluster changes to TLS: speak in the clear with those who have none yet", switch)
+        "",
+        "false",
+        "Also allow connections without TLS. Use this only while switching a running cluster to TLS.",
+        switch,
+    )
     root_token_file: Path | None = _setting(
-        "FILE", "", "file with the token that may do everything: requests then need a token", _parse_token_file, shown=False)
-    health_access: str = _setting("ACCESS", "open", "open, or closed: /livez and /readyz need a token where others do",
-                                  one_of("open", "closed"))
-    metrics_access: str = _setting("ACCESS", "closed", "open, or closed: /metrics needs a token where others do",
-                                   one_of("open", "closed"))
-    audit_log: Path | None = _setting("FILE", "", "where to note who did what to which key, without values", _parse_file)
+        "FILE",
+        "",
+        "A file with the root token, which has all permissions. Setting it turns on token authentication.",
+        _parse_token_file,
+        is_secret=True,
+    )
+    health_access: str = _setting(
+        "ACCESS",
+        "open",
+        "Whether /livez and /readyz need a token when authentication is on: open (no token) or closed (token "
+        "required).",
+        one_of("open", "closed"),
+    )
+    metrics_access: str = _setting(
+        "ACCESS",
+        "closed",
+        "Whether /metrics needs a token when authentication is on: open (no token) or closed (token required).",
+        one_of("open", "closed"),
+    )
+    audit_log: Path | None = _setting(
+        "FILE",
+        "",
+        "A file in which to record which caller performed which operation on which key. Values are never recorded.",
+        _parse_file,
+    )
     allowed_hosts: tuple[str, ...] = _setting(
-        "HOST,...", "", "more names that may stand in a request's Host header", _parse_hosts)
-    consistency: Level = _setting("LEVEL", "strong", "the level of requests that name none",
-                                  lambda text: Level(one_of(*Level)(text)))
-    value_bytes_max: int = _setting("BYTES", "1MiB", "the largest value", size(1, VALUE_BYTES_CEILING))
-    cache_bytes_max: int = _setting("BYTES", "128MiB", "records kept in memory", size(1 << 20, 1 << 40))
-    connections_max: int = _setting("COUNT", "16384", "HTTP connections open at once", whole_number(1, 1_000_000))
-    requests_in_flight_max: int = _setting("COUNT", "4096", "requests worked on at once; more are told to come back",
-                                           whole_number(1, 1_000_000))
-    body_bytes_in_flight_max: int = _setting("BYTES", "128MiB", "request bodies in memory at once",
-                                             size(VALUE_BYTES_CEILING, 1 << 40))
-    """The next is told to come back."""
+        "HOST,...", "", "Additional host names to accept in the Host header of a request.", _parse_hosts
+    )
+    consistency: Level = _setting(
+        "LEVEL",
+        "strong",
+        "The consistency level for requests that do not specify one: strong, weak or eventual.",
+        lambda text: Level(one_of(*Level)(text)),
+    )
+    value_bytes_max: int = _setting("BYTES", "1MiB", "The maximum size of a value.", size(1, VALUE_BYTES_CEILING))
+    cache_bytes_max: int = _setting(
+        "BYTES", "128MiB", "The maximum size of the in-memory cache of keys and values.", size(1 << 20, 1 << 40)
+    )
+    connections_max: int = _setting(
+        "COUNT", "16384", "The maximum number of open HTTP connections.", whole_number(1, 1_000_000)
+    )
+    requests_in_flight_max: int = _setting(
+        "COUNT",
+        "4096",
+        "The maximum number of requests in progress. Further requests are rejected with status 503.",
+        whole_number(1, 1_000_000),
+    )
+    body_bytes_in_flight_max: int = _setting(
+        "BYTES",
+        "128MiB",
+        "The maximum total size of the request bodies in memory. Further requests are rejected with status 503.",
+        size(VALUE_BYTES_CEILING, 1 << 40),
+    )
     disable_http_fast_path: bool = _setting(
-        "", "false", "let aiohttp parse and handle every HTTP request; slower, but useful to rule out the fast path",
-        switch)
-    disk_reserve_bytes: int = _setting("BYTES", "64MiB", "room that is left on the disk when writes are refused",
-                                       size(0, 1 << 40))
-    """Of a small disk a twentieth at most."""
-    anti_entropy_interval_s: float = _setting("SECONDS", "5", "how often replicas are compared with one another",
-                                              seconds(0.1, 3600))
-    hints_bytes_max: int = _setting("BYTES", "256MiB", "weak writes kept on disk for replicas that are away",
-                                    size(1 << 20, 1 << 40))
-    """And those to be merged back; the only copy of one is not dropped for it."""
-    move_bytes_per_s: int = _setting("BYTES", "32MiB", "what this node takes in a second of partitions that move to it",
-                                     size(1 << 10, 1 << 40))
-    purge_after_s: float = _setting("SECONDS", "180", "how old a deletion is when nothing of it is kept any longer",
-                                    seconds(1, 31_536_000))
-    """Never so young that a request of its time may still run."""
-    scrub_period_s: float = _setting("SECONDS", "60", "how often every row on the disk is looked at for damage",
-                                     seconds(0.1, 86_400))
-    """A large database takes longer."""
-    clock_offset_max_s: float = _setting("SECONDS", "5", "how far a wall clock may be off before its node is refused",
-                                         seconds(0.001, 3600))
-    """Off from a majority of the members'."""
-    drain_timeout_s: float = _setting("SECONDS", "10", "how long a stopping node finishes what it has begun",
-                                      seconds(0, 3600))
+        "",
+        "false",
+        "Let aiohttp parse and handle every HTTP request. This is slower, but useful to rule out a bug in the node's "
+        "own HTTP parser.",
+        switch,
+    )
+    disk_reserve_bytes: int = _setting(
+        "BYTES",
+        "64MiB",
+        "The node rejects writes when free disk space falls below this amount. At most 5% of the disk is reserved.",
+        size(0, 1 << 40),
+    )
+    anti_entropy_interval_s: float = _setting(
+        "SECONDS", "5", "How often anti-entropy compares replicas and repairs their differences.", seconds(0.1, 3600)
+    )
+    hints_bytes_max: int = _setting(
+        "BYTES",
+        "256MiB",
+        "The maximum disk space for hints, which are weak and eventual writes stored for replicas that are "
+        "unreachable.",
+        size(1 << 20, 1 << 40),
+    )
+    """The limit for hints and displaced writes together. A hint that may be the only copy of its write is never dropped
+    to stay under this limit."""
+    move_bytes_per_s: int = _setting(
+        "BYTES",
+        "32MiB",
+        "The maximum number of bytes per second that this node receives while partitions are moved to it.",
+        size(1 << 10, 1 << 40),
+    )
+    purge_after_s: float = _setting(
+        "SECONDS",
+        "180",
+        "How long the tombstone of a deleted key is kept before it can be purged.",
+        seconds(1, 31_536_000),
+    )
+    """The minimum age of a purged tombstone. It must exceed the longest time that an older write can still be in
+    flight."""
+    scrub_period_s: float = _setting(
+        "SECONDS",
+        "60",
+        "How often every row on disk is checked for corruption. A pass over a large database takes longer.",
+        seconds(0.1, 86_400),
+    )
+    clock_offset_max_s: float = _setting(
+        "SECONDS",
+        "5",
+        "The maximum clock skew. A node whose wall clock is further than this from a majority of the members is "
+        "rejected.",
+        seconds(0.001, 3600),
+    )
+    drain_timeout_s: float = _setting(
+        "SECONDS",
+        "10",
+        "How long a node that is shutting down waits for the requests in progress to finish.",
+        seconds(0, 3600),
+    )
     slow_request_s: float = _setting(
-        "SECONDS", "0.25", "a request that takes so long is logged, with where its time went; or off",
-        lambda text: inf if text.lower() in ("off", "false") else seconds(0, 3600)(text))
-    otlp_endpoint: str = _setting("URL", "", "an OpenTelemetry collector that is sent spans, over OTLP/HTTP", _parse_url)
-    log_format: str = _setting("FORMAT", "auto", "auto, console or json; auto is console at a terminal",
-                               one_of("auto", "console", "json"))
-    log_level: str = _setting("LEVEL", "info", "debug, info, warning or error",
-                              one_of("debug", "info", "warning", "error"))
-    # fmt: on
+        "SECONDS",
+        "0.25",
+        "Log each request that takes at least this long, with a breakdown of its latency. The value off disables this "
+        "log.",
+        lambda text: inf if text.lower() in ("off", "false") else seconds(0, 3600)(text),
+    )
+    otlp_endpoint: str = _setting(
+        "URL", "", "The URL of an OpenTelemetry collector, to which the node sends spans over OTLP/HTTP.", _parse_url
+    )
+    log_format: str = _setting(
+        "FORMAT",
+        "auto",
+        "The log format: auto, console or json. With auto, the format is console on a terminal and json otherwise.",
+        one_of("auto", "console", "json"),
+    )
+    log_level: str = _setting(
+        "LEVEL",
+        "info",
+        "The lowest level to log: debug, info, warning or error.",
+        one_of("debug", "info", "warning", "error"),
+    )
 
     @property
     def advertised_peer(self) -> HostPort:
-        """Where the other nodes call this one: `peer` may be all addresses of its machine."""
+        """The address at which other nodes connect to this node. It differs from `peer` if `peer` is a wildcard."""
         return next(member.peer for member in self.members if member.name == self.name)
 
 
-SETTINGS = tuple(Setting(**{"name": one.name, "is_secret": not one.repr, **one.metadata}) for one in fields(NodeConfig))
+SETTINGS = tuple(
+    Setting(**{"name": config_field.name, "is_secret": not config_field.repr, **config_field.metadata})
+    for config_field in fields(NodeConfig)
+)
+"""The descriptions of all settings, in the order of the fields of NodeConfig."""
+SETTINGS_BY_NAME = {setting.name: setting for setting in SETTINGS}

@@ -13,11 +13,11 @@ from typing import cast
 
 import msgspec
 from aiohttp import HttpVersion11
-from kvstore.server.auth.permissions import Permission
 
 from kvstore.api.paths import value_fields
 from kvstore.cluster.watching.events import WatchEvent, WatchUnavailable
 from kvstore.cluster.watching.service import WatchSubscription
+from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.guard import cors_headers
 from kvstore.server.http.connections.connection import ServerConnection, track_client
 from kvstore.server.http.pipeline.context import RequestContext

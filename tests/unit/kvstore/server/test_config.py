@@ -12,14 +12,8 @@ from hypothesis import strategies as st
 
 from kvstore.api.addresses import parse_address, parse_members, parse_name
 from kvstore.cluster.model.consistency import Level
-from kvstore.server.config.node_config import (
-    ConfigError,
-    HostPort,
-    MemberAddress,
-    describe_unknown_variables,
-    load_config,
-    unknown_variables,
-)
+from kvstore.server.config.environment import describe_unknown_variables, unknown_variables
+from kvstore.server.config.node_config import ConfigError, HostPort, MemberAddress, load_config
 from kvstore.server.config.settings import SETTINGS, Setting
 
 GOOD: dict[str, str | None] = {
@@ -186,12 +180,12 @@ def test_variables_of_others_stop_no_node() -> None:
     ("flags", "words"),
     [
         ({"name": "n4"}, "not among the members (n1, n2, n3)"),
-        ({"peer": "127.0.0.1:7102"}, "both must be the same"),
+        ({"peer": "127.0.0.1:7102"}, "Use the same address in both"),
         ({"members": "n1=127.0.0.1:7101,n1=127.0.0.1:7102"}, "n1 stands there 2 times"),
         ({"members": "n1=127.0.0.1:7101,n2=127.0.0.1:7101"}, "127.0.0.1:7101 stands there 2 times"),
         ({"members": "n1=127.0.0.1:7101@a", "zone": "b"}, "--zone is 'b'"),
-        ({"http": "127.0.0.1:7101", "consistency": "x"}, "applications and peers need a port each"),
-        ({"http": "0.0.0.0:7101", "allow_insecure": "true"}, "applications and peers need a port each"),
+        ({"http": "127.0.0.1:7101", "consistency": "x"}, "Port conflict"),
+        ({"http": "0.0.0.0:7101", "allow_insecure": "true"}, "Port conflict"),
         ({"members": "n1"}, "NAME=HOST:PORT"),
         ({"members": ""}, "NAME=HOST:PORT"),
         ({"members": "N1=127.0.0.1:7101"}, "1 to 63 of a-z"),
@@ -279,22 +273,22 @@ def test_loopback(host: str) -> None:
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        (b"log_level = info", ("can't be used", "not TOML", "line 1", "log_level = info", "in quotes")),
+        (b"log_level = info", ("Invalid configuration file", "not TOML", "line 1", "log_level = info", "in quotes")),
         (b"# of n1\nallow_insecure = True", ("not TOML", "line 2", "allow_insecure = True", "true or false")),
-        (b"replicas = 3\n\x0c", ("can't be used", "not TOML", "line 2")),
-        (b"replicas = 3\nlog_level =", ("can't be used", "not TOML", "'log_level ='")),
+        (b"replicas = 3\n\x0c", ("Invalid configuration file", "not TOML", "line 2")),
+        (b"replicas = 3\nlog_level =", ("Invalid configuration file", "not TOML", "'log_level ='")),
         (b'KVSTORE_REPLICAS = "3"', ("KVSTORE_REPLICAS", "did you mean replicas?")),
-        (b"[node]\nreplicas = 3", ("[node]", "settings stand in none")),
-        (b'log_level = "info"\nzone = "\xe4"', ("can't be used", "line 2", "save the file as UTF-8")),
+        (b"[node]\nreplicas = 3", ("[node]", "must be at the top level")),
+        (b'log_level = "info"\nzone = "\xe4"', ("Invalid configuration file", "line 2", "save the file as UTF-8")),
     ],
 )
 def test_a_file_that_can_not_be_used_is_told_with_its_line(
     tmp_path: Path, content: bytes, words: tuple[str, ...]
 ) -> None:
-    assert "can't be read" in faults(toml=tmp_path / "absent.toml")[0]
+    assert "Cannot read the configuration file" in faults(toml=tmp_path / "absent.toml")[0]
     toml = tmp_path / "node.toml"
     toml.write_bytes(content)
-    (told,) = faults(toml=toml, name=None if "can't be used" in words else "n1")
+    (told,) = faults(toml=toml, name=None if "Invalid configuration file" in words else "n1")
     assert all(word in told for word in (str(toml), *words)), told
 
 
@@ -338,4 +332,4 @@ def test_a_node_that_joins_needs_no_members_and_passes_over_those_that_all_nodes
         assert config.join == (HostPort("127.0.0.1", 7101), HostPort("127.0.0.1", 7002))
         assert config.members == (MemberAddress("n4", "127.0.0.1", 7104),)
     assert "--peer-listen" in faults(name="n4", peer="0.0.0.0:7104", join="127.0.0.1:7101")[0]
-    assert "leave one of them out" in faults(join="127.0.0.1:7102", new_cluster="true")[0]
+    assert "cannot be used together" in faults(join="127.0.0.1:7102", new_cluster="true")[0]
