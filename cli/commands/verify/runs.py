@@ -35,7 +35,7 @@ from kvstore.tools.verify.faults.schedule import chosen_kinds
 from kvstore.tools.verify.history import History, Outcome
 from kvstore.tools.verify.runs import NEWER, Plan, Result, Watcher, run_local, run_on_nodes
 from kvstore.tools.verify.verdict import Verdict
-from kvstore.tools.verify.workloads.needs import lacking
+from kvstore.tools.verify.workloads.capabilities import lacking
 from kvstore.values import Get
 
 NEEDS_COPIES = "convergence"

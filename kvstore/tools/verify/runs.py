@@ -29,8 +29,8 @@ from kvstore.tools.verify.faults.fault import Fault
 from kvstore.tools.verify.faults.nodes import DiskFull
 from kvstore.tools.verify.faults.schedule import KINDS, Schedule
 from kvstore.tools.verify.history import History, Recorder
+from kvstore.tools.verify.workloads.atomic_operations import Increments, Repeats
 from kvstore.tools.verify.workloads.bank import Bank
-from kvstore.tools.verify.workloads.edits import Increments, Repeats
 from kvstore.tools.verify.workloads.keys import Convergence, Counters, Mixed, Registers, Sets
 from kvstore.tools.verify.workloads.locks import Locks, Votes
 from kvstore.tools.verify.workloads.sessions import Sessions

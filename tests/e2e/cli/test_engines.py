@@ -12,7 +12,7 @@ from kvstore.backends.file.store import FileStore
 from kvstore.cli.common.errors import ExitCode
 from kvstore.errors import Unsupported
 from kvstore.tools.verify.runs import WORKLOADS
-from kvstore.tools.verify.workloads.needs import lacking
+from kvstore.tools.verify.workloads.capabilities import lacking
 from tests.e2e.loadtests.locust_process import run_locust
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import kvstore_command
