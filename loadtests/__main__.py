@@ -86,8 +86,8 @@ def _run(cluster: LoadCluster, profile: str, seconds: float, folder: Path, optio
     with ExitStack() as stack:
         stack.callback(_end, process)
         progress = stack.enter_context(ProgressDisplay(every_s=15.0))
-        progress.say(f"{len(cluster.urls)} nodes: {' '.join(cluster.urls.values())}")
-        killing: Iterator[int] = cluster.kill_in_turn(seconds, progress.say) if profile == "chaos" else iter(())
+        progress.print_line(f"{len(cluster.urls)} nodes: {' '.join(cluster.urls.values())}")
+        killing: Iterator[int] = cluster.kill_in_turn(seconds, progress.print_line) if profile == "chaos" else iter(())
         deaths = 0
         began_s = time.monotonic()
         try:
@@ -99,9 +99,9 @@ def _run(cluster: LoadCluster, profile: str, seconds: float, folder: Path, optio
             troubles.append(f"no more nodes could be killed: {error}")
         except KeyboardInterrupt:
             troubles.append("it was interrupted before its time was over")
-            progress.say("interrupted: the report follows (once more: end without it)")
+            progress.print_line("interrupted: the report follows (once more: end without it)")
         if profile == "chaos":
-            progress.say(f"nodes were killed {deaths} times")
+            progress.print_line(f"nodes were killed {deaths} times")
             if not deaths:
                 troubles.append("the load was over before a node was killed: give it more time")
     if process.returncode:

@@ -63,7 +63,7 @@ async def _repair(nodes: Nodes, only_partition: int | None, progress: ProgressDi
         except KvstoreError as error:
             if error.status is None or error.code == "bad-parameter" or isinstance(error, NotAllowed):
                 raise  # Every other partition would fail in the same way.
-            progress.say(f"repair: partition {partition}: {error.detail}")
+            progress.print_line(f"repair: partition {partition}: {error.detail}")
             reports.append({"partition": partition, "failed": error.detail})
         progress.advance()
 

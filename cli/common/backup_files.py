@@ -57,7 +57,7 @@ def check(path: Path, output: str | None) -> None:
             bases = chain_of([backup.path])[:-1]
         except BackupError as missing:
             bases = []
-            progress.say(f"kvstore: it can't be restored alone: {missing}")
+            progress.print_line(f"kvstore: it can't be restored alone: {missing}")
         for base in bases:
             base.check(checking(progress, base.path))
     show_fields({**described(backup), "sound": True, "restorable": bool(bases) or not backup.head.base}, output)

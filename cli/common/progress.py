@@ -77,7 +77,7 @@ class ProgressDisplay:
             self._has_shown_completion = is_done
             note(text)
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Print a permanent line that the progress bar does not overwrite."""
         if self._bar is None:
             note(text)

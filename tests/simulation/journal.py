@@ -122,5 +122,5 @@ def _told(one: Operation, order: dict[float, int]) -> verify.Operation:
         result=one.seen if one.outcome == "conflict" or (one.outcome == "ok" and not is_write(one)) else UNSET,
         invoked=order[one.start],
         completed=None if is_open or one.end is None else order[one.end],
-        more={"fence": one.fence} if one.fence else {},
+        extra={"fence": one.fence} if one.fence else {},
     )

@@ -24,9 +24,11 @@ class Links(ClusterHarness):
         super().__init__(*arguments, **options)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-        self.proxies = proxies.Links(
+        self.proxies = proxies.LinkProxies(
             {
-                name: proxies.Post(parse_address(self.peer_address(name)), parse_address(self.listen_address(name)))
+                name: proxies.ProxyAddresses(
+                    parse_address(self.peer_address(name)), parse_address(self.listen_address(name))
+                )
                 for name in self.names
             }
         )
@@ -56,7 +58,7 @@ class Links(ClusterHarness):
         """`source` can't open a connection to `target`; requests of `target` still reach it, and its answers return."""
         self._on_loop(self.proxies.cut_pairs, [(source, target)])
 
-    def change(self, pairs: Iterable[proxies.Pair], **weather: Any) -> None:
+    def change(self, pairs: Iterable[proxies.Link], **weather: Any) -> None:
         """From now on the weather on these links is like this (Weather)."""
         self._on_loop(lambda: self.proxies.change(pairs, **weather))
 

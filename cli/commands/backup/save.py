@@ -87,7 +87,7 @@ async def save_snapshot(
         except KvstoreError as error:
             if error.code != "snapshot-gone":
                 raise
-            progress.say("members have restarted or changed; beginning anew, at a later moment")
+            progress.print_line("members have restarted or changed; beginning anew, at a later moment")
     return await _write(nodes, path_at, chain, progress, prefix)
 
 

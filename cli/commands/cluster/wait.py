@@ -110,4 +110,4 @@ class _BlockerPrinter:
         self._printed = reasons
         self._updated_s = time.monotonic()
         for reason in new_reasons:
-            self._display.say(f"Waiting for: {reason}")
+            self._display.print_line(f"Waiting for: {reason}")

@@ -51,7 +51,7 @@ class Job:
     def run(self) -> Report:
         """Raises CommandFailed, UsageError, BackupError, OSError."""
         with ProgressDisplay() as self._progress:
-            self._report = Report(self._progress.show, self._progress.say)
+            self._report = Report(self._progress.show, self._progress.print_line)
             self._quiet_until_s = 0.0
             try:
                 signals.run(self._run())
@@ -86,7 +86,7 @@ class Job:
         def on_trouble(error: Exception) -> None:
             if monotonic() > self._quiet_until_s:
                 self._quiet_until_s = monotonic() + TROUBLE_EVERY_S
-                self._progress.say(f"trying {place.role} again: {error}")
+                self._progress.print_line(f"trying {place.role} again: {error}")
 
         side = Side(place.store(), self.prefix, self.patience_s, on_trouble)
         stack.push_async_callback(side.store.close)

@@ -142,7 +142,7 @@ def _transferred(
             return await transfer(client, prefix, concurrency, progress)
 
     try:
-        with progress, _explained(progress.say):
+        with progress, _explained(progress.print_line):
             return run(session())
     except KeyboardInterrupt:
         done = f"after {progress.done} of {progress.total} files" if progress.total else "before the first file"

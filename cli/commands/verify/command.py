@@ -9,11 +9,11 @@ import click
 from click.core import ParameterSource
 
 from kvstore.api.platforms import IS_POSIX
-from kvstore.cli.commands.verify.render import judge_aloud, show_judgement
+from kvstore.cli.commands.verify.render import check_with_progress, print_result
 from kvstore.cli.common.errors import CommandFailed, ExitCode, not_on_windows
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, NewPath, ParsedType, connection_options, option, output_option
-from kvstore.tools.verify.formats import FORMATS, INITIAL, guess_format, read_as
+from kvstore.tools.verify.formats import FORMATS, INITIAL_VALUES, guess_format, read_history
 from kvstore.tools.verify.history import HistoryError
 
 WORKLOADS = (
@@ -38,10 +38,10 @@ FAULTS = (
     "kill, pause, restart, wipe, partition (isolate, halves, bridge, one-way), slow, lossy, duplicate, reorder, "
     "clock (clock-jump, clock-drift), disk (disk-full, disk-fails), members (join, leave, replace), all, none"
 )
-A_FILE = click.Path(dir_okay=False, path_type=Path)
+FILE_PATH = click.Path(dir_okay=False, path_type=Path)
 
 
-def _workloads(text: str) -> tuple[str, ...]:
+def _parse_workloads(text: str) -> tuple[str, ...]:
     """Those that a list names, or all."""
     names = [word.strip() for word in text.split(",") if word.strip()]
     for name in names:
@@ -60,14 +60,18 @@ def _workloads(text: str) -> tuple[str, ...]:
 @option("--format", "form", type=click.Choice(list(FORMATS)), help="Of the history; by its first line when absent.")
 @option(
     "--timeline",
-    type=A_FILE,
+    type=FILE_PATH,
     metavar="FILE",
     help="Where to draw a violation of --history, as a page; a new folder for temporary files when absent.",
 )
 @option("--time-limit", type=DURATION, default="5m", help="Then the rest is undecided.")
 @option("--local", is_flag=True, help="Against a cluster of its own, hurt by faults meanwhile.")
 @option(
-    "--workload", type=ParsedType("list", _workloads), metavar="LIST", default="all", help=f"{', '.join(WORKLOADS)}."
+    "--workload",
+    type=ParsedType("list", _parse_workloads),
+    metavar="LIST",
+    default="all",
+    help=f"{', '.join(WORKLOADS)}.",
 )
 @option("--time", "time_s", type=DURATION, help="How long. [default: 30s, 60s with --local]")
 @option(
@@ -89,7 +93,7 @@ def _workloads(text: str) -> tuple[str, ...]:
 @output_option("Words (table), or JSON; words when absent, in a pipe too.")
 @click.pass_obj
 def verify_command(
-    choices: CliOptions,
+    options: CliOptions,
     /,
     *,
     history: Path | None,
@@ -97,7 +101,7 @@ def verify_command(
     timeline: Path | None,
     time_limit: float,
     local: bool,
-    **wishes: Any,
+    **run_options: Any,
 ) -> int:
     """Say whether a cluster, or a history, keeps the promises.
 
@@ -110,19 +114,19 @@ def verify_command(
     operations that show it, in words and as a timeline. Exit codes: 0 valid, 9 violated, 1 undecided, or the file is no
     history, or a fault was not seen to act.
     """
-    if (history is not None) + local + (choices.address_source is ParameterSource.COMMANDLINE) > 1:
+    if (history is not None) + local + (options.address_source is ParameterSource.COMMANDLINE) > 1:
         raise click.UsageError("give one of --history FILE, --endpoints LIST and --local")
     if history is not None:
-        return _verify_history(history, form, timeline, time_limit, choices.output)
-    if not local and choices.address_source is ParameterSource.DEFAULT:
+        return _verify_history(history, form, timeline, time_limit, options.output)
+    if not local and options.address_source is ParameterSource.DEFAULT:
         raise click.UsageError("say what to verify: --history FILE, --endpoints LIST or --local")
     if local and not IS_POSIX:
         raise not_on_windows("verify --local")
-    from kvstore.cli.commands.verify.runs import verify_running  # noqa: PLC0415 - the client costs time
+    from kvstore.cli.commands.verify.runs import run_and_check  # noqa: PLC0415 - the client costs time
 
     if local:
-        return verify_running(None, choices.output, **wishes)
-    return verify_running(choices.members, choices.output, credentials=choices.credentials, **wishes)
+        return run_and_check(None, options.output, **run_options)
+    return run_and_check(options.members, options.output, credentials=options.credentials, **run_options)
 
 
 def _verify_history(
@@ -131,8 +135,8 @@ def _verify_history(
     """Judges the history in a file. The exit code."""
     try:
         form = form or guess_format(path)
-        history = read_as(path, form)
+        history = read_history(path, form)
     except HistoryError as error:
         raise CommandFailed(f"this is no history in the format {form}: {error}", ExitCode.UNEXPECTED) from None
-    judgement = judge_aloud(history, initial=INITIAL[form], time_limit_s=time_limit_s)
-    return show_judgement(judgement, history, output=output, timeline=timeline)
+    result = check_with_progress(history, initial=INITIAL_VALUES[form], time_limit_s=time_limit_s)
+    return print_result(result, history, output=output, timeline=timeline)

@@ -19,7 +19,7 @@ from kvstore.api.paths import WHOAMI
 from kvstore.backends.cluster.nodes import LOOK_TIMEOUT_S, Nodes
 from kvstore.backends.cluster.operation_bodies import transaction_of
 from kvstore.backends.store import CallOptions
-from kvstore.cli.commands.verify.render import judge_aloud, show_judgement
+from kvstore.cli.commands.verify.render import check_with_progress, print_result
 from kvstore.cli.common.admin_client import AdminClient, all_failed_error
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.output import note, print_table
@@ -31,19 +31,26 @@ from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
 from kvstore.server.auth.permissions import Permission, PermissionGrant, PermissionSet
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.fault import Fault
-from kvstore.tools.verify.faults.schedule import chosen_kinds
+from kvstore.tools.verify.faults.schedule import parse_fault_kinds
 from kvstore.tools.verify.history import History, Outcome
-from kvstore.tools.verify.runs import NEWER, Plan, Result, Watcher, run_local, run_on_nodes
+from kvstore.tools.verify.runs import (
+    TRANSACTION_ERA_WORKLOADS,
+    RunPlan,
+    RunProgress,
+    RunResult,
+    run_local,
+    run_on_nodes,
+)
 from kvstore.tools.verify.verdict import Verdict
-from kvstore.tools.verify.workloads.capabilities import lacking
+from kvstore.tools.verify.workloads.capabilities import unsupported_workloads
 from kvstore.values import Get
 
-NEEDS_COPIES = "convergence"
+NEEDS_REPLICAS = "convergence"
 Survey = tuple[dict[str, str], dict[str, str]]
 """The members' addresses by name; and by workload, why it is skipped."""
 
 
-def verify_running(
+def run_and_check(
     endpoints: Sequence[str] | None,
     output: str | None,
     *,
@@ -54,16 +61,16 @@ def verify_running(
     data: Path | None,
     nodes: str,
     faults: str,
-    **more: Any,
+    **plan_options: Any,
 ) -> ExitCode:
     """Loads these nodes, or a cluster of our own while faults act, and judges what the clients saw."""
     try:
-        kinds = [] if endpoints is not None else chosen_kinds(faults)
+        kinds = [] if endpoints is not None else parse_fault_kinds(faults)
     except ValueError as error:
         raise CommandFailed(f"--faults: {error}", ExitCode.USAGE) from None
     run_id = secrets.token_hex(4)
-    plan = Plan(
-        _folder(data, run_id),
+    plan = RunPlan(
+        _create_run_directory(data, run_id),
         time_s or (60.0 if endpoints is None else 30.0),
         run_id,
         workload,
@@ -71,76 +78,84 @@ def verify_running(
         seed=secrets.randbelow(2**32) if seed is None else seed,
         nodes=int(nodes),
         faults=kinds,
-        **more,
+        **plan_options,
     )
     try:
         with ProgressDisplay(every_s=5.0) as progress:
-            result = run(_on_our_own(plan, progress) if endpoints is None else _against(plan, endpoints, progress))
+            result = run(
+                _run_on_local_cluster(plan, progress)
+                if endpoints is None
+                else _run_on_endpoints(plan, endpoints, progress)
+            )
     except KeyboardInterrupt:
         if not plan.keep:
-            shutil.rmtree(plan.folder / "nodes", ignore_errors=True)
-        how = f"; `kvstore verify --history {plan.history}` does that" if plan.history.exists() else ""
-        raise CommandFailed(f"ended before its end, so nothing was judged{how}", ExitCode.INTERRUPTED) from None
-    return _conclude(plan, result, output)
+            shutil.rmtree(plan.directory / "nodes", ignore_errors=True)
+        hint = f"; `kvstore verify --history {plan.history_path}` does that" if plan.history_path.exists() else ""
+        raise CommandFailed(f"ended before its end, so nothing was judged{hint}", ExitCode.INTERRUPTED) from None
+    return _check_and_report(plan, result, output)
 
 
-def _folder(data: Path | None, run_id: str) -> Path:
+def _create_run_directory(data: Path | None, run_id: str) -> Path:
     """For what the run leaves."""
     try:
         if data is None:
             return Path(tempfile.mkdtemp(prefix="kvstore-verify-"))
-        folder = data.absolute() / run_id
-        folder.mkdir(parents=True)
+        directory = data.absolute() / run_id
+        directory.mkdir(parents=True)
     except OSError as error:
         raise CommandFailed(f"no folder can be made for the history: {error}") from error
-    return folder
+    return directory
 
 
-async def _against(plan: Plan, endpoints: Sequence[str], watcher: Watcher) -> Result:
+async def _run_on_endpoints(plan: RunPlan, endpoints: Sequence[str], progress: RunProgress) -> RunResult:
     survey = _survey_nodes if backend_kind(endpoints) == "cluster" else _survey_store
     named, skipped = await survey(plan, endpoints)
-    for why in dict.fromkeys(skipped.values()):
-        watcher.say(f"skipped, since {why}: {', '.join(name for name in skipped if skipped[name] == why)}")
+    for reason in dict.fromkeys(skipped.values()):
+        progress.print_line(
+            f"skipped, since {reason}: {', '.join(name for name in skipped if skipped[name] == reason)}"
+        )
     plan = replace(plan, workloads=[name for name in plan.workloads if name not in skipped])
-    result = await run_on_nodes(plan if plan.workloads else replace(plan, time_s=0), named, watcher)
+    result = await run_on_nodes(plan if plan.workloads else replace(plan, time_s=0), named, progress)
     return replace(result, skipped=skipped)
 
 
-async def _survey_store(plan: Plan, members: Sequence[str]) -> Survey:
+async def _survey_store(plan: RunPlan, members: Sequence[str]) -> Survey:
     """Of an engine or a file. Raises KvstoreError where no member serves."""
-    troubles = await probe_members(members, plan.credentials)
-    silent = [f"{without_user(member)} does not answer: {error}" for member, error in troubles.items()]
-    if not (serving := [member for member in members if member not in troubles]):
-        refusals = (error for error in troubles.values() if isinstance(error, NotAllowed | BadRequest))
-        raise next(refusals, NoNodeReachable(" ".join(silent), **combined_problem_fields(troubles.values())))
-    for reason in silent:
+    errors = await probe_members(members, plan.credentials)
+    failures = [f"{without_user(member)} does not answer: {error}" for member, error in errors.items()]
+    if not (serving := [member for member in members if member not in errors]):
+        refusals = (error for error in errors.values() if isinstance(error, NotAllowed | BadRequest))
+        raise next(refusals, NoNodeReachable(" ".join(failures), **combined_problem_fields(errors.values())))
+    for reason in failures:
         note(f"kvstore verify: {reason}")
-    skipped = await lacking(store_for_address(serving, plan.credentials, idempotent=False), plan.workloads, plan.prefix)
-    if NEEDS_COPIES in plan.workloads:
-        skipped[NEEDS_COPIES] = "only kvstore's own nodes show their replicas"
+    skipped = await unsupported_workloads(
+        store_for_address(serving, plan.credentials, idempotent=False), plan.workloads, plan.prefix
+    )
+    if NEEDS_REPLICAS in plan.workloads:
+        skipped[NEEDS_REPLICAS] = "only kvstore's own nodes show their replicas"
     return {without_user(member): member for member in members}, skipped
 
 
-async def _survey_nodes(plan: Plan, endpoints: Sequence[str]) -> Survey:
+async def _survey_nodes(plan: RunPlan, endpoints: Sequence[str]) -> Survey:
     async with Nodes(endpoints, plan.credentials, is_patient=False) as nodes:
         discovered = await AdminClient(nodes).query_all(nodes.endpoints)
         overviews = {status.address: status.overview for status in discovered.statuses}
-        if closed := [address for address, overview in overviews.items() if overview.authentication]:
-            _require_rights(plan, (await nodes.look(WHOAMI, only=closed[0]))["allow"])
-        skipped = await _too_new(plan, nodes, list(overviews))
+        if authenticated := [address for address, overview in overviews.items() if overview.authentication]:
+            _require_permissions(plan, (await nodes.look(WHOAMI, only=authenticated[0]))["allow"])
+        skipped = await _workloads_too_new(plan, nodes, list(overviews))
     if not overviews:
         raise all_failed_error(discovered.failures)
     for failure in discovered.failures:
         note(f"kvstore verify: {failure.address} does not answer: {failure.reason}")
-    if NEEDS_COPIES in plan.workloads and max(overview.replica_count for overview in overviews.values()) < 2:
-        skipped[NEEDS_COPIES] = "each key has one replica here, which is always equal to itself"
+    if NEEDS_REPLICAS in plan.workloads and max(overview.replica_count for overview in overviews.values()) < 2:
+        skipped[NEEDS_REPLICAS] = "each key has one replica here, which is always equal to itself"
     names = {address: overview.node for address, overview in overviews.items()}
     return {names.get(address, address): address for address in nodes.endpoints}, skipped
 
 
-async def _too_new(plan: Plan, nodes: Nodes, addresses: Sequence[str]) -> dict[str, str]:
+async def _workloads_too_new(plan: RunPlan, nodes: Nodes, addresses: Sequence[str]) -> dict[str, str]:
     """The workloads that a node of an older version would refuse, or misunderstand."""
-    newer = [kind.name for kind in NEWER if kind.name in plan.workloads]
+    newer = [kind.name for kind in TRANSACTION_ERA_WORKLOADS if kind.name in plan.workloads]
     probe = transaction_of([], [Get(plan.prefix + name) for name in "ab"], CallOptions("strong"))
     for address in addresses if newer else ():
         try:
@@ -151,70 +166,74 @@ async def _too_new(plan: Plan, nodes: Nodes, addresses: Sequence[str]) -> dict[s
     return {}
 
 
-def _require_rights(plan: Plan, allowed: Iterable[str]) -> None:
+def _require_permissions(plan: RunPlan, allowed: Iterable[str]) -> None:
     """Raises CommandFailed where calls would be refused: a history of refusals is valid, and proves nothing."""
     rights = PermissionSet(map(PermissionGrant.parse, allowed))
     needed = [Permission.READ, Permission.WRITE, *([Permission.LOCK] if {"lock", "vote"} & set(plan.workloads) else [])]
     if missing := [f"{right}:verify/" for right in needed if not rights.allows(right, plan.prefix.encode())]:
-        told = f"the token lacks {', '.join(missing)}, so nothing was run; `kvstore token create` makes another"
-        raise CommandFailed(told, ExitCode.NOT_ALLOWED)
+        message = f"the token lacks {', '.join(missing)}, so nothing was run; `kvstore token create` makes another"
+        raise CommandFailed(message, ExitCode.NOT_ALLOWED)
 
 
-async def _on_our_own(plan: Plan, watcher: Watcher) -> Result:
-    watcher.say(f"a cluster of {plan.nodes} nodes of our own, {plan.time_s:g} s, seed {plan.seed}, in {plan.folder}")
+async def _run_on_local_cluster(plan: RunPlan, progress: RunProgress) -> RunResult:
+    progress.print_line(
+        f"a cluster of {plan.nodes} nodes of our own, {plan.time_s:g} s, seed {plan.seed}, in {plan.directory}"
+    )
     try:
-        result = await run_local(plan, watcher)
+        result = await run_local(plan, progress)
     except ClusterFailed as failed:
-        raise CommandFailed(f"the cluster did not come about: {failed}; its logs are in {plan.folder}") from failed
-    if not plan.keep and not result.owed:
-        shutil.rmtree(plan.folder / "nodes", ignore_errors=True)
+        raise CommandFailed(f"the cluster did not come about: {failed}; its logs are in {plan.directory}") from failed
+    if not plan.keep and not result.liveness_failures:
+        shutil.rmtree(plan.directory / "nodes", ignore_errors=True)
     return result
 
 
-def _conclude(plan: Plan, result: Result, output: str | None) -> ExitCode:
+def _check_and_report(plan: RunPlan, result: RunResult, output: str | None) -> ExitCode:
     """Judges, tells, and says with which code to exit."""
-    history = History(result.history, str(plan.history))
+    history = History(result.history, str(plan.history_path))
     note(f"kvstore verify: judging {len(history):,} operations")
-    judgement = judge_aloud(history)
-    code, in_a_word = _ending(judgement.verdict, result)
+    check_result = check_with_progress(history)
+    code, summary = _exit_status(check_result.verdict, result)
     done = _operation_rows(history)
     faults = _fault_rows(result.faults)
-    more = {
+    extra_fields = {
         "exit_code": int(code),
         "run": plan.run_id,
         "seed": plan.seed,
-        "history": os.fspath(plan.history),
+        "history": os.fspath(plan.history_path),
         "done": done,
         "skipped": dict(result.skipped),
         "faults": faults,
-        "not_seen_to_act": list(result.unseen),
-        "owed": list(result.owed),
+        "not_seen_to_act": list(result.unobserved_faults),
+        "owed": list(result.liveness_failures),
         "told": list(result.notes),
     }
-    show_judgement(judgement, history, output=output, timeline=plan.folder / "timeline.html", more=more)
+    print_result(
+        check_result, history, output=output, timeline=plan.directory / "timeline.html", extra_fields=extra_fields
+    )
     if output != "json":
-        skipped = [{"workload": name, "why": why} for name, why in result.skipped.items()]
+        skipped = [{"workload": name, "why": reason} for name, reason in result.skipped.items()]
         for title, rows in (("What was done", done), ("Skipped", skipped), ("Faults", faults)):
             if rows:
                 print(f"\n{title}")
                 print_table(rows, list(rows[0]))
-    for line in (*result.owed, *result.notes):
+    for line in (*result.liveness_failures, *result.notes):
         note(f"kvstore verify: {line}")
-    if result.unseen:
-        note(f"kvstore verify: inconclusive, for these faults were not seen to act: {', '.join(result.unseen)}")
-    note(f"kvstore verify: {in_a_word}; seed {plan.seed}, history in {plan.history}")
+    if result.unobserved_faults:
+        note(f"kvstore verify: no effect was observed for these faults: {', '.join(result.unobserved_faults)}")
+    note(f"kvstore verify: {summary}; seed {plan.seed}, history in {plan.history_path}")
     return code
 
 
-def _ending(verdict: Verdict, result: Result) -> tuple[ExitCode, str]:
+def _exit_status(verdict: Verdict, result: RunResult) -> tuple[ExitCode, str]:
     """The exit code, and why it is that."""
     if verdict is Verdict.VIOLATED:
         return ExitCode.VIOLATION, "VIOLATED: a promise was broken"
-    if result.owed:
+    if result.liveness_failures:
         return ExitCode.VIOLATION, "VIOLATED: the healed cluster does not do all it should"
     if verdict is Verdict.UNDECIDED:
         return ExitCode.UNEXPECTED, "undecided"
-    if result.unseen:
+    if result.unobserved_faults:
         return ExitCode.UNEXPECTED, "inconclusive: nothing was broken, but not all faults acted"
     return ExitCode.DONE, "valid"
 
@@ -223,23 +242,25 @@ def _operation_rows(history: History) -> list[dict[str, Any]]:
     """How calls ended, workload by workload."""
     counts: dict[str, dict[str, int]] = {}
     for operation in history:
-        of_one = counts.setdefault(str(operation.more.get("workload", "")), dict.fromkeys(map(str, Outcome), 0))
-        of_one[operation.outcome] += 1
-    return [{"workload": name, **of_one} for name, of_one in counts.items()]
+        by_outcome = counts.setdefault(str(operation.extra.get("workload", "")), dict.fromkeys(map(str, Outcome), 0))
+        by_outcome[operation.outcome] += 1
+    return [{"workload": name, **by_outcome} for name, by_outcome in counts.items()]
 
 
 def _fault_rows(faults: Iterable[Fault]) -> list[dict[str, Any]]:
     """What each fault did, and what was seen of it."""
     return [
         {
-            "fault": one.name,
-            "what": one.says,
-            "seconds": round(one.end_s - one.begin_s, 1) if one.begin_s is not None and one.end_s is not None else None,
-            "calls_failed": one.failed,
-            "calls_slowed": one.slowed,
-            "acted": one.has_acted,
-            "seen": one.seen or one.why_not or "nothing",
+            "fault": fault.name,
+            "what": fault.description,
+            "seconds": round(fault.end_s - fault.begin_s, 1)
+            if fault.begin_s is not None and fault.end_s is not None
+            else None,
+            "calls_failed": fault.failed_operations,
+            "calls_slowed": fault.slow_operations,
+            "acted": fault.had_effect,
+            "seen": fault.evidence or fault.skip_reason or "nothing",
         }
-        for one in faults
-        if one.begin_s is not None or one.why_not is not None
+        for fault in faults
+        if fault.begin_s is not None or fault.skip_reason is not None
     ]

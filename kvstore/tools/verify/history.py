@@ -42,7 +42,7 @@ class Outcome(StrEnum):
     UNKNOWN = "unknown"
 
 
-class Kind(StrEnum):
+class OperationKind(StrEnum):
     """The operations that checkers know. `value` is what a call writes, or in an ok what it was answered."""
 
     READ = "read"
@@ -117,11 +117,11 @@ class Operation(msgspec.Struct, frozen=True):
     version: str | int | UnsetType | None = UNSET
     """The version it wrote, read or was refused for; None: there was none. UNSET when it was not told."""
     expected_version: str | int | UnsetType | None = UNSET
-    more: Mapping[str, Any] = {}
+    extra: Mapping[str, Any] = {}
     """Whatever else its two events said: node, level, fence, ttl, error."""
 
     @property
-    def may_be_done(self) -> bool:
+    def may_have_applied(self) -> bool:
         """Whether it is not proved that nothing was done."""
         return self.outcome not in (Outcome.FAIL, Outcome.CONFLICT)
 
@@ -131,7 +131,7 @@ class Operation(msgspec.Struct, frozen=True):
         return self.completed is None
 
 
-class Call(NamedTuple):
+class Invocation(NamedTuple):
     """What `begin` returns, for the completion."""
 
     process: Process
@@ -155,14 +155,14 @@ class History:
     def __iter__(self) -> Iterator[Operation]:
         return iter(self.operations)
 
-    def of(self, *kinds: str) -> list[Operation]:
+    def of_kinds(self, *kinds: str) -> list[Operation]:
         """The operations of these kinds."""
         return [operation for operation in self.operations if operation.kind in kinds]
 
     def by_key(self, *kinds: str) -> dict[str, list[Operation]]:
         """The same, key by key."""
         keys: dict[str, list[Operation]] = {}
-        for operation in self.of(*kinds):
+        for operation in self.of_kinds(*kinds):
             keys.setdefault(operation.key, []).append(operation)
         return keys
 
@@ -174,17 +174,17 @@ class Recorder:
         """clock: seconds, monotonic. file: each event is appended to it at once, so that a crash loses none."""
         self._clock = clock
         self._file = file
-        self._collector = Collector()
-        self._began = clock()
+        self._builder = HistoryBuilder()
+        self._start_s = clock()
 
-    def begin(self, process: Process, op: str, key: str, **fields: Any) -> Call:
+    def begin(self, process: Process, op: str, key: str, **fields: Any) -> Invocation:
         """Call this before the request leaves. `fields`: value, expected, expected_version, and whatever helps."""
-        self._take({"process": process, "type": INVOKE, "op": str(op), "key": key, **fields})
-        return Call(process, op, key)
+        self._record({"process": process, "type": INVOKE, "op": str(op), "key": key, **fields})
+        return Invocation(process, op, key)
 
-    def end(self, call: Call, outcome: Outcome | str, **fields: Any) -> None:
+    def end(self, call: Invocation, outcome: Outcome | str, **fields: Any) -> None:
         """Call this once the answer is there, or there will be none. `fields`: value, version, and whatever helps."""
-        self._take({"process": call.process, "type": str(outcome), "op": str(call.op), "key": call.key, **fields})
+        self._record({"process": call.process, "type": str(outcome), "op": str(call.op), "key": call.key, **fields})
 
     ok = partialmethod(end, outcome=Outcome.OK)
     """It was done."""
@@ -197,21 +197,21 @@ class Recorder:
 
     def history(self) -> History:
         """All there is by now; calls in flight are unknown."""
-        return self._collector.history()
+        return self._builder.history()
 
-    def _take(self, event: dict[str, Any]) -> None:
-        event["at"] = round(self._clock() - self._began, 6)
-        self._collector.add(event)
+    def _record(self, event: dict[str, Any]) -> None:
+        event["at"] = round(self._clock() - self._start_s, 6)
+        self._builder.add(event)
         if self._file is not None:
             self._file.write(orjson.dumps(event) + b"\n")
             self._file.flush()
 
 
-class Collector:
+class HistoryBuilder:
     """Makes operations of events, and refuses what is no history."""
 
     def __init__(self) -> None:
-        self._events = 0
+        self._event_count = 0
         self._operations: list[Operation] = []
         self._in_flight: dict[Process, tuple[int, Mapping[str, Any]]] = {}
         """process -> (index of the operation, the invocation)."""
@@ -219,13 +219,13 @@ class Collector:
     def add(self, event: Mapping[str, Any]) -> None:
         """Takes the next event."""
         process = event["process"]
-        order = self._events
-        self._events += 1
+        position = self._event_count
+        self._event_count += 1
         if event["type"] == INVOKE:
             if process in self._in_flight:
                 raise HistoryError(f"process {process!r} invokes a call while another of its own is in flight")
             self._in_flight[process] = len(self._operations), event
-            self._operations.append(_operation(event, order, {}, None))
+            self._operations.append(_build_operation(event, position, {}, None))
             return
         if process not in self._in_flight:
             raise HistoryError(f"process {process!r} completes a call that it did not invoke")
@@ -233,9 +233,9 @@ class Collector:
         for field in ("op", "key"):
             if event.get(field, invocation[field]) != invocation[field]:
                 raise HistoryError(f"process {process!r} completes another {field} than it invoked")
-        self._operations[index] = _operation(invocation, self._operations[index].invoked, event, order)
+        self._operations[index] = _build_operation(invocation, self._operations[index].invoked, event, position)
 
-    def in_flight(self, process: Process) -> str | None:
+    def in_flight_kind(self, process: Process) -> str | None:
         """The operation that this process has invoked and not completed."""
         return self._in_flight[process][1]["op"] if process in self._in_flight else None
 
@@ -249,7 +249,7 @@ KNOWN_FIELDS: Final = frozenset(
 )
 
 
-def _operation(
+def _build_operation(
     invocation: Mapping[str, Any], invoked: int, completion: Mapping[str, Any], completed: int | None
 ) -> Operation:
     outcome = Outcome(completion.get("type", Outcome.UNKNOWN))
@@ -269,31 +269,31 @@ def _operation(
         completed=completed,
         version=completion.get("version", UNSET),
         expected_version=invocation.get("expected_version", UNSET),
-        more={name: value for name, value in {**invocation, **completion}.items() if name not in KNOWN_FIELDS},
+        extra={name: value for name, value in {**invocation, **completion}.items() if name not in KNOWN_FIELDS},
     )
 
 
-def events_of(history: Iterable[Operation]) -> list[dict[str, Any]]:
+def to_events(history: Iterable[Operation]) -> list[dict[str, Any]]:
     """The events that these operations came from, in order; what was told later than `unknown` is not."""
     events: list[tuple[int, dict[str, Any]]] = []
     for operation in history:
-        who: dict[str, Any] = {"process": operation.process, "op": operation.kind, "key": operation.key}
-        asked = {"value": operation.argument, "expected": operation.expected}
-        asked["expected_version"] = operation.expected_version
-        invoke = {**who, "type": INVOKE, **_told(asked), **operation.more, "at": operation.start}
+        identity: dict[str, Any] = {"process": operation.process, "op": operation.kind, "key": operation.key}
+        arguments = {"value": operation.argument, "expected": operation.expected}
+        arguments["expected_version"] = operation.expected_version
+        invoke = {**identity, "type": INVOKE, **_without_unset(arguments), **operation.extra, "at": operation.start}
         events.append((operation.invoked, invoke))
         if operation.completed is not None:
-            answer = _told({"value": operation.result, "version": operation.version})
-            done = {**who, "type": str(operation.outcome), **answer, "at": operation.end}
-            events.append((operation.completed, done))
+            results = _without_unset({"value": operation.result, "version": operation.version})
+            completion = {**identity, "type": str(operation.outcome), **results, "at": operation.end}
+            events.append((operation.completed, completion))
     return [event for _, event in sorted(events, key=lambda pair: pair[0])]
 
 
-def _told(fields: Mapping[str, Any]) -> dict[str, Any]:
+def _without_unset(fields: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not UNSET}
 
 
-def order_of(version: Any) -> int | None:
+def version_number(version: Any) -> int | None:
     """A version, which is a ballot, as a number; None when it is none that can be compared."""
     if isinstance(version, bool):
         return None
@@ -305,21 +305,21 @@ def order_of(version: Any) -> int | None:
         return None
 
 
-def in_order(operations: Iterable[Operation]) -> tuple[Operation, ...]:
+def sort_by_invocation(operations: Iterable[Operation]) -> tuple[Operation, ...]:
     """As they were invoked."""
     return tuple(sorted(operations, key=lambda operation: operation.invoked))
 
 
-def beside_highest(
+def with_highest_predecessor(
     operations: Iterable[Operation], rank: Callable[[Operation], float]
 ) -> Iterator[tuple[Operation, Operation | None]]:
     """Each of these, in order, and which ranks highest among those that were answered before it was invoked."""
-    invoked = in_order(operations)
-    answered = deque(sorted(invoked, key=lambda operation: operation.completed or 0))
+    invoked = sort_by_invocation(operations)
+    completed = deque(sorted(invoked, key=lambda operation: operation.completed or 0))
     highest: Operation | None = None
     for operation in invoked:
-        while answered and (answered[0].completed or 0) < operation.invoked:
-            before = answered.popleft()
-            if highest is None or rank(before) > rank(highest):
-                highest = before
+        while completed and (completed[0].completed or 0) < operation.invoked:
+            predecessor = completed.popleft()
+            if highest is None or rank(predecessor) > rank(highest):
+                highest = predecessor
         yield operation, highest

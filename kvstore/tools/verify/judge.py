@@ -17,30 +17,33 @@ from kvstore.tools.verify.checkers import (
     votes,
     watches,
 )
-from kvstore.tools.verify.checkers.registers import Budget
+from kvstore.tools.verify.checkers.registers import SearchBudget
 from kvstore.tools.verify.explain.minimal import explain_register
-from kvstore.tools.verify.history import History, Kind, Operation
-from kvstore.tools.verify.verdict import Judgement, Verdict
+from kvstore.tools.verify.history import History, Operation, OperationKind
+from kvstore.tools.verify.verdict import CheckResult, Verdict
 
 
 def _claims_a_session(operation: Operation) -> bool:
-    return "claims" in operation.more
+    return "claims" in operation.extra
 
 
-def _of(*kinds: Kind) -> Callable[[Operation], bool]:
+def _has_kind(*kinds: OperationKind) -> Callable[[Operation], bool]:
     return lambda operation: operation.kind in kinds
 
 
-CHECKS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], Judgement]]]] = (
-    (_of(Kind.ADD, Kind.READ_ALL), sets.check),
-    (_of(Kind.INCREMENT, Kind.COUNT), counters.check),
-    (_of(Kind.ACQUIRE, Kind.RENEW, Kind.RELEASE, Kind.FENCED_PUT), locks.check),
-    (_of(Kind.VOTE, Kind.RESULT), votes.check),
-    (_of(Kind.INSPECT), convergence.check),
+CHECKERS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], CheckResult]]]] = (
+    (_has_kind(OperationKind.ADD, OperationKind.READ_ALL), sets.check),
+    (_has_kind(OperationKind.INCREMENT, OperationKind.COUNT), counters.check),
+    (
+        _has_kind(OperationKind.ACQUIRE, OperationKind.RENEW, OperationKind.RELEASE, OperationKind.FENCED_PUT),
+        locks.check,
+    ),
+    (_has_kind(OperationKind.VOTE, OperationKind.RESULT), votes.check),
+    (_has_kind(OperationKind.INSPECT), convergence.check),
     (_claims_a_session, sessions.check),
-    (_of(Kind.TRANSFER, Kind.AUDIT), bank.check),
-    (_of(Kind.REPEAT), idempotency.check),
-    (watches.is_of_a_watcher, watches.check),
+    (_has_kind(OperationKind.TRANSFER, OperationKind.AUDIT), bank.check),
+    (_has_kind(OperationKind.REPEAT), idempotency.check),
+    (watches.is_watch_operation, watches.check),
 )
 """The quick checks: (what gives it work, the check). Registers, which take a search, are apart."""
 
@@ -49,9 +52,9 @@ def judge(
     history: History,
     *,
     initial: Any = None,
-    budget: Budget | None = None,
+    budget: SearchBudget | None = None,
     progress: Callable[[int, int], None] = lambda done, of: None,
-) -> Judgement:
+) -> CheckResult:
     """What all checkers say that this history gives work to.
 
     initial: what keys hold at the beginning; None: they are absent. progress(keys done, keys) is called during the
@@ -60,12 +63,12 @@ def judge(
     parts = []
     if registers.needs_search(history):
         parts += [registers.check(history, initial=initial, budget=budget, progress=progress, explain=explain_register)]
-    parts += [check(history) for gives_work, check in CHECKS if any(map(gives_work, history))]
+    parts += [check(history) for applies_to, check in CHECKERS if any(map(applies_to, history))]
     if not parts:
         reason = "there are no operations" if not len(history) else "there are no operations that promise anything"
-        return Judgement("nothing", Verdict.UNDECIDED, notes=(*history.notes, f"{reason}: nothing was judged"))
+        return CheckResult("nothing", Verdict.UNDECIDED, notes=(*history.notes, f"{reason}: nothing was judged"))
     verdicts = [part.verdict for part in parts]
-    return Judgement(
+    return CheckResult(
         check=" + ".join(part.check for part in parts),
         verdict=next((bad for bad in (Verdict.VIOLATED, Verdict.UNDECIDED) if bad in verdicts), Verdict.VALID),
         findings=tuple(finding for part in parts for finding in part.findings),

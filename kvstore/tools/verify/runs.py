@@ -26,38 +26,58 @@ from kvstore.errors import KvstoreError
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.cluster import FaultyCluster, SmallDisk
 from kvstore.tools.verify.faults.fault import Fault
-from kvstore.tools.verify.faults.nodes import DiskFull
-from kvstore.tools.verify.faults.schedule import KINDS, Schedule
+from kvstore.tools.verify.faults.nodes import DiskFullFault
+from kvstore.tools.verify.faults.schedule import KINDS, FaultSchedule
 from kvstore.tools.verify.history import History, Recorder
-from kvstore.tools.verify.workloads.atomic_operations import Increments, Repeats
-from kvstore.tools.verify.workloads.bank import Bank
-from kvstore.tools.verify.workloads.keys import Convergence, Counters, Mixed, Registers, Sets
-from kvstore.tools.verify.workloads.locks import Locks, Votes
-from kvstore.tools.verify.workloads.sessions import Sessions
-from kvstore.tools.verify.workloads.watches import Watches
-from kvstore.tools.verify.workloads.worker import Journal, Members, Worker, Workload
+from kvstore.tools.verify.workloads.atomic_operations import IdempotencyWorkload, IncrementWorkload
+from kvstore.tools.verify.workloads.bank import BankWorkload
+from kvstore.tools.verify.workloads.keys import (
+    ConvergenceWorkload,
+    CounterWorkload,
+    MixedWorkload,
+    RegisterWorkload,
+    SetWorkload,
+)
+from kvstore.tools.verify.workloads.locks import LockWorkload, VoteWorkload
+from kvstore.tools.verify.workloads.sessions import SessionWorkload
+from kvstore.tools.verify.workloads.watches import WatchWorkload
+from kvstore.tools.verify.workloads.worker import MemberClients, RunJournal, Workload, WorkloadClient
 from kvstore.values import Delete
 
-OLDER: tuple[type[Workload], ...] = (Registers, Sets, Counters, Locks, Votes, Convergence, Mixed)
-NEWER: tuple[type[Workload], ...] = (Bank, Increments, Repeats, Sessions, Watches)
+BASIC_WORKLOADS: tuple[type[Workload], ...] = (
+    RegisterWorkload,
+    SetWorkload,
+    CounterWorkload,
+    LockWorkload,
+    VoteWorkload,
+    ConvergenceWorkload,
+    MixedWorkload,
+)
+TRANSACTION_ERA_WORKLOADS: tuple[type[Workload], ...] = (
+    BankWorkload,
+    IncrementWorkload,
+    IdempotencyWorkload,
+    SessionWorkload,
+    WatchWorkload,
+)
 """Of what came with transactions, and older nodes lack."""
-WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in OLDER + NEWER}
+WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in BASIC_WORKLOADS + TRANSACTION_ERA_WORKLOADS}
 TIMEOUT_S = 2.0
 """Of a call while faults may act: short, so that a worker whose node is away has another try soon."""
-FINISH_TIMEOUT_S = 15.0
+FINAL_READ_TIMEOUT_S = 15.0
 """Of a final look, when all is well."""
-FINISH_S_MAX = 150.0
+FINAL_READS_S_MAX = 150.0
 """For all final looks together."""
 CLEAN_BATCH = 500
-STAYS = {"vote": "its decided votes", "lock": "the last fences of its locks"}
+UNDELETABLE = {"vote": "its decided votes", "lock": "the last fences of its locks"}
 """What can't be deleted, by workload."""
 
 
 @dataclass(frozen=True)
-class Plan:
+class RunPlan:
     """What to run."""
 
-    folder: Path
+    directory: Path
     """For what it leaves; it must be there."""
     time_s: float
     run_id: str = field(default_factory=lambda: secrets.token_hex(4))
@@ -78,9 +98,9 @@ class Plan:
     """For nodes of others."""
 
     @property
-    def history(self) -> Path:
+    def history_path(self) -> Path:
         """Where the history is written while it happens."""
-        return self.folder / "history.jsonl"
+        return self.directory / "history.jsonl"
 
     @property
     def prefix(self) -> str:
@@ -88,85 +108,87 @@ class Plan:
         return f"verify/{self.run_id}/"
 
 
-class Load:
+class LoadGenerator:
     """The workers, and what they have written down. An async context manager."""
 
-    def __init__(self, plan: Plan, nodes: Mapping[str, str], guests: Sequence[str] = ()) -> None:
+    def __init__(self, plan: RunPlan, nodes: Mapping[str, str], spare_addresses: Sequence[str] = ()) -> None:
         """nodes: name -> address, of a node, of a member of an engine or of a file.
 
         guests: the addresses of nodes that are members now and then.
         """
         self.plan = plan
         self._addresses = nodes
-        self._guests = guests
-        self._open = AsyncExitStack()
-        self.journal = Journal(Recorder(time.monotonic, self._open.enter_context(plan.history.open("wb"))))
+        self._spare_addresses = spare_addresses
+        self._exit_stack = AsyncExitStack()
+        self.journal = RunJournal(
+            Recorder(time.monotonic, self._exit_stack.enter_context(plan.history_path.open("wb")))
+        )
         addresses = list(nodes.values())
-        self._members = Members(
-            {without_user(address): self._client([address], TIMEOUT_S) for address in addresses},
+        self._members = MemberClients(
+            {without_user(address): self._new_client([address], TIMEOUT_S) for address in addresses},
             Nodes(addresses, plan.credentials, is_patient=False) if backend_kind(addresses) == "cluster" else None,
         )
-        self._workers: list[tuple[Workload, Worker]] = []
-        for place, name in enumerate(plan.workloads):
+        self._workers: list[tuple[Workload, WorkloadClient]] = []
+        for workload_index, name in enumerate(plan.workloads):
             for number in range(plan.concurrency):
-                if number % (WORKLOADS[name].team or plan.concurrency) == 0:
+                if number % (WORKLOADS[name].group_size or plan.concurrency) == 0:
                     workload = WORKLOADS[name](f"{plan.prefix}{number}/" if number else plan.prefix, self._members)
-                self._workers.append((workload, self._worker(name, place, number)))
+                self._workers.append((workload, self._new_worker(name, workload_index, number)))
 
-    async def __aenter__(self) -> Load:
+    async def __aenter__(self) -> LoadGenerator:
         if self._members.nodes is not None:
-            await self._open.enter_async_context(self._members.nodes)
+            await self._exit_stack.enter_async_context(self._members.nodes)
         for client in self._members.clients.values():
-            await self._open.enter_async_context(client)
+            await self._exit_stack.enter_async_context(client)
         for _, worker in self._workers:
-            await self._open.enter_async_context(worker.client)
+            await self._exit_stack.enter_async_context(worker.client)
         if self._members.nodes is None:
             await asyncio.gather(*map(self._warm_up, self._addresses.values()))
         for workload, worker in self._workers:
-            for work in workload.beside(worker):
-                self._open.push_async_callback(_cancel, asyncio.ensure_future(work))
+            for work in workload.background_tasks(worker):
+                self._exit_stack.push_async_callback(_cancel, asyncio.ensure_future(work))
         return self
 
     async def __aexit__(self, *raised: object) -> None:
-        await self._open.aclose()
+        await self._exit_stack.aclose()
 
     def history(self) -> History:
         """All that happened so far."""
         return self.journal.recorder.history()
 
-    async def run(self, time_s: float, watcher: Watcher, schedule: Schedule | None = None) -> list[str]:
+    async def run(self, time_s: float, progress: RunProgress, schedule: FaultSchedule | None = None) -> list[str]:
         """Steps for so long, and as long as the schedule's faults act. Which nodes did not come back, in words."""
-        over = asyncio.Event()
+        stop = asyncio.Event()
         end_s = time.monotonic() + time_s
         failed = []
         async with asyncio.TaskGroup() as group:
             for workload, worker in self._workers:
-                group.create_task(self._steps(workload, worker, over))
-            group.create_task(self._show(time_s, watcher, schedule, over))
+                group.create_task(self._run_steps(workload, worker, stop))
+            group.create_task(self._show_progress(time_s, progress, schedule, stop))
             try:
                 if schedule is not None:
-                    await asyncio.sleep(WARM_S)
-                    failed = await schedule.run(watcher.say)
+                    await asyncio.sleep(WARM_UP_S)
+                    failed = await schedule.run(progress.print_line)
                 await asyncio.sleep(max(0.0, end_s - time.monotonic()))
             finally:
-                over.set()
+                stop.set()
         return failed
 
     async def finish(self) -> list[str]:
         """The final looks. What of them had no answer, in words; nothing when all is well."""
         failed: list[str] = []
 
-        async def look(workload: Workload, worker: Worker) -> None:
-            worker.store.timeout_s = FINISH_TIMEOUT_S
+        async def finish_worker(workload: Workload, worker: WorkloadClient) -> None:
+            worker.store.timeout_s = FINAL_READ_TIMEOUT_S
             if not await workload.finish(worker):
                 failed.append(f"{workload.name}: a final read had no answer")
 
         try:
-            async with asyncio.timeout(FINISH_S_MAX), asyncio.TaskGroup() as group:
+            async with asyncio.timeout(FINAL_READS_S_MAX), asyncio.TaskGroup() as group:
                 for workload, worker in self._workers:
-                    group.create_task(look(workload, worker))
+                    group.create_task(finish_worker(workload, worker))
         except TimeoutError:
-            failed.append(f"the final reads did not end within {FINISH_S_MAX:.0f} s")
+            failed.append(f"the final reads did not end within {FINAL_READS_S_MAX:.0f} s")
         return failed
 
     async def clean(self) -> str:
@@ -174,7 +196,7 @@ class Load:
         prefix = self.plan.prefix
         deleted = 0
         try:
-            async with self._client(list(self._addresses.values()), FINISH_TIMEOUT_S) as client:
+            async with self._new_client(list(self._addresses.values()), FINAL_READ_TIMEOUT_S) as client:
                 keys = [entry.key async for entry in client.list(prefix, consistency="strong")]
                 for start in range(0, len(keys), CLEAN_BATCH):
                     batch = keys[start : start + CLEAN_BATCH]
@@ -187,8 +209,10 @@ class Load:
                 with suppress(KvstoreError):
                     await member.delete_prefix(prefix)
         left = f"; {len(keys) - deleted} could not be" if deleted < len(keys) else ""
-        stays = " and ".join(what for name, what in STAYS.items() if name in self.plan.workloads)
-        tail = f"; what stays: {stays}" if stays else ""
+        undeletable = " and ".join(
+            description for name, description in UNDELETABLE.items() if name in self.plan.workloads
+        )
+        tail = f"; what stays: {undeletable}" if undeletable else ""
         return f"{deleted} keys under {prefix} were deleted{left}{tail}"
 
     async def _warm_up(self, address: str) -> None:
@@ -198,46 +222,50 @@ class Load:
             for client in (self._members.clients[without_user(address)], *clients):
                 await client.exists(self.plan.prefix)
 
-    async def _show(self, time_s: float, watcher: Watcher, schedule: Schedule | None, over: asyncio.Event) -> None:
+    async def _show_progress(
+        self, time_s: float, progress: RunProgress, schedule: FaultSchedule | None, stop: asyncio.Event
+    ) -> None:
         end_s = time.monotonic() + time_s
-        while not over.is_set():
+        while not stop.is_set():
             left_s = max(0.0, end_s - time.monotonic())
             journal = self.journal
-            parts = [f"{len(journal.efforts):,} operations", f"{journal.unknown:,} unknown"]
-            if schedule is not None and schedule.acting_now:
-                parts.append(f"acting: {'; '.join(fault.says for fault in schedule.acting_now)}")
-            watcher.show(", ".join([*parts, f"{left_s:.0f} s left"]), time_s - left_s, time_s)
+            parts = [f"{len(journal.timings):,} operations", f"{journal.unknown:,} unknown"]
+            if schedule is not None and schedule.active:
+                parts.append(f"acting: {'; '.join(fault.description for fault in schedule.active)}")
+            progress.show(", ".join([*parts, f"{left_s:.0f} s left"]), time_s - left_s, time_s)
             await asyncio.sleep(SHOW_EVERY_S)
 
-    async def _steps(self, workload: Workload, worker: Worker, over: asyncio.Event) -> None:
+    async def _run_steps(self, workload: Workload, worker: WorkloadClient, stop: asyncio.Event) -> None:
         now_s = asyncio.get_running_loop().time
-        interval_s = sum(one.share for one, _ in self._workers) / workload.share / self.plan.rate
-        next_s = now_s() + worker.dice.random() * interval_s
-        while not over.is_set():
+        interval_s = sum(other.share for other, _ in self._workers) / workload.share / self.plan.rate
+        next_s = now_s() + worker.rng.random() * interval_s
+        while not stop.is_set():
             if (wait_s := next_s - now_s()) > 0:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(over.wait(), wait_s)
+                    await asyncio.wait_for(stop.wait(), wait_s)
                     return
             next_s = max(next_s + interval_s, now_s())  # what could not be done in its time is not made up for
-            if worker.was_in_vain and workload.backs_off and worker.dice.randrange(workload.backs_off):
+            if worker.last_failed and workload.backoff_steps and worker.rng.randrange(workload.backoff_steps):
                 continue
             await workload.step(worker)
 
-    def _client(self, addresses: Sequence[str], timeout_s: float) -> AsyncClient:
+    def _new_client(self, addresses: Sequence[str], timeout_s: float) -> AsyncClient:
         return AsyncClient(store_for_address(addresses, self.plan.credentials, timeout_s=timeout_s, idempotent=False))
 
-    def _worker(self, workload: str, place: int, number: int) -> Worker:
+    def _new_worker(self, workload: str, workload_index: int, number: int) -> WorkloadClient:
         """Of three workers two keep to a node; of those that write on both sides of a partition, all."""
         names = list(self._addresses)
-        turn = (place + number) % len(names)
-        names = names[turn:] + names[:turn]
-        keeps = workload == "convergence" or (number % 3 != 2 and not WORKLOADS[workload].roams)
+        rotation = (workload_index + number) % len(names)
+        names = names[rotation:] + names[:rotation]
+        is_pinned = workload == "convergence" or (number % 3 != 2 and not WORKLOADS[workload].picks_node)
         copies = WIPED_COPIES if any(KINDS[kind].loses_a_disk for kind in self.plan.faults) else 1
-        return Worker(
+        return WorkloadClient(
             self.journal,
             workload,
-            [self._addresses[names[0]]] if keeps else [*self._guests, *(self._addresses[name] for name in names)],
-            names[0] if keeps else None,
+            [self._addresses[names[0]]]
+            if is_pinned
+            else [*self._spare_addresses, *(self._addresses[name] for name in names)],
+            names[0] if is_pinned else None,
             random.Random(f"{self.plan.seed}/{workload}/{number}"),
             TIMEOUT_S,
             None if self._members.nodes is None else copies,
@@ -254,19 +282,19 @@ async def _cancel(task: asyncio.Future[None]) -> None:
         task.result()
 
 
-LIVE_WITHIN_S = 5.0
+LIVENESS_TIMEOUT_S = 5.0
 """Once all nodes are ready a request has so much time, and no second try by hand."""
 SHOW_EVERY_S = 0.2
-WARM_S = 1.0
+WARM_UP_S = 1.0
 """Of load before the first fault: what is usual has to be known before what is slow."""
 WIPED_COPIES = 2
 """A weak write that may lose one disk must be on two."""
 
 
-class Watcher(Protocol):
+class RunProgress(Protocol):
     """Who is told how it goes."""
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Something has happened."""
         ...
 
@@ -276,97 +304,97 @@ class Watcher(Protocol):
 
 
 @dataclass
-class Result:
+class RunResult:
     """What came of it."""
 
     history: History
     faults: Sequence[Fault] = ()
-    unseen: Sequence[str] = ()
+    unobserved_faults: Sequence[str] = ()
     """Kinds of faults that were wished for and not seen to act."""
-    owed: Sequence[str] = ()
+    liveness_failures: Sequence[str] = ()
     """What the healed cluster did not do."""
     notes: Sequence[str] = ()
     skipped: Mapping[str, str] = field(default_factory=dict)
     """Workloads that were wished for and don't apply, and why."""
 
 
-async def run_on_nodes(plan: Plan, nodes: Mapping[str, str], watcher: Watcher) -> Result:
+async def run_on_nodes(plan: RunPlan, nodes: Mapping[str, str], progress: RunProgress) -> RunResult:
     """Loads nodes that run already, an engine or a file. nodes: name -> address."""
-    whom = f"{len(nodes)} nodes" if len(nodes) > 1 else next(iter(nodes))
-    watcher.say(f"{whom}, {plan.time_s:g} s, seed {plan.seed}; all names begin with {plan.prefix}")
+    target = f"{len(nodes)} nodes" if len(nodes) > 1 else next(iter(nodes))
+    progress.print_line(f"{target}, {plan.time_s:g} s, seed {plan.seed}; all names begin with {plan.prefix}")
     notes: list[str] = []
-    async with Load(plan, nodes) as load:
+    async with LoadGenerator(plan, nodes) as load:
         try:
-            await load.run(plan.time_s, watcher)
-            watcher.say("the final reads")
+            await load.run(plan.time_s, progress)
+            progress.print_line("the final reads")
             notes += await load.finish()
         finally:
             notes.append(f"the keys under {plan.prefix} stay, as --keep wishes" if plan.keep else await load.clean())
-        return Result(load.history(), notes=notes)
+        return RunResult(load.history(), notes=notes)
 
 
-async def run_local(plan: Plan, watcher: Watcher) -> Result:
+async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
     """Starts a cluster in the plan's folder, loads it while faults act, heals it, and sees that it lives.
 
     Raises ClusterFailed when the cluster does not come about.
     """
     began_s = time.monotonic()
-    folder = plan.folder / "nodes"
-    folder.mkdir()
-    disk, skipped = await _small_disk(folder, plan) if DiskFull.name in plan.faults else (None, "")
-    if skipped:
-        watcher.say(skipped)
-    cluster = FaultyCluster(folder, plan.nodes, dice=random.Random(f"{plan.seed}/links"), small_disk=disk)
+    directory = plan.directory / "nodes"
+    directory.mkdir()
+    disk, skip_message = await _mount_small_disk(directory, plan) if DiskFullFault.name in plan.faults else (None, "")
+    if skip_message:
+        progress.print_line(skip_message)
+    cluster = FaultyCluster(directory, plan.nodes, rng=random.Random(f"{plan.seed}/links"), small_disk=disk)
     async with cluster.running():
-        watcher.say(f"{plan.nodes} nodes are ready after {time.monotonic() - began_s:.1f} s")
-        faults = [kind for kind in plan.faults if not (skipped and kind == DiskFull.name)]
-        schedule = Schedule(cluster, faults, plan.time_s, plan.seed)
+        progress.print_line(f"{plan.nodes} nodes are ready after {time.monotonic() - began_s:.1f} s")
+        faults = [kind for kind in plan.faults if not (skip_message and kind == DiskFullFault.name)]
+        schedule = FaultSchedule(cluster, faults, plan.time_s, plan.seed)
         for fault in schedule.faults:
-            watcher.say(f"plan: {fault.for_s:.1f} s of {fault.name}: {fault.says}")
-        guests = [cluster.urls[name] for name in cluster.guests if schedule.changes_members]
-        async with Load(plan, {name: cluster.urls[name] for name in cluster.names}, guests) as load:
-            owed = await load.run(WARM_S + plan.time_s, watcher, schedule)
+            progress.print_line(f"plan: {fault.duration_s:.1f} s of {fault.name}: {fault.description}")
+        spare_addresses = [cluster.urls[name] for name in cluster.spares if schedule.changes_members]
+        async with LoadGenerator(plan, {name: cluster.urls[name] for name in cluster.names}, spare_addresses) as load:
+            failures = await load.run(WARM_UP_S + plan.time_s, progress, schedule)
             await cluster.heal()
             try:
                 await cluster.wait_ready(cluster.members)
-                owed += await _live(cluster, plan.prefix)
+                failures += await _check_liveness(cluster, plan.prefix)
             except ClusterFailed as failed:
-                owed.append(f"after everything was healed: {failed}")
-            if not owed:
-                watcher.say("all nodes are ready, and answer; now the final reads")
-                owed = await load.finish()
-            schedule.count(load.journal.efforts)
-            notes = [skipped] if skipped else []
-            return Result(load.history(), schedule.faults, schedule.missed(), owed, notes)
+                failures.append(f"after everything was healed: {failed}")
+            if not failures:
+                progress.print_line("all nodes are ready, and answer; now the final reads")
+                failures = await load.finish()
+            schedule.count_affected(load.journal.timings)
+            notes = [skip_message] if skip_message else []
+            return RunResult(load.history(), schedule.faults, schedule.unobserved_kinds(), failures, notes)
 
 
-async def _small_disk(folder: Path, plan: Plan) -> tuple[SmallDisk | None, str]:
+async def _mount_small_disk(directory: Path, plan: RunPlan) -> tuple[SmallDisk | None, str]:
     """A disk for the last node; or why there is none."""
-    disk = SmallDisk(folder / f"n{plan.nodes}", int(plan.time_s * plan.rate))
+    disk = SmallDisk(directory / f"n{plan.nodes}", int(plan.time_s * plan.rate))
     try:
         await disk.mount()
     except OSError as reason:
         await disk.close()
-        return None, f"{DiskFull.name} is left out: {reason}"
+        return None, f"{DiskFullFault.name} is left out: {reason}"
     return disk, ""
 
 
-async def _live(cluster: FaultyCluster, prefix: str) -> list[str]:
+async def _check_liveness(cluster: FaultyCluster, prefix: str) -> list[str]:
     """Every new request through every node succeeds; those that do not, in words."""
-    owed: list[str] = []
+    failures: list[str] = []
     for name in cluster.members:
         key = f"{prefix}alive-{name}"
-        async with AsyncClient(HttpStore(cluster.urls[name], timeout_s=LIVE_WITHIN_S, idempotent=False)) as client:
+        async with AsyncClient(HttpStore(cluster.urls[name], timeout_s=LIVENESS_TIMEOUT_S, idempotent=False)) as client:
             try:
                 await client.put(key, name, consistency="strong")
                 found = await client.get(key, consistency="strong")
                 if found is None or found.text != name:
-                    owed.append(f"{name}, all being healed: what was just written strongly was not read")
+                    failures.append(f"{name}, all being healed: what was just written strongly was not read")
                 await client.put(key, name, consistency="weak", w="all")
                 await client.vote(key, name)
-                async with client.lock(key, ttl=5.0, wait=LIVE_WITHIN_S):
+                async with client.lock(key, ttl=5.0, wait=LIVENESS_TIMEOUT_S):
                     pass
                 await client.delete(key, consistency="strong")
             except KvstoreError as error:
-                owed.append(f"{name}, all being healed: {error.code}: {error}")
-    return owed
+                failures.append(f"{name}, all being healed: {error.code}: {error}")
+    return failures

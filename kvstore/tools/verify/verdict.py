@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET
 
-from kvstore.tools.verify.history import Kind, Operation, Outcome
+from kvstore.tools.verify.history import Operation, OperationKind, Outcome
 
 
 class Verdict(StrEnum):
@@ -26,7 +26,7 @@ class Finding(msgspec.Struct, frozen=True):
     check: str
     """The checker that found it: linearizability, set, counter, lock, fence, bank, and so on."""
     key: str
-    what: str
+    message: str
     """One or two sentences: what was promised, and what was seen instead."""
     operations: tuple[Operation, ...] = ()
     """The operations that show it, in order of time: as few as possible."""
@@ -36,7 +36,7 @@ class Finding(msgspec.Struct, frozen=True):
     """Numbers and names for programs: lost elements, bounds, fences."""
 
 
-class Judgement(msgspec.Struct, frozen=True):
+class CheckResult(msgspec.Struct, frozen=True):
     """What one checker says of a history, or several of them together."""
 
     check: str
@@ -49,95 +49,100 @@ class Judgement(msgspec.Struct, frozen=True):
     operations: int = 0
     """How many operations were judged."""
     keys: int = 0
-    parts: tuple[Judgement, ...] = ()
+    parts: tuple[CheckResult, ...] = ()
     """The judgements that this one sums up."""
 
 
-def judgement_of(
+def make_result(
     check: str,
     findings: Iterable[Finding],
-    judged: Collection[Sequence[Operation]],
+    checked: Collection[Sequence[Operation]],
     *,
     keys: int | None = None,
     undecided: Iterable[str] = (),
     notes: Iterable[str] = (),
-) -> Judgement:
+) -> CheckResult:
     """What one checker says: violated if it found anything, undecided where keys are left or there was none.
 
     judged: the operations of each key. keys: how many are told, if not all of these.
     """
     found = tuple(findings)
-    left = tuple(undecided)
-    verdict = Verdict.VIOLATED if found else Verdict.UNDECIDED if left or not judged else Verdict.VALID
-    return Judgement(check, verdict, found, left, tuple(notes), sum(map(len, judged)), keys or len(judged))
+    undecided_keys = tuple(undecided)
+    verdict = Verdict.VIOLATED if found else Verdict.UNDECIDED if undecided_keys or not checked else Verdict.VALID
+    return CheckResult(
+        check, verdict, found, undecided_keys, tuple(notes), sum(map(len, checked)), keys or len(checked)
+    )
 
 
-VALUE_SIGNS_MAX: Final = 60
+VALUE_CHARS_MAX: Final = 60
 COLUMNS: Final = ("process", "operation", "answer", "from", "until")
 
 
-def value_of(value: Any) -> str:
+def describe_value(value: Any) -> str:
     """A value as one reads it: texts in quotes, nothing for an absent key, the middle of a long one left out."""
     if value is None:
         return "nothing"
     text = f"{value!r}" if isinstance(value, str) else str(value)
-    if len(text) <= VALUE_SIGNS_MAX:
+    if len(text) <= VALUE_CHARS_MAX:
         return text
-    half = VALUE_SIGNS_MAX // 2 - 2
+    half = VALUE_CHARS_MAX // 2 - 2
     return f"{text[:half]} … {text[-half:]}"
 
 
-def asked(operation: Operation) -> str:
+def describe_invocation(operation: Operation) -> str:
     """What the client asked for: `cas 'a' → 'b'`."""
     parts = [operation.kind]
-    if operation.kind == Kind.CAS:
+    if operation.kind == OperationKind.CAS:
         if operation.expected_version is not UNSET:
             expected = operation.expected_version
             parts.append("absent" if expected is None else f"version {expected}")
         else:
-            parts.append(value_of(None if operation.expected is UNSET else operation.expected))
-        parts.append(f"→ {value_of(operation.argument)}")
+            parts.append(describe_value(None if operation.expected is UNSET else operation.expected))
+        parts.append(f"→ {describe_value(operation.argument)}")
     elif operation.argument is not None:
-        parts.append(value_of(operation.argument))
-    asks = ("ttl",) if operation.kind == Kind.ACQUIRE else ("lock", "fence", "ttl", "amount", "from", "to")
-    parts += [f"{name} {operation.more[name]}" for name in asks if name in operation.more]
+        parts.append(describe_value(operation.argument))
+    field_names = (
+        ("ttl",) if operation.kind == OperationKind.ACQUIRE else ("lock", "fence", "ttl", "amount", "from", "to")
+    )
+    parts += [f"{name} {operation.extra[name]}" for name in field_names if name in operation.extra]
     return " ".join(parts)
 
 
-def answered(operation: Operation) -> str:
+def describe_completion(operation: Operation) -> str:
     """What it was told: `ok: 'a', version 6c1f`."""
-    said = [] if operation.result is UNSET else [value_of(operation.result)]
+    parts = [] if operation.result is UNSET else [describe_value(operation.result)]
     if operation.version is not UNSET:
-        said.append("no version" if operation.version is None else f"version {operation.version}")
-    if operation.kind == Kind.ACQUIRE and operation.outcome is Outcome.OK and "fence" in operation.more:
-        said.append(f"fence {operation.more['fence']}")
-    if "sum" in operation.more:
-        said.append(f"sum {operation.more['sum']}")
-    if operation.outcome is Outcome.UNKNOWN and "error" in operation.more:
-        said.append(str(operation.more["error"]))
-    return f"{operation.outcome}: {', '.join(said)}" if said else str(operation.outcome)
+        parts.append("no version" if operation.version is None else f"version {operation.version}")
+    if operation.kind == OperationKind.ACQUIRE and operation.outcome is Outcome.OK and "fence" in operation.extra:
+        parts.append(f"fence {operation.extra['fence']}")
+    if "sum" in operation.extra:
+        parts.append(f"sum {operation.extra['sum']}")
+    if operation.outcome is Outcome.UNKNOWN and "error" in operation.extra:
+        parts.append(str(operation.extra["error"]))
+    return f"{operation.outcome}: {', '.join(parts)}" if parts else str(operation.outcome)
 
 
-def told(operation: Operation) -> str:
+def describe_operation(operation: Operation) -> str:
     """Both, as one sentence without its full stop."""
-    return f"Process {operation.process} asked for {asked(operation)} and was told {answered(operation)}"
+    invocation = describe_invocation(operation)
+    return f"Process {operation.process} invoked {invocation} and got {describe_completion(operation)}"
 
 
-def rows_of(finding: Finding) -> list[tuple[str, ...]]:
+def table_rows(finding: Finding) -> list[tuple[str, ...]]:
     """The operations of a finding as rows of COLUMNS, in order of time."""
     not_needed = set(finding.details.get("answer_not_needed", ()))
     return [
         (
             str(operation.process),
-            asked(operation),
-            answered(operation) + (" (not needed here)" if operation.invoked in not_needed else ""),
-            moment(operation.start),
-            "open" if operation.end is None else moment(operation.end),
+            describe_invocation(operation),
+            describe_completion(operation) + (" (not needed here)" if operation.invoked in not_needed else ""),
+            format_time(operation.start),
+            "open" if operation.end is None else format_time(operation.end),
         )
         for operation in finding.operations
     ]
 
 
-def moment(seconds: float) -> str:
+def format_time(seconds: float) -> str:
     """Seconds since the history began; line numbers, where there are no times, without decimals."""
     return f"{seconds:.0f}" if seconds == int(seconds) else f"{seconds:.6f}".rstrip("0")

@@ -12,7 +12,7 @@ from kvstore.backends.file.store import FileStore
 from kvstore.cli.common.errors import ExitCode
 from kvstore.errors import Unsupported
 from kvstore.tools.verify.runs import WORKLOADS
-from kvstore.tools.verify.workloads.capabilities import lacking
+from kvstore.tools.verify.workloads.capabilities import unsupported_workloads
 from tests.e2e.loadtests.locust_process import run_locust
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import kvstore_command
@@ -86,7 +86,7 @@ async def test_a_workload_that_the_store_refuses_is_skipped(tmp_path: Path) -> N
         async def decision(self, name: str, *, timeout_s: float | None) -> None:
             raise Unsupported("It has no votes.")
 
-    skipped = await lacking(WithoutVotes(tmp_path / "db"), WORKLOADS, "verify/")
+    skipped = await unsupported_workloads(WithoutVotes(tmp_path / "db"), WORKLOADS, "verify/")
     assert skipped == {"vote": "the store refuses (It has no votes)"}
 
 

@@ -24,7 +24,7 @@ from opentelemetry.sdk.trace import TracerProvider
 
 import kvstore
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
-from kvstore.tools.verify.faults.links import between
+from kvstore.tools.verify.faults.links import links_between
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import Links
@@ -71,7 +71,7 @@ def held_disk(cluster: Links, name: str) -> Iterator[None]:
 
 @contextmanager
 def far(cluster: Links, name: str) -> Iterator[None]:
-    cluster.change(between([name], cluster.others(name)), delay_s=FAULT_S / 2)
+    cluster.change(links_between([name], cluster.others(name)), delay_s=FAULT_S / 2)
     yield
     cluster.heal()
 

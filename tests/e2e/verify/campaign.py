@@ -26,10 +26,10 @@ from rich.table import Table
 
 from kvstore.cli.common.errors import ExitCode
 from kvstore.tools.local.cluster import ClusterFailed
-from kvstore.tools.verify.faults.schedule import chosen_kinds
+from kvstore.tools.verify.faults.schedule import parse_fault_kinds
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.judge import judge
-from kvstore.tools.verify.runs import WORKLOADS, Plan, Result, run_local
+from kvstore.tools.verify.runs import WORKLOADS, RunPlan, RunResult, run_local
 
 TIME_S = 20.0
 MINUTES = 120.0
@@ -70,7 +70,7 @@ class Row:
 class Silent:
     """A Watcher who says only what went wrong."""
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Nothing: the table tells."""
 
     def show(self, text: str, done: float, total: float) -> None:
@@ -81,7 +81,7 @@ def verdicts_of(history: History, workloads: Sequence[str]) -> dict[str, str]:
     """Each workload judged by itself."""
     told = {}
     for workload in workloads:
-        mine = History(operation for operation in history if operation.more.get("workload") == workload)
+        mine = History(operation for operation in history if operation.extra.get("workload") == workload)
         told[workload] = str(judge(mine).verdict)
     return told
 
@@ -89,7 +89,7 @@ def verdicts_of(history: History, workloads: Sequence[str]) -> dict[str, str]:
 async def run_one(options: argparse.Namespace, faults: Sequence[str], workloads: Sequence[str], row: Row) -> None:
     """One run of one cluster, noted in its row."""
     folder = Path(tempfile.mkdtemp(prefix="kvstore-campaign-"))
-    plan = Plan(
+    plan = RunPlan(
         folder,
         max(options.time, TOGETHER_S * len(faults)),
         workloads=workloads,
@@ -108,27 +108,27 @@ async def run_one(options: argparse.Namespace, faults: Sequence[str], workloads:
     for workload, verdict in verdicts.items():
         row.worse(workload, verdict)
     note(result, row)
-    if set(verdicts.values()) == {"valid"} and not result.owed:
+    if set(verdicts.values()) == {"valid"} and not result.liveness_failures:
         shutil.rmtree(folder)
     else:
         row.kept.append(str(folder))
 
 
-def note(result: Result, row: Row) -> None:
+def note(result: RunResult, row: Row) -> None:
     """What was done and felt."""
     row.operations += len(result.history)
     row.unknown += sum(operation.outcome == "unknown" for operation in result.history)
-    row.failed += sum(fault.failed for fault in result.faults)
-    row.slowed += sum(fault.slowed for fault in result.faults)
-    row.missed += result.unseen
-    row.owed += result.owed
+    row.failed += sum(fault.failed_operations for fault in result.faults)
+    row.slowed += sum(fault.slow_operations for fault in result.faults)
+    row.missed += result.unobserved_faults
+    row.owed += result.liveness_failures
     row.seen += result.notes
-    row.seen += [fault.seen or fault.why_not or "nothing" for fault in result.faults]
+    row.seen += [fault.evidence or fault.skip_reason or "nothing" for fault in result.faults]
 
 
 async def matrix(options: argparse.Namespace, say: Say) -> list[Row]:
     """Runs all of it, or as much as there is time for."""
-    kinds = chosen_kinds(options.faults)
+    kinds = parse_fault_kinds(options.faults)
     cells: list[tuple[str, list[str]]] = [("none", []), *((kind, [kind]) for kind in kinds), (TOGETHER, kinds)]
     rows = []
     end_s = asyncio.get_running_loop().time() + options.minutes * 60

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from kvstore.cli.common.errors import ExitCode
-from kvstore.tools.verify.history import Kind, Recorder
+from kvstore.tools.verify.history import OperationKind, Recorder
 from tests.e2e.verify.campaign import TOGETHER, Row, code_of, line_of, markdown, parsed, verdicts_of
 
 
@@ -27,8 +27,8 @@ def test_the_exit_code_is_that_of_the_worst_row(row: Row, code: ExitCode) -> Non
 
 def test_each_workload_is_judged_by_itself() -> None:
     recorder = Recorder(time.monotonic)
-    recorder.ok(recorder.begin(1, Kind.COUNT, "c", workload="counter"), value=7)
-    recorder.ok(recorder.begin(1, Kind.VOTE, "v", value="a", workload="vote"), value="a")
+    recorder.ok(recorder.begin(1, OperationKind.COUNT, "c", workload="counter"), value=7)
+    recorder.ok(recorder.begin(1, OperationKind.VOTE, "v", value="a", workload="vote"), value="a")
     assert verdicts_of(recorder.history(), ["counter", "vote", "set"]) == {
         "counter": "violated",
         "vote": "valid",

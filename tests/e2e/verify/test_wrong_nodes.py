@@ -10,9 +10,9 @@ import pytest
 
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.progress import ProgressDisplay
-from kvstore.tools.verify.formats import read_as
+from kvstore.tools.verify.formats import read_history
 from kvstore.tools.verify.judge import judge
-from kvstore.tools.verify.runs import Plan, run_on_nodes
+from kvstore.tools.verify.runs import RunPlan, run_on_nodes
 from kvstore.tools.verify.workloads import watches
 from tests.e2e.verify.wrong_node import WrongNode
 from tests.support.cli_runner import Cli, Ended
@@ -70,7 +70,7 @@ def test_a_lie_is_noticed(node: ClusterHarness, tmp_path: Path, flaw: str, workl
         ("torn-snapshot", "bank", "An audit of bank"),
         ("no-compare", "bank", "An audit of bank"),
         ("double-increment", "incr", "done twice"),
-        ("forgotten-key", "repeat", "two answers"),
+        ("forgotten-key", "repeat", "different responses"),
         ("forgotten-key", "repeat", "more than once"),
         ("stale-read", "session", "itself, which is newer"),
         ("lost-event", "watch", "the last state is"),
@@ -80,11 +80,11 @@ def test_a_lie_is_noticed(node: ClusterHarness, tmp_path: Path, flaw: str, workl
 )
 def test_a_mistake_is_named(node: ClusterHarness, tmp_path: Path, flaw: str, workload: str, says: str) -> None:
     with WrongNode(node.url("n1"), flaw) as wrong, pytest.MonkeyPatch.context() as patch, ProgressDisplay() as progress:
-        patch.setattr(watches, "TOLD_WITHIN_S", 0.5)
+        patch.setattr(watches, "DELIVERY_TIMEOUT_S", 0.5)
         for time_s in (0.5, 1, 2, 8, 30):
-            plan = Plan(tmp_path, time_s, workloads=[workload], rate=1000, seed=int(time_s))
+            plan = RunPlan(tmp_path, time_s, workloads=[workload], rate=1000, seed=int(time_s))
             asyncio.run(run_on_nodes(plan, {"n1": wrong.url}, progress))
-            if any(says in finding.what for finding in judge(read_as(plan.history, "jsonl")).findings):
+            if any(says in finding.message for finding in judge(read_history(plan.history_path, "jsonl")).findings):
                 return
     pytest.fail(f"{wrong.lies} lies were not noticed")
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli import main as program
-from kvstore.cli.commands.verify.render import judge_aloud, show_judgement
+from kvstore.cli.commands.verify.render import check_with_progress, print_result
 from kvstore.tools.verify.history import History
 from tests.support.repository import ROOT
 from tests.unit.kvstore.tools.verify.histories import Register, history, in_a_row, one, write_history
@@ -124,7 +124,7 @@ def test_control_signs_of_a_history_do_not_steer_the_terminal(
         one(1, "put", "k\x1b[2J", value="a\x1b"), one("\x1b", "read", "k\x1b[2J", told_value="\x1bz\nvalid")
     )
 
-    show_judgement(judge_aloud(judged), judged, timeline=tmp_path / "page.html")
+    print_result(check_with_progress(judged), judged, timeline=tmp_path / "page.html")
 
     assert "\x1b" not in capsys.readouterr().out
 
@@ -140,10 +140,10 @@ def test_thirty_thousand_operations_on_three_hundred_keys(capsys: pytest.Capture
     judged = history(*events)
 
     assert len(judged) == 30_000
-    assert show_judgement(judge_aloud(judged, time_limit_s=60.0), judged) == 0
+    assert print_result(check_with_progress(judged, time_limit_s=60.0), judged) == 0
     assert "30,000 operations on 300 keys" in capsys.readouterr().out
 
 
 def test_no_operations_are_no_proof(capsys: pytest.CaptureFixture[str]) -> None:
-    assert show_judgement(judge_aloud(History(())), History(())) == 1
+    assert print_result(check_with_progress(History(())), History(())) == 1
     assert "there are no operations" in capsys.readouterr().out

@@ -15,48 +15,57 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvstore.tools.verify.checkers import sets
-from kvstore.tools.verify.history import History, Kind, Operation, Outcome, in_order
-from kvstore.tools.verify.verdict import Finding, Judgement, judgement_of
+from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, sort_by_invocation
+from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "bank"
 
 
-def check(history: History) -> Judgement:
+def check(history: History) -> CheckResult:
     """Judges every bank of the history."""
-    banks = history.by_key(Kind.TRANSFER, Kind.AUDIT)
+    banks = history.by_key(OperationKind.TRANSFER, OperationKind.AUDIT)
     findings: list[Finding] = []
     for key, operations in banks.items():
-        transfers = {str(op.argument): op for op in operations if op.kind == Kind.TRANSFER}
-        audits = [op for op in operations if op.kind == Kind.AUDIT and op.outcome is Outcome.OK]
+        transfers = {str(op.argument): op for op in operations if op.kind == OperationKind.TRANSFER}
+        audits = [op for op in operations if op.kind == OperationKind.AUDIT and op.outcome is Outcome.OK]
         for audit in audits:
-            if (wrong := _wrong_with(audit, transfers)) is not None:
-                what = f"An audit of bank {key!r} shows {audit.more['balances']}: {wrong}."
-                findings.append(Finding(NAME, key, what, (audit,)))
+            if (problem := _audit_problem(audit, transfers)) is not None:
+                message = f"An audit of bank {key!r} shows {audit.extra['balances']}: {problem}."
+                findings.append(Finding(NAME, key, message, (audit,)))
                 break  # what is wrong mostly stays so
-        findings += _forks(key, audits)
-    books = sets.check(history, Kind.TRANSFER, Kind.AUDIT)
-    findings += [replace(one, check=NAME, what=f"The books, a set of transfers: {one.what}") for one in books.findings]
-    notes = [f"bank {key!r} was never audited" for key in books.undecided]
-    return judgement_of(NAME, findings, banks.values(), undecided=books.undecided, notes=notes)
+        findings += _incomparable_audits(key, audits)
+    ledger_result = sets.check(history, OperationKind.TRANSFER, OperationKind.AUDIT)
+    findings += [
+        replace(
+            finding,
+            check=NAME,
+            message=f"In the ledger, which is checked as a set of transfer names: {finding.message}",
+        )
+        for finding in ledger_result.findings
+    ]
+    notes = [f"bank {key!r} was never audited" for key in ledger_result.undecided]
+    return make_result(NAME, findings, banks.values(), undecided=ledger_result.undecided, notes=notes)
 
 
-def _wrong_with(audit: Operation, transfers: Mapping[str, Operation]) -> str | None:
-    balances: Counter[str] = Counter(audit.more["balances"])
-    due: Counter[str] = Counter()
+def _audit_problem(audit: Operation, transfers: Mapping[str, Operation]) -> str | None:
+    balances: Counter[str] = Counter(audit.extra["balances"])
+    expected: Counter[str] = Counter()
     for transfer in filter(None, (transfers.get(str(name)) for name in audit.result)):
-        due[transfer.more["from"]] -= transfer.more["amount"]
-        due[transfer.more["to"]] += transfer.more["amount"]
+        expected[transfer.extra["from"]] -= transfer.extra["amount"]
+        expected[transfer.extra["to"]] += transfer.extra["amount"]
     if balances.total():
         return f"the sum is {balances.total()}, and was 0"
-    if balances != due:
-        return f"the transfers in its books come to {dict(sorted(due.items()))}"
-    if "min" in audit.more and min(balances.values(), default=0) < audit.more["min"]:
-        return f"no account may fall below {audit.more['min']}"
+    if balances != expected:
+        return f"the transfers in its books come to {dict(sorted(expected.items()))}"
+    if "min" in audit.extra and min(balances.values(), default=0) < audit.extra["min"]:
+        return f"no account may fall below {audit.extra['min']}"
     return None
 
 
-def _forks(key: str, audits: Sequence[Operation]) -> Iterable[Finding]:
-    for fewer, more in pairwise(sorted(audits, key=lambda audit: len(audit.result))):
-        if not set(map(str, fewer.result)) <= set(map(str, more.result)):
-            what = f"Each of two audits of bank {key!r} shows a transfer that the other lacks: they fit no one order."
-            yield Finding(NAME, key, what, in_order((fewer, more)))
+def _incomparable_audits(key: str, audits: Sequence[Operation]) -> Iterable[Finding]:
+    for shorter, longer in pairwise(sorted(audits, key=lambda audit: len(audit.result))):
+        if not set(map(str, shorter.result)) <= set(map(str, longer.result)):
+            message = (
+                f"Each of two audits of bank {key!r} shows a transfer that the other lacks: they fit no one order."
+            )
+            yield Finding(NAME, key, message, sort_by_invocation((shorter, longer)))

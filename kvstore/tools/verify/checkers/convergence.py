@@ -13,47 +13,47 @@ from typing import Any, Final
 from msgspec import UNSET
 
 from kvstore.tools.verify.checkers.linearizability.translation import WEAK, WRITES
-from kvstore.tools.verify.history import History, Kind, Operation, Outcome, order_of
-from kvstore.tools.verify.verdict import Finding, Judgement, judgement_of
+from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, version_number
+from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "convergence"
 
 
-def check(history: History) -> Judgement:
+def check(history: History) -> CheckResult:
     """Judges every key that was inspected."""
-    answered = History(operation for operation in history if operation.outcome is Outcome.OK)
-    inspected = answered.by_key(Kind.INSPECT)
+    succeeded = History(operation for operation in history if operation.outcome is Outcome.OK)
+    inspected = succeeded.by_key(OperationKind.INSPECT)
     writes = history.by_key(*WRITES)
     findings: list[Finding] = []
     undecided: list[str] = []
     for key, operations in inspected.items():
-        replicas = {str(op.more.get("node", op.process)): op for op in operations}
+        replicas = {str(op.extra.get("node", op.process)): op for op in operations}
         if len(replicas) < 2:
             undecided.append(key)
         winner = next(iter(replicas.values()))
         written = writes.get(key, ())
-        findings += _differing(key, replicas) or [
+        findings += _diverged(key, replicas) or [
             *_never_written(key, winner, written),
-            *_newer_lost(key, winner, written),
+            *_lost_newer_write(key, winner, written),
         ]
     notes = (f"of {len(undecided)} keys fewer than two replicas could be asked",) if undecided else ()
-    return judgement_of(NAME, findings, inspected.values(), undecided=undecided, notes=notes)
+    return make_result(NAME, findings, inspected.values(), undecided=undecided, notes=notes)
 
 
-def _differing(key: str, replicas: Mapping[str, Operation]) -> list[Finding]:
+def _diverged(key: str, replicas: Mapping[str, Operation]) -> list[Finding]:
     groups: dict[str, list[str]] = {}
     for node, operation in replicas.items():
-        groups.setdefault(_held(operation), []).append(node)
+        groups.setdefault(_describe_replica(operation), []).append(node)
     if len(groups) < 2:
         return []
-    told = "; ".join(f"{' and '.join(sorted(nodes))}: {held}" for held, nodes in groups.items())
+    summary = "; ".join(f"{' and '.join(sorted(nodes))}: {held}" for held, nodes in groups.items())
     shown = tuple(replicas[nodes[0]] for nodes in groups.values())
-    what = f"The replicas of {key!r} differ after everything was healed. {told}."
-    return [Finding(NAME, key, what, shown, details={"differ": groups})]
+    message = f"The replicas of {key!r} differ after everything was healed. {summary}."
+    return [Finding(NAME, key, message, shown, details={"differ": groups})]
 
 
 def _never_written(key: str, winner: Operation, writes: Sequence[Operation]) -> Iterable[Finding]:
-    possible = [op for op in writes if op.may_be_done]
+    possible = [op for op in writes if op.may_have_applied]
     has_version = winner.version is not UNSET and winner.version is not None
     if has_version and all(op.version is not UNSET for op in possible):
         written = winner.version in {op.version for op in possible}
@@ -62,27 +62,27 @@ def _never_written(key: str, winner: Operation, writes: Sequence[Operation]) -> 
     else:
         return
     if possible and not written:
-        what = f"The replicas of {key!r} hold {_held(winner)}, which nobody wrote."
-        yield Finding(NAME, key, what, (winner,))
+        message = f"The replicas of {key!r} hold {_describe_replica(winner)}, which nobody wrote."
+        yield Finding(NAME, key, message, (winner,))
 
 
-def _newer_lost(key: str, winner: Operation, writes: Sequence[Operation]) -> Iterable[Finding]:
-    won = order_of(winner.version)
-    if won is None or any(op.kind not in WEAK for op in writes):
+def _lost_newer_write(key: str, winner: Operation, writes: Sequence[Operation]) -> Iterable[Finding]:
+    winning_version = version_number(winner.version)
+    if winning_version is None or any(op.kind not in WEAK for op in writes):
         return
     newest = max(
-        ((order_of(op.version) or -1, op.invoked, op) for op in writes if op.outcome is Outcome.OK), default=None
+        ((version_number(op.version) or -1, op.invoked, op) for op in writes if op.outcome is Outcome.OK), default=None
     )
-    if newest is not None and newest[0] > won:
-        what = f"An acknowledged write of {key!r} was lost to an older one: {newest[2].version} was acknowledged, "
-        what += f"and all replicas hold {_held(winner)}."
-        yield Finding(NAME, key, what, (newest[2], winner))
+    if newest is not None and newest[0] > winning_version:
+        message = f"An acknowledged write of {key!r} was lost to an older one: {newest[2].version} was acknowledged, "
+        message += f"and all replicas hold {_describe_replica(winner)}."
+        yield Finding(NAME, key, message, (newest[2], winner))
 
 
-def _held(operation: Operation) -> str:
-    told: list[Any] = []
+def _describe_replica(operation: Operation) -> str:
+    parts: list[Any] = []
     if operation.result is not UNSET:
-        told.append("nothing" if operation.result is None else repr(operation.result))
+        parts.append("nothing" if operation.result is None else repr(operation.result))
     if operation.version is not UNSET:
-        told.append("no version" if operation.version is None else f"version {operation.version}")
-    return ", ".join(told) or "something"
+        parts.append("no version" if operation.version is None else f"version {operation.version}")
+    return ", ".join(parts) or "something"

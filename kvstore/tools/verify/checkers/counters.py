@@ -12,88 +12,101 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, Final
 
-from kvstore.tools.verify.history import History, Kind, Operation, Outcome, beside_highest, in_order
-from kvstore.tools.verify.verdict import Finding, Judgement, judgement_of
+from kvstore.tools.verify.history import (
+    History,
+    Operation,
+    OperationKind,
+    Outcome,
+    sort_by_invocation,
+    with_highest_predecessor,
+)
+from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "counter"
 SHOWN_MAX: Final = 12
 """Increments that a finding shows; its sentence has the sums of all."""
 
 
-def check(history: History) -> Judgement:
+def check(history: History) -> CheckResult:
     """Judges every counter of the history."""
-    counters = history.by_key(Kind.INCREMENT, Kind.COUNT)
+    counters = history.by_key(OperationKind.INCREMENT, OperationKind.COUNT)
     findings: list[Finding] = []
     unread: list[str] = []
     for key, operations in counters.items():
-        increments = [op for op in operations if op.kind == Kind.INCREMENT and op.may_be_done]
-        reads = [op for op in operations if op.kind == Kind.COUNT and op.outcome is Outcome.OK]
-        summed = [op for op in increments if op.outcome is Outcome.OK and "sum" in op.more]
+        increments = [op for op in operations if op.kind == OperationKind.INCREMENT and op.may_have_applied]
+        reads = [op for op in operations if op.kind == OperationKind.COUNT and op.outcome is Outcome.OK]
+        summed = [op for op in increments if op.outcome is Outcome.OK and "sum" in op.extra]
         reads += summed
         findings += [*_out_of_bounds(key, increments, reads), *_beyond_limit(key, summed)]
         if all(op.argument >= 0 for op in increments):
-            findings += [*_going_back(key, reads), *_shared(key, summed)]
+            findings += [*_decreasing_reads(key, reads), *_overlapping_sums(key, summed)]
         if not reads:
             unread.append(key)
     notes = [f"counter {key!r} was never read" for key in unread]
-    return judgement_of(NAME, findings, counters.values(), undecided=unread, notes=notes)
+    return make_result(NAME, findings, counters.values(), undecided=unread, notes=notes)
 
 
-def _seen(read: Operation) -> Any:
-    return read.result if read.kind == Kind.COUNT else read.more["sum"]
+def _observed_value(read: Operation) -> Any:
+    return read.result if read.kind == OperationKind.COUNT else read.extra["sum"]
 
 
-def _sums(moments: Iterable[tuple[int, int]]) -> Callable[[int], int]:
+def _prefix_sums(amounts: Iterable[tuple[int, int]]) -> Callable[[int], int]:
     """Tells how much was added before a moment. moments: (order, amount)."""
-    ordered = sorted(moments)
+    ordered = sorted(amounts)
     sums = [0, *accumulate(amount for _, amount in ordered)]
-    return lambda order: sums[bisect_left(ordered, (order,))]
+    return lambda position: sums[bisect_left(ordered, (position,))]
 
 
 def _out_of_bounds(key: str, increments: Sequence[Operation], reads: Sequence[Operation]) -> Iterable[Finding]:
     done = [(op.completed, op.argument) for op in increments if op.completed is not None]
-    done_up = _sums((order, max(amount, 0)) for order, amount in done)
-    done_down = _sums((order, min(amount, 0)) for order, amount in done)
-    tried_up = _sums((op.invoked, max(op.argument, 0)) for op in increments)
-    tried_down = _sums((op.invoked, min(op.argument, 0)) for op in increments)
+    done_up = _prefix_sums((position, max(amount, 0)) for position, amount in done)
+    done_down = _prefix_sums((position, min(amount, 0)) for position, amount in done)
+    tried_up = _prefix_sums((op.invoked, max(op.argument, 0)) for op in increments)
+    tried_down = _prefix_sums((op.invoked, min(op.argument, 0)) for op in increments)
     for read in reads:
         ended = read.completed or 0
-        seen = _seen(read)
-        own = read.argument if read.kind == Kind.INCREMENT else 0
+        seen = _observed_value(read)
+        own = read.argument if read.kind == OperationKind.INCREMENT else 0
         low = done_up(read.invoked) + tried_down(ended) + max(own, 0)
         high = tried_up(ended) + done_down(read.invoked) + min(own, 0)
         if low <= seen <= high:
             continue
-        side = "too low: increments were lost" if seen < low else "too high: some were done twice, or by nobody"
-        what = f"Counter {key!r} was read as {seen}, which is {side}. "
-        what += f"Acknowledged before the read began: {low}; tried before it was answered: {high}."
+        problem = "too low: increments were lost" if seen < low else "too high: some were done twice, or by nobody"
+        message = f"Counter {key!r} was read as {seen}, which is {problem}. "
+        message += f"Acknowledged before the read began: {low}; tried before it was answered: {high}."
         shown = [op for op in increments if op.invoked < ended and op is not read][-SHOWN_MAX:]
         yield Finding(
             NAME,
             key,
-            what,
+            message,
             (*shown, read),
             is_minimal=False,
             details={"read": seen, "low": low, "high": high},
         )
 
 
-def _going_back(key: str, reads: Sequence[Operation]) -> Iterable[Finding]:
+def _decreasing_reads(key: str, reads: Sequence[Operation]) -> Iterable[Finding]:
     """Reads that show less than one that was answered before they began."""
-    for read, highest in beside_highest(reads, _seen):
-        if highest is not None and _seen(read) < _seen(highest):
-            what = f"Counter {key!r} went back: {_seen(highest)} was read, and {_seen(read)} later."
-            yield Finding(NAME, key, what, (highest, read))
+    for read, highest in with_highest_predecessor(reads, _observed_value):
+        if highest is not None and _observed_value(read) < _observed_value(highest):
+            message = (
+                f"Counter {key!r} went back: {_observed_value(highest)} was read, and {_observed_value(read)} later."
+            )
+            yield Finding(NAME, key, message, (highest, read))
 
 
-def _shared(key: str, summed: Sequence[Operation]) -> Iterable[Finding]:
-    for lower, higher in pairwise(sorted(summed, key=lambda op: (_seen(op), -op.argument))):
-        if _seen(higher) - higher.argument < _seen(lower):
-            what = f"Two increments of counter {key!r} were told sums of which neither has the other increment in it."
-            yield Finding(NAME, key, what, in_order((lower, higher)))
+def _overlapping_sums(key: str, summed: Sequence[Operation]) -> Iterable[Finding]:
+    for lower, higher in pairwise(sorted(summed, key=lambda op: (_observed_value(op), -op.argument))):
+        if _observed_value(higher) - higher.argument < _observed_value(lower):
+            message = (
+                f"Two increments of counter {key!r} were told sums of which neither has the other increment in it."
+            )
+            yield Finding(NAME, key, message, sort_by_invocation((lower, higher)))
 
 
 def _beyond_limit(key: str, summed: Sequence[Operation]) -> Iterable[Finding]:
     for op in summed:
-        if "max" in op.more and _seen(op) > op.more["max"]:
-            yield Finding(NAME, key, f"Counter {key!r} came to {_seen(op)}, above its limit, {op.more['max']}.", (op,))
+        if "max" in op.extra and _observed_value(op) > op.extra["max"]:
+            yield Finding(
+                NAME, key, f"Counter {key!r} came to {_observed_value(op)}, above its limit, {op.extra['max']}.", (op,)
+            )

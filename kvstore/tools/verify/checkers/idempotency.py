@@ -7,21 +7,24 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.tools.verify.history import History, Kind, Operation, Outcome
-from kvstore.tools.verify.verdict import Finding, Judgement, answered, judgement_of
+from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome
+from kvstore.tools.verify.verdict import CheckResult, Finding, describe_completion, make_result
 
 NAME: Final = "repeat"
 
 
-def check(history: History) -> Judgement:
+def check(history: History) -> CheckResult:
     """Judges the tries of every request."""
-    keys = history.by_key(Kind.REPEAT)
+    keys = history.by_key(OperationKind.REPEAT)
     findings: list[Finding] = []
-    for key, tries in keys.items():
-        firsts: dict[str, Operation] = {}
-        for one in (op for op in tries if op.outcome in (Outcome.OK, Outcome.CONFLICT)):
-            first = firsts.setdefault(one.argument, one)
-            if (one.outcome, one.result, one.version) != (first.outcome, first.result, first.version):
-                what = f"Request {one.argument!r} got two answers: {answered(first)}, and {answered(one)}."
-                findings.append(Finding(NAME, key, what, (first, one)))
-    return judgement_of(NAME, findings, keys.values())
+    for key, attempts in keys.items():
+        first_attempts: dict[str, Operation] = {}
+        for attempt in (op for op in attempts if op.outcome in (Outcome.OK, Outcome.CONFLICT)):
+            first = first_attempts.setdefault(attempt.argument, attempt)
+            if (attempt.outcome, attempt.result, attempt.version) != (first.outcome, first.result, first.version):
+                message = (
+                    f"Two attempts with the idempotency key {attempt.argument!r} got different responses: "
+                    f"first {describe_completion(first)}, then {describe_completion(attempt)}."
+                )
+                findings.append(Finding(NAME, key, message, (first, attempt)))
+    return make_result(NAME, findings, keys.values())

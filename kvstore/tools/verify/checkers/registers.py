@@ -19,35 +19,41 @@ from typing import Any, Final
 
 import msgspec
 
-from kvstore.tools.verify.checkers.linearizability.moments import UNSEEN, State, Step
+from kvstore.tools.verify.checkers.linearizability.moments import UNOBSERVED, State, Step
 from kvstore.tools.verify.checkers.linearizability.search import Search
-from kvstore.tools.verify.checkers.linearizability.translation import KINDS, STRONG, Translation, joined, saw
-from kvstore.tools.verify.history import History, Kind, Operation, Outcome
-from kvstore.tools.verify.verdict import Finding, Judgement, judgement_of
+from kvstore.tools.verify.checkers.linearizability.translation import (
+    KINDS,
+    STRONG,
+    Translation,
+    has_observation,
+    simplify,
+)
+from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome
+from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "linearizability"
-FIRST_ROUND: Final = 2_000
-ROUND_GROWS: Final = 5
-STEPS_WHEN_SURE: Final = 20_000
+FIRST_ROUND_STEPS: Final = 2_000
+ROUND_GROWTH: Final = 5
+KEY_STEPS_AFTER_VIOLATION: Final = 20_000
 """For a key, once another is known to have no order."""
-ALL_WHEN_SURE: Final = 400_000
+TOTAL_STEPS_AFTER_VIOLATION: Final = 400_000
 """The same for all keys together: a quarter of a minute or so."""
-ONLY_NAMED: Final = "only_named"
+UNEXPLAINED: Final = "only_named"
 """In the details of a finding: nobody looked for the operations that show it."""
 EXPLAINED_MAX: Final = 5
 """Keys whose fewest operations are looked for, which may take ten seconds each."""
-STRETCH_STEPS: Final = 300
-SLICE: Final = 20_000
+SEGMENT_STEPS: Final = 300
+SLICE_STEPS: Final = 20_000
 """Steps between two looks at the clock."""
 
 
-class Budget(msgspec.Struct, frozen=True):
+class SearchBudget(msgspec.Struct, frozen=True):
     """When a search gives up. A step takes some microseconds, and up to 400 bytes."""
 
     steps_per_key: int = 1_000_000
     steps: int = 4_000_000
     """For all keys together."""
-    is_over: Callable[[], bool] = lambda: False
+    is_expired: Callable[[], bool] = lambda: False
     """Asked now and then: a deadline, say."""
 
 
@@ -59,10 +65,10 @@ def check(
     history: History,
     *,
     initial: Any = None,
-    budget: Budget | None = None,
+    budget: SearchBudget | None = None,
     progress: Callable[[int, int], None] = lambda done, of: None,
     explain: Explain | None = None,
-) -> Judgement:
+) -> CheckResult:
     """Whether each key's operations have an order that explains all answers.
 
     Keys are searched in rounds, each with more steps a key than the last, so that a key without an order is found
@@ -70,61 +76,61 @@ def check(
     key is looked at. Once one has no order the verdict is sure, and the others are given less: what is hard among
     them is left undecided. The first EXPLAINED_MAX keys without an order are explained, the others are only named.
     """
-    budget = budget or Budget()
+    budget = budget or SearchBudget()
     keys = history.by_key(*KINDS)
     stuck, undecided = search_all(keys, initial, budget, progress)
     findings = []
     for number, (key, stuck_at) in enumerate(stuck.items()):
-        if number >= EXPLAINED_MAX or (number and budget.is_over()):
-            findings.append(_named(keys[key]))
+        if number >= EXPLAINED_MAX or (number and budget.is_expired()):
+            findings.append(_unexplained_finding(keys[key]))
         else:
             findings.append((explain or _bare_finding)(keys[key], initial, stuck_at))
-    return judgement_of(NAME, findings, keys.values(), undecided=undecided, notes=_notes(keys))
+    return make_result(NAME, findings, keys.values(), undecided=undecided, notes=_notes(keys))
 
 
 def search_all(
-    keys: Mapping[str, Sequence[Operation]], initial: Any, budget: Budget, progress: Callable[[int, int], None]
+    keys: Mapping[str, Sequence[Operation]], initial: Any, budget: SearchBudget, progress: Callable[[int, int], None]
 ) -> tuple[dict[str, int], dict[str, Search | None]]:
     """Those without an order, with the completion that nothing explains; and what is undecided within the budget."""
     stuck: dict[str, int] = {}
     undecided: dict[str, Search | None] = dict.fromkeys(keys)
-    left = budget.steps
-    steps = FIRST_ROUND
-    most = budget.steps_per_key
+    steps_left = budget.steps
+    steps = FIRST_ROUND_STEPS
+    steps_per_key = budget.steps_per_key
     while undecided:
-        for key, known in list(undecided.items()):
-            if left <= 0 or budget.is_over():
+        for key, paused in list(undecided.items()):
+            if steps_left <= 0 or budget.is_expired():
                 return stuck, undecided
-            search = known or Translation(keys[key], initial).search()
+            search = paused or Translation(keys[key], initial).search()
             before = search.steps
-            end = min(steps, most, before + left)
-            while search.answer is None and search.steps < end and not budget.is_over():
-                search.run(min(SLICE, end - search.steps))
-            left -= search.steps - before
-            stuck_at = search.stuck_at if search.answer is False else None
-            if search.answer is None and known is None:
-                stuck_at = wrong_stretch(keys[key], initial)
-            if search.answer is None and stuck_at is None:
+            end = min(steps, steps_per_key, before + steps_left)
+            while search.is_linearizable is None and search.steps < end and not budget.is_expired():
+                search.run(min(SLICE_STEPS, end - search.steps))
+            steps_left -= search.steps - before
+            stuck_at = search.stuck_at if search.is_linearizable is False else None
+            if search.is_linearizable is None and paused is None:
+                stuck_at = find_violating_segment(keys[key], initial)
+            if search.is_linearizable is None and stuck_at is None:
                 undecided[key] = search  # it goes on in the next round
                 continue
             del undecided[key]
             if stuck_at is not None:
                 stuck[key] = stuck_at
-                left = min(left, ALL_WHEN_SURE)
-                most = min(most, STEPS_WHEN_SURE)
+                steps_left = min(steps_left, TOTAL_STEPS_AFTER_VIOLATION)
+                steps_per_key = min(steps_per_key, KEY_STEPS_AFTER_VIOLATION)
             progress(len(keys) - len(undecided), len(keys))
-        if steps >= most:
+        if steps >= steps_per_key:
             break
-        steps *= ROUND_GROWS
+        steps *= ROUND_GROWTH
     return stuck, undecided
 
 
-def wrong_stretch(operations: Sequence[Operation], initial: Any = None) -> int | None:
+def find_violating_segment(operations: Sequence[Operation], initial: Any = None) -> int | None:
     """The last completion of a stretch that has no order, whatever was before; None where none was found."""
-    if any(operation.kind == Kind.APPEND for operation in operations):
+    if any(operation.kind == OperationKind.APPEND for operation in operations):
         return None
-    found = stretches(Translation(operations, initial).steps)
-    return next((last for last, search in found if search.run(STRETCH_STEPS) is False), None)
+    found = segment_searches(Translation(operations, initial).steps)
+    return next((last for last, search in found if search.run(SEGMENT_STEPS) is False), None)
 
 
 def _bare_finding(operations: Sequence[Operation], initial: Any, stuck_at: int) -> Finding:
@@ -132,16 +138,18 @@ def _bare_finding(operations: Sequence[Operation], initial: Any, stuck_at: int) 
     return Finding(NAME, operations[0].key, "No order of these operations explains all answers.", shown, False)
 
 
-def _named(operations: Sequence[Operation]) -> Finding:
-    what = f"No order of its {len(operations):,} operations explains all answers; the fewest were not looked for."
-    return Finding(NAME, operations[0].key, what, is_minimal=False, details={ONLY_NAMED: True})
+def _unexplained_finding(operations: Sequence[Operation]) -> Finding:
+    message = f"No order of its {len(operations):,} operations explains all answers; the fewest were not looked for."
+    return Finding(NAME, operations[0].key, message, is_minimal=False, details={UNEXPLAINED: True})
 
 
 def _notes(keys: Mapping[str, Sequence[Operation]]) -> tuple[str, ...]:
     everything = [operation for operations in keys.values() for operation in operations]
     if not everything:
         return ("there are no operations on registers",)
-    if not any(operation.outcome in (Outcome.OK, Outcome.CONFLICT) and saw(operation) for operation in everything):
+    if not any(
+        operation.outcome in (Outcome.OK, Outcome.CONFLICT) and has_observation(operation) for operation in everything
+    ):
         return ("nothing was ever observed: no read and no conflict has an answer, so nothing was put to the test",)
     return ()
 
@@ -151,15 +159,15 @@ def needs_search(history: Iterable[Operation]) -> bool:
     return any(operation.kind in STRONG for operation in history)
 
 
-SIZES: Final = (12, 48)
+SEGMENT_SIZES: Final = (12, 48)
 """Completions in a stretch; the next begins half of that later."""
 
 
-def stretches(steps: Sequence[Step]) -> Iterator[tuple[int, Search]]:
+def segment_searches(steps: Sequence[Step]) -> Iterator[tuple[int, Search]]:
     """(its last completion, a search for its order) for each stretch, short ones first. steps: by their invocations."""
     ends = sorted(step.completed for step in steps if step.completed is not None)
-    for size in (size for size in SIZES if size < len(ends)):
-        near: list[Step] = []
+    for size in (size for size in SEGMENT_SIZES if size < len(ends)):
+        overlapping: list[Step] = []
         optional: defaultdict[State | None, list[Step]] = defaultdict(list)
         begun = 0
         for start in range(0, len(ends), size // 2):
@@ -167,20 +175,20 @@ def stretches(steps: Sequence[Step]) -> Iterator[tuple[int, Search]]:
             last = ends[min(start + size, len(ends)) - 1]
             while begun < len(steps) and steps[begun].invoked <= last:
                 step = steps[begun]
-                (near if step.completed is not None else optional[step.target]).append(step)
+                (overlapping if step.completed is not None else optional[step.target]).append(step)
                 begun += 1
-            near = [step for step in near if (step.completed or 0) >= first]
-            yield last, _search_within(first, last, near, optional, size)
+            overlapping = [step for step in overlapping if (step.completed or 0) >= first]
+            yield last, _search_within(first, last, overlapping, optional, size)
 
 
 def _search_within(
-    first: int, last: int, near: Iterable[Step], optional: Mapping[State | None, Sequence[Step]], size: int
+    first: int, last: int, overlapping: Iterable[Step], optional: Mapping[State | None, Sequence[Step]], size: int
 ) -> Search:
     """near: definite steps, of which some are cut. optional: all others so far, by their targets."""
-    whole = [step for step in near if step.invoked >= first and (step.completed or 0) <= last]
-    cut = [step for step in near if step.is_change and (step.invoked < first or (step.completed or 0) > last)]
+    whole = [step for step in overlapping if step.invoked >= first and (step.completed or 0) <= last]
+    cut = [step for step in overlapping if step.is_change and (step.invoked < first or (step.completed or 0) > last)]
     needed: set[State] = {state for step in whole for state in step.accepts or ()}
     # No more of them can be of use than there are steps to serve; those that came first serve all that others do.
     helping = (step for state in needed for step in optional.get(state, ())[:size])
     steps = [*whole, *(step._replace(completed=None, accepts=None) for step in (*cut, *helping))]
-    return Search(*joined(steps, {*needed, UNSEEN}))
+    return Search(*simplify(steps, {*needed, UNOBSERVED}))

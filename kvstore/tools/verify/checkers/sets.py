@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from msgspec import UNSET
 
-from kvstore.tools.verify.history import History, Kind, Operation, Outcome, in_order
-from kvstore.tools.verify.verdict import Finding, Judgement, judgement_of
+from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, sort_by_invocation
+from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "set"
 STRONG: Final = "strong"
@@ -27,7 +27,9 @@ _Reads = list[tuple[Operation, set[Any]]]
 """Each read, and which elements it shows."""
 
 
-def check(history: History, adding: Kind = Kind.ADD, reading: Kind = Kind.READ_ALL) -> Judgement:
+def check(
+    history: History, adding: OperationKind = OperationKind.ADD, reading: OperationKind = OperationKind.READ_ALL
+) -> CheckResult:
     """Judges every set of the history."""
     sets = history.by_key(adding, reading)
     findings: list[Finding] = []
@@ -37,21 +39,21 @@ def check(history: History, adding: Kind = Kind.ADD, reading: Kind = Kind.READ_A
         adds: dict[Any, Operation] = {}
         reads: _Reads = []
         for op in operations:
-            if op.kind == adding and op.may_be_done:
-                adds.setdefault(_plain(op.argument), op)
+            if op.kind == adding and op.may_have_applied:
+                adds.setdefault(_hashable(op.argument), op)
             elif op.outcome is Outcome.OK and isinstance(op.result, list):
-                reads.append((op, set(map(_plain, op.result))))
+                reads.append((op, set(map(_hashable, op.result))))
         if not reads:
             unread.append(key)
             notes.append(f"set {key!r} was never read")
             continue
-        is_strong = all(op.more.get("level", STRONG) == STRONG for op in operations)
-        findings += [*_strangers(key, adds, reads), *_absent(key, adds, reads, is_strong)]
+        is_strong = all(op.extra.get("level", STRONG) == STRONG for op in operations)
+        findings += [*_unexpected(key, adds, reads), *_missing(key, adds, reads, is_strong)]
         notes += _notes(key, adds, reads)
-    return judgement_of(NAME, findings, sets.values(), undecided=unread, notes=notes)
+    return make_result(NAME, findings, sets.values(), undecided=unread, notes=notes)
 
 
-def _strangers(key: str, adds: Mapping[Any, Operation], reads: _Reads) -> Iterable[Finding]:
+def _unexpected(key: str, adds: Mapping[Any, Operation], reads: _Reads) -> Iterable[Finding]:
     for read, shown in reads:
         early = [
             element
@@ -59,13 +61,13 @@ def _strangers(key: str, adds: Mapping[Any, Operation], reads: _Reads) -> Iterab
             if element not in adds or adds[element].invoked > (read.completed or 0)
         ]
         if early:
-            what = f"A read of set {key!r} shows {_named(early)}, which nobody had added."
-            yield Finding(NAME, key, what, (read,), details={"strangers": early})
+            message = f"A read of set {key!r} shows {_describe_elements(early)}, which nobody had added."
+            yield Finding(NAME, key, message, (read,), details={"strangers": early})
         if len(read.result) > len(shown):
             yield Finding(NAME, key, f"A read of set {key!r} shows an element more than once.", (read,))
 
 
-def _absent(key: str, adds: Mapping[Any, Operation], reads: _Reads, is_strong: bool) -> Iterable[Finding]:
+def _missing(key: str, adds: Mapping[Any, Operation], reads: _Reads, is_strong: bool) -> Iterable[Finding]:
     """Elements that were known, and are not in a read that should show them."""
     lost: list[tuple[Any, list[Operation]]] = []
     for element, add in adds.items():
@@ -73,21 +75,23 @@ def _absent(key: str, adds: Mapping[Any, Operation], reads: _Reads, is_strong: b
         known = min((op.completed for op in (add, *showing) if op.completed is not None), default=None)
         if known is None:
             continue
-        bound = reads if is_strong else reads[-1:]
-        missing = next((read for read, shown in bound if read.invoked > known and element not in shown), None)
+        binding_reads = reads if is_strong else reads[-1:]
+        missing = next((read for read, shown in binding_reads if read.invoked > known and element not in shown), None)
         if missing is None:
             continue
         proof = [add, *(showing[:1] if add.is_open else []), missing]
         if not any(read.invoked > (missing.completed or 0) for read in showing):
             lost.append((add.argument, proof))
         elif is_strong:
-            what = f"Element {element!r} of set {key!r} was known, then absent from a read, then there again."
-            yield Finding(NAME, key, what, in_order(proof), details={"stale": element})
+            message = f"Element {element!r} of set {key!r} was known, then absent from a read, then there again."
+            yield Finding(NAME, key, message, sort_by_invocation(proof), details={"stale": element})
     if lost:
         elements = [element for element, _ in lost]
-        what = f"{_named(elements)} of set {key!r} {'was' if len(lost) == 1 else 'were'} lost: acknowledged"
-        what += f" or read before, and absent from {'the' if len(lost) == 1 else 'a'} read that came later."
-        yield Finding(NAME, key, what, in_order(lost[0][1]), details={"lost": elements})
+        message = (
+            f"{_describe_elements(elements)} of set {key!r} {'was' if len(lost) == 1 else 'were'} lost: acknowledged"
+        )
+        message += f" or read before, and absent from {'the' if len(lost) == 1 else 'a'} read that came later."
+        yield Finding(NAME, key, message, sort_by_invocation(lost[0][1]), details={"lost": elements})
 
 
 def _notes(key: str, adds: Mapping[Any, Operation], reads: _Reads) -> Iterable[str]:
@@ -95,18 +99,18 @@ def _notes(key: str, adds: Mapping[Any, Operation], reads: _Reads) -> Iterable[s
         add.argument for element, add in adds.items() if add.is_open and any(element in shown for _, shown in reads)
     ]
     if recovered:
-        yield f"set {key!r}: {_named(recovered)} recovered: the outcome of the add was unknown"
+        yield f"set {key!r}: {_describe_elements(recovered)} recovered: the outcome of the add was unknown"
     last = reads[-1][0].invoked
     never = [add.argument for add in adds.values() if add.completed is not None and add.completed > last]
     if never:
-        yield f"set {key!r}: {_named(never)} never read: added after the last read began"
+        yield f"set {key!r}: {_describe_elements(never)} never read: added after the last read began"
 
 
-def _plain(element: Any) -> Any:
+def _hashable(element: Any) -> Any:
     return element if isinstance(element, str | int) or element in (None, UNSET) else repr(element)
 
 
-def _named(elements: Sequence[Any]) -> str:
+def _describe_elements(elements: Sequence[Any]) -> str:
     first = ", ".join(map(repr, elements[:SHOWN_MAX]))
     more = f" and {len(elements) - SHOWN_MAX} more" if len(elements) > SHOWN_MAX else ""
     return f"element{'s' if len(elements) > 1 else ''} {first}{more}"

@@ -5,46 +5,48 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from kvstore.tools.verify.history import History, Kind, Operation, Outcome, in_order
-from kvstore.tools.verify.verdict import Finding, Judgement, judgement_of
+from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, sort_by_invocation
+from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "vote"
 
 
-def check(history: History) -> Judgement:
+def check(history: History) -> CheckResult:
     """Judges every vote of the history."""
-    votes = history.by_key(Kind.VOTE, Kind.RESULT)
+    votes = history.by_key(OperationKind.VOTE, OperationKind.RESULT)
     findings: list[Finding] = []
-    told = 0
+    response_count = 0
     for name, operations in votes.items():
-        answers = [op for op in operations if op.outcome is Outcome.OK]
-        told += len(answers)
-        findings += _findings(name, operations, answers)
-    notes = () if told or not votes else ("no vote was ever answered",)
-    undecided = () if told else tuple(votes)
-    return judgement_of(NAME, findings, votes.values(), undecided=undecided, notes=notes)
+        responses = [op for op in operations if op.outcome is Outcome.OK]
+        response_count += len(responses)
+        findings += _findings(name, operations, responses)
+    notes = () if response_count or not votes else ("no vote was ever answered",)
+    undecided = () if response_count else tuple(votes)
+    return make_result(NAME, findings, votes.values(), undecided=undecided, notes=notes)
 
 
-def _findings(name: str, operations: Sequence[Operation], answers: Sequence[Operation]) -> Iterable[Finding]:
+def _findings(name: str, operations: Sequence[Operation], responses: Sequence[Operation]) -> Iterable[Finding]:
     first: dict[Any, Operation] = {}
-    for answer in sorted(answers, key=lambda op: op.completed or 0):
-        if isinstance(answer.result, str | int):
-            first.setdefault(answer.result, answer)
+    for response in sorted(responses, key=lambda op: op.completed or 0):
+        if isinstance(response.result, str | int):
+            first.setdefault(response.result, response)
     if len(first) > 1:
         winners = " and ".join(map(repr, first))
-        shown = in_order(first.values())
+        shown = sort_by_invocation(first.values())
         yield Finding(NAME, name, f"Vote {name!r} has more than one winner: {winners}.", shown)
-    for winner, answer in first.items():
-        ended = answer.completed or 0
-        proposals = [op for op in operations if op.kind == Kind.VOTE and op.argument == winner and op.invoked < ended]
-        if not any(op.may_be_done for op in proposals):
-            what = f"Vote {name!r} was won by {winner!r}, whom nobody had proposed"
-            what += ", or whose proposal is proved to have failed." if proposals else "."
-            yield Finding(NAME, name, what, (*proposals, answer))
+    for winner, response in first.items():
+        ended = response.completed or 0
+        proposals = [
+            op for op in operations if op.kind == OperationKind.VOTE and op.argument == winner and op.invoked < ended
+        ]
+        if not any(op.may_have_applied for op in proposals):
+            message = f"Vote {name!r} was won by {winner!r}, whom nobody had proposed"
+            message += ", or whose proposal is proved to have failed." if proposals else "."
+            yield Finding(NAME, name, message, (*proposals, response))
     if first:
         decided = next(iter(first.values()))
-        for answer in answers:
-            if answer.result is None and answer.invoked > (decided.completed or 0):
-                what = f"Vote {name!r} was decided, and later it was not."
-                yield Finding(NAME, name, what, (decided, answer))
+        for response in responses:
+            if response.result is None and response.invoked > (decided.completed or 0):
+                message = f"Vote {name!r} was decided, and later it was not."
+                yield Finding(NAME, name, message, (decided, response))
                 break

@@ -22,20 +22,20 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET
 
-from kvstore.tools.verify.checkers.linearizability.moments import leading
-from kvstore.tools.verify.checkers.linearizability.translation import Translation, is_optional, says_something
+from kvstore.tools.verify.checkers.linearizability.moments import steps_leading_to
+from kvstore.tools.verify.checkers.linearizability.translation import Translation, is_optional, is_relevant
 from kvstore.tools.verify.checkers.registers import NAME
-from kvstore.tools.verify.history import Kind, Operation, Outcome
-from kvstore.tools.verify.verdict import Finding, told
+from kvstore.tools.verify.history import Operation, OperationKind, Outcome
+from kvstore.tools.verify.verdict import Finding, describe_operation
 
 TRIAL_STEPS: Final = 5_000
 """A trial that takes longer counts as "has an order": then the operations stay."""
-ALL_STEPS: Final = 500_000
+TOTAL_STEPS: Final = 500_000
 """For all trials together: some ten seconds at most."""
-FEW: Final = 4
+SHORT_COUNTEREXAMPLE: Final = 4
 """So few need no cutting off of what came before."""
 SUSPECTS_MAX: Final = 1_000
-LONG: Final = 250
+LONG_HISTORY: Final = 250
 """So many are first cut off in front."""
 
 
@@ -44,46 +44,46 @@ class _Trials:
     """Asks whether operations have an order, within a budget for all such questions."""
 
     initial: Any
-    left: int = ALL_STEPS
-    is_cut_short: bool = False
+    steps_left: int = TOTAL_STEPS
+    is_exhausted: bool = False
 
-    def have_none(self, operations: Sequence[Operation], any_beginning: bool) -> bool:
+    def is_violation(self, operations: Sequence[Operation], any_initial_state: bool) -> bool:
         """Whether it is sure that there is no order."""
-        return self.have_one(operations, any_beginning) is False
+        return self.is_linearizable(operations, any_initial_state) is False
 
-    def have_one(self, operations: Sequence[Operation], any_beginning: bool) -> bool | None:
+    def is_linearizable(self, operations: Sequence[Operation], any_initial_state: bool) -> bool | None:
         """Whether there is an order; None where that took too long."""
-        if self.left <= 0:
-            self.is_cut_short = True
+        if self.steps_left <= 0:
+            self.is_exhausted = True
             return None
-        search = Translation(operations, self.initial, any_beginning=any_beginning).search()
-        answer = search.run(min(TRIAL_STEPS, self.left))
-        self.left -= search.steps + len(operations)
+        search = Translation(operations, self.initial, any_initial_state=any_initial_state).search()
+        answer = search.run(min(TRIAL_STEPS, self.steps_left))
+        self.steps_left -= search.steps + len(operations)
         return answer
 
 
 def explain_register(operations: Sequence[Operation], initial: Any, stuck_at: int) -> Finding:
     """What to tell of a key's operations, whose completion at `stuck_at` nothing explains."""
     trials = _Trials(initial)
-    up_to = until(operations, stuck_at)
-    if trials.have_one(up_to, any_beginning=False):  # a later write told a version that was read before
-        up_to = list(operations)
-    shown = _fewest_of_suspects(up_to, trials)
-    any_beginning = False
-    if not shown and len(up_to) <= LONG:
-        shown = _fewest(up_to, trials, any_beginning=False)
-    if not shown or len(shown) > FEW:
-        latest = _latest_beginning(up_to, trials)
+    prefix = prefix_until(operations, stuck_at)
+    if trials.is_linearizable(prefix, any_initial_state=False):  # a later write told a version that was read before
+        prefix = list(operations)
+    shown = _minimize_suspects(prefix, trials)
+    any_initial_state = False
+    if not shown and len(prefix) <= LONG_HISTORY:
+        shown = _minimize(prefix, trials, any_initial_state=False)
+    if not shown or len(shown) > SHORT_COUNTEREXAMPLE:
+        latest = _shortest_failing_suffix(prefix, trials)
         if latest is not None:
-            fewer = _fewest(latest, trials, any_beginning=True)
+            fewer = _minimize(latest, trials, any_initial_state=True)
             if not shown or len(fewer) < len(shown):
                 shown = fewer
-                any_beginning = True
-    shown = shown or up_to
-    return _finding(operations, shown, trials, any_beginning)
+                any_initial_state = True
+    shown = shown or prefix
+    return _finding(operations, shown, trials, any_initial_state)
 
 
-def _fewest_of_suspects(operations: Sequence[Operation], trials: _Trials) -> list[Operation]:
+def _minimize_suspects(operations: Sequence[Operation], trials: _Trials) -> list[Operation]:
     """Out of those that are seen to contradict one another without a search, and all that may lead to what they met.
 
     What else there is can go: it leads to no state that somebody among these accepts. None where these are too many.
@@ -91,110 +91,114 @@ def _fewest_of_suspects(operations: Sequence[Operation], trials: _Trials) -> lis
     translation = Translation(operations, trials.initial)
     suspects = translation.search().suspects
     needed = {state for step in translation.steps if step.invoked in suspects for state in step.accepts or ()}
-    kept = suspects.union(step.invoked for step in leading(translation.steps, needed))
+    kept = suspects.union(step.invoked for step in steps_leading_to(translation.steps, needed))
     core = [operation for operation in translation.operations if operation.invoked in kept]
-    if not core or len(core) > SUSPECTS_MAX or not trials.have_none(core, any_beginning=False):
+    if not core or len(core) > SUSPECTS_MAX or not trials.is_violation(core, any_initial_state=False):
         return []
-    return _fewest(core, trials, any_beginning=False)
+    return _minimize(core, trials, any_initial_state=False)
 
 
-def until(operations: Iterable[Operation], moment: int) -> list[Operation]:
+def prefix_until(operations: Iterable[Operation], position: int) -> list[Operation]:
     """What can be said at that moment."""
-    begun = [operation for operation in operations if operation.invoked <= moment]
-    return _told(begun, lambda operation: (operation.completed or 0) <= moment)
+    begun = [operation for operation in operations if operation.invoked <= position]
+    return _drop_completions(begun, lambda operation: (operation.completed or 0) <= position)
 
 
-def since(operations: Iterable[Operation], moment: int) -> list[Operation]:
+def suffix_since(operations: Iterable[Operation], position: int) -> list[Operation]:
     """What is left where one looks from that moment on. What is optional may take effect however long ago it began."""
-    left = [op for op in operations if op.completed is None or op.completed >= moment or is_optional(op)]
-    return _told(left, lambda operation: operation.invoked >= moment or is_optional(operation))
+    remaining = [op for op in operations if op.completed is None or op.completed >= position or is_optional(op)]
+    return _drop_completions(remaining, lambda operation: operation.invoked >= position or is_optional(operation))
 
 
-def _told(operations: Iterable[Operation], counts: Callable[[Operation], bool]) -> list[Operation]:
+def _drop_completions(
+    operations: Iterable[Operation], keeps_completion: Callable[[Operation], bool]
+) -> list[Operation]:
     """The same, without the answers that do not count."""
-    told = (operation if counts(operation) else opened(operation) for operation in operations)
-    return [operation for operation in told if operation is not None]
+    converted = (
+        operation if keeps_completion(operation) else without_completion(operation) for operation in operations
+    )
+    return [operation for operation in converted if operation is not None]
 
 
-def opened(operation: Operation) -> Operation | None:
+def without_completion(operation: Operation) -> Operation | None:
     """What it is where its answer does not count: an optional change, or nothing."""
-    if operation.kind == Kind.READ or operation.outcome in (Outcome.CONFLICT, Outcome.FAIL):
+    if operation.kind == OperationKind.READ or operation.outcome in (Outcome.CONFLICT, Outcome.FAIL):
         return None
     if operation.is_open:
         return operation
     return msgspec.structs.replace(operation, completed=None, end=None, outcome=Outcome.UNKNOWN)
 
 
-def _latest_beginning(operations: Sequence[Operation], trials: _Trials) -> list[Operation] | None:
+def _shortest_failing_suffix(operations: Sequence[Operation], trials: _Trials) -> list[Operation] | None:
     """The operations from the latest moment on from which there is no order, whatever the key held."""
-    moments = sorted((operation.invoked for operation in operations), reverse=True)
+    positions = sorted((operation.invoked for operation in operations), reverse=True)
 
-    def have_none(number: int) -> bool:
-        return trials.have_none(since(operations, moments[number]), any_beginning=True)
+    def is_violation(number: int) -> bool:
+        return trials.is_violation(suffix_since(operations, positions[number]), any_initial_state=True)
 
-    few = 0
-    many = min(4, len(moments)) - 1
-    while not have_none(many):
-        if many == len(moments) - 1 or trials.is_cut_short:
+    low = 0
+    high = min(4, len(positions)) - 1
+    while not is_violation(high):
+        if high == len(positions) - 1 or trials.is_exhausted:
             return None
-        few = many + 1
-        many = min(2 * many + 1, len(moments) - 1)
-    return since(operations, moments[bisect_left(range(many), True, few, key=have_none)])
+        low = high + 1
+        high = min(2 * high + 1, len(positions) - 1)
+    return suffix_since(operations, positions[bisect_left(range(high), True, low, key=is_violation)])
 
 
-def _fewest(operations: Sequence[Operation], trials: _Trials, any_beginning: bool) -> list[Operation]:
+def _minimize(operations: Sequence[Operation], trials: _Trials, any_initial_state: bool) -> list[Operation]:
     """Leaves out what can go, the latest first: in larger parts, then one by one, until nothing more can."""
-    left = operations
-    part = max(len(operations) // 2, 1)
+    remaining = operations
+    chunk_size = max(len(operations) // 2, 1)
     while True:
-        translation = Translation(left, trials.initial, any_beginning=any_beginning)
-        left = useful = translation.operations
-        unseen = {op.invoked for op in translation.unseen}
-        can_go = [
+        translation = Translation(remaining, trials.initial, any_initial_state=any_initial_state)
+        remaining = useful = translation.operations
+        unobserved = {op.invoked for op in translation.unobserved}
+        removable = [
             op.invoked
             for op in reversed(useful)
-            if op.kind == Kind.READ or op.outcome is Outcome.CONFLICT or op.invoked in unseen
+            if op.kind == OperationKind.READ or op.outcome is Outcome.CONFLICT or op.invoked in unobserved
         ]
-        for start in range(0, len(can_go), part):
-            going = set(can_go[start : start + part])
-            fewer = [operation for operation in left if operation.invoked not in going]
-            if trials.have_none(fewer, any_beginning):
-                left = fewer
-        if part == 1 and len(left) == len(useful):
-            return left
-        part = max(part // 2, 1)
+        for start in range(0, len(removable), chunk_size):
+            removed = set(removable[start : start + chunk_size])
+            fewer = [operation for operation in remaining if operation.invoked not in removed]
+            if trials.is_violation(fewer, any_initial_state):
+                remaining = fewer
+        if chunk_size == 1 and len(remaining) == len(useful):
+            return remaining
+        chunk_size = max(chunk_size // 2, 1)
 
 
 def _finding(
-    operations: Sequence[Operation], shown: Sequence[Operation], trials: _Trials, any_beginning: bool
+    operations: Sequence[Operation], shown: Sequence[Operation], trials: _Trials, any_initial_state: bool
 ) -> Finding:
     original = {operation.invoked: operation for operation in operations}
-    as_told = tuple(original[operation.invoked] for operation in sorted(shown, key=lambda op: op.invoked))
+    recorded = tuple(original[operation.invoked] for operation in sorted(shown, key=lambda op: op.invoked))
     key = operations[0].key
-    stranger = _stranger(operations, shown)
-    if stranger is not None:
-        what = f"{told(stranger)}: nobody had written that."
-        as_told = (stranger,)
-        any_beginning = False
-    elif len(as_told) == 1:
-        what = f"{told(as_told[0])}: that can't be, by itself."
+    unwritten = _unwritten_read(operations, shown)
+    if unwritten is not None:
+        message = f"{describe_operation(unwritten)}: nobody had written that."
+        recorded = (unwritten,)
+        any_initial_state = False
+    elif len(recorded) == 1:
+        message = f"{describe_operation(recorded[0])}: that can't be, by itself."
     else:
-        what = f"No order of these {len(as_told)} operations explains what they were told"
-        what += ", whatever the key held before." if any_beginning else "."
+        message = f"No order of these {len(recorded)} operations explains what they were told"
+        message += ", whatever the key held before." if any_initial_state else "."
     details = {
-        "any_beginning": any_beginning,
+        "any_beginning": any_initial_state,
         "answer_not_needed": [op.invoked for op in shown if op.is_open and not original[op.invoked].is_open],
     }
-    return Finding(NAME, key, what, as_told, is_minimal=not trials.is_cut_short, details=details)
+    return Finding(NAME, key, message, recorded, is_minimal=not trials.is_exhausted, details=details)
 
 
-def _stranger(operations: Sequence[Operation], shown: Sequence[Operation]) -> Operation | None:
+def _unwritten_read(operations: Sequence[Operation], shown: Sequence[Operation]) -> Operation | None:
     """The observer of a value or version that comes from nobody, where it is that simple."""
-    observers = [op for op in shown if op.kind == Kind.READ and says_something(op)]
-    if len(observers) != 1 or any(op.kind == Kind.APPEND for op in operations):
+    observers = [op for op in shown if op.kind == OperationKind.READ and is_relevant(op)]
+    if len(observers) != 1 or any(op.kind == OperationKind.APPEND for op in operations):
         return None
     read = observers[0]
-    earlier = [op for op in operations if op.invoked < (read.completed or 0) and op.kind != Kind.READ]
+    earlier = [op for op in operations if op.invoked < (read.completed or 0) and op.kind != OperationKind.READ]
     if read.result is UNSET or read.result is None or any(op.argument == read.result for op in earlier):
         return None
     return read

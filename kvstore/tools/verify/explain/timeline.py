@@ -12,16 +12,34 @@ from importlib import resources
 from string import Template
 from typing import Any, Final
 
-from kvstore.tools.verify.checkers.registers import ONLY_NAMED
-from kvstore.tools.verify.history import Kind, Operation, Outcome
-from kvstore.tools.verify.verdict import COLUMNS, Finding, Judgement, answered, asked, moment, rows_of, told
+from kvstore.tools.verify.checkers.registers import UNEXPLAINED
+from kvstore.tools.verify.history import Operation, OperationKind, Outcome
+from kvstore.tools.verify.verdict import (
+    COLUMNS,
+    CheckResult,
+    Finding,
+    describe_completion,
+    describe_invocation,
+    describe_operation,
+    format_time,
+    table_rows,
+)
 
 FINDINGS_MAX: Final = 20
 CONTEXT_MAX: Final = 150
 """Other calls on the key that are drawn beside those that matter."""
-LABEL_SIGNS_MAX: Final = 30
-_ANSWER_FIRST: Final = frozenset(
-    (Kind.READ, Kind.WEAK_READ, Kind.READ_ALL, Kind.COUNT, Kind.RESULT, Kind.VOTE, Kind.INSPECT, Kind.ACQUIRE)
+LABEL_CHARS_MAX: Final = 30
+_LABELED_WITH_RESULT: Final = frozenset(
+    (
+        OperationKind.READ,
+        OperationKind.WEAK_READ,
+        OperationKind.READ_ALL,
+        OperationKind.COUNT,
+        OperationKind.RESULT,
+        OperationKind.VOTE,
+        OperationKind.INSPECT,
+        OperationKind.ACQUIRE,
+    )
 )
 
 
@@ -29,60 +47,60 @@ class _Page(Template):
     delimiter = "§"  # $ is JavaScript's, too
 
 
-def timeline(operations: Iterable[Operation], judgement: Judgement, source: str = "") -> str:
+def render_timeline(operations: Iterable[Operation], result: CheckResult, source: str = "") -> str:
     """The page for the judgement's findings. `operations`: all of the history, for what happened beside."""
-    findings = [finding for finding in judgement.findings if ONLY_NAMED not in finding.details][:FINDINGS_MAX]
+    findings = [finding for finding in result.findings if UNEXPLAINED not in finding.details][:FINDINGS_MAX]
     by_key: dict[str, list[Operation]] = {finding.key: [] for finding in findings}
     for operation in operations:
         if operation.key in by_key:
             by_key[operation.key].append(operation)
-    drawn = json.dumps([_drawn(finding, by_key[finding.key]) for finding in findings], default=str)
-    hidden = len(judgement.findings) - len(findings)
+    drawn = json.dumps([_finding_data(finding, by_key[finding.key]) for finding in findings], default=str)
+    hidden = len(result.findings) - len(findings)
     where = f" in <code>{escape(source)}</code>" if source else ""
-    judged = f"{_count(judgement.operations, 'operation')} on {_count(judgement.keys, 'key')}: {judgement.check}."
+    summary = f"{_count(result.operations, 'operation')} on {_count(result.keys, 'key')}: {result.check}."
     return _Page(resources.files(__package__).joinpath("timeline.html").read_text("utf-8")).substitute(
-        verdict=judgement.verdict,
-        found=_count(len(judgement.findings), "finding") + where,
-        judged=escape(judged),
+        verdict=result.verdict,
+        found=_count(len(result.findings), "finding") + where,
+        judged=escape(summary),
         findings=drawn.replace("<", "\\u003c"),  # nothing in it can end the element that it stands in
         more=f"{_count(hidden, 'further finding')} not drawn." if hidden else "",
     )
 
 
-def _count(number: int, what: str) -> str:
-    return f"{number:,} {what}{'' if number == 1 else 's'}"
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
-def _drawn(finding: Finding, of_key: Sequence[Operation]) -> dict[str, Any]:
+def _finding_data(finding: Finding, key_operations: Sequence[Operation]) -> dict[str, Any]:
     """The finding, its operations by number, and what happened around them."""
     numbers = {operation.invoked: number for number, operation in enumerate(finding.operations, 1)}
-    calls = {op.invoked: op for op in (*_around(finding, of_key), *finding.operations)}
+    calls = {op.invoked: op for op in (*_context_operations(finding, key_operations), *finding.operations)}
     by_process = sorted(calls.values(), key=lambda op: (str(op.process).zfill(12), op.invoked))
     return {
         "check": finding.check,
         "key": finding.key,
-        "what": finding.what,
-        "calls": [_call(operation, numbers.get(operation.invoked)) for operation in by_process],
+        "what": finding.message,
+        "calls": [_bar_data(operation, numbers.get(operation.invoked)) for operation in by_process],
         "columns": COLUMNS,
         "rows": [
-            [operation.invoked, *row] for operation, row in zip(finding.operations, rows_of(finding), strict=True)
+            [operation.invoked, *row] for operation, row in zip(finding.operations, table_rows(finding), strict=True)
         ],
     }
 
 
-def _around(finding: Finding, of_key: Sequence[Operation]) -> list[Operation]:
+def _context_operations(finding: Finding, key_operations: Sequence[Operation]) -> list[Operation]:
     """What else happened to the key from the first of the finding's operations to the last answer among them."""
     if not finding.operations:
-        return list(of_key[-CONTEXT_MAX:])
+        return list(key_operations[-CONTEXT_MAX:])
     first = min(operation.invoked for operation in finding.operations)
     last = max(operation.completed or operation.invoked for operation in finding.operations)
-    beside = [op for op in of_key if op.invoked < last and (op.completed is None or op.completed > first)]
-    return beside[-CONTEXT_MAX:]
+    concurrent = [op for op in key_operations if op.invoked < last and (op.completed is None or op.completed > first)]
+    return concurrent[-CONTEXT_MAX:]
 
 
-def _call(operation: Operation, number: int | None) -> dict[str, Any]:
-    until = "open" if operation.end is None else f"until {moment(operation.end)}"
-    more = "".join(f" · {name}: {value}" for name, value in operation.more.items())
+def _bar_data(operation: Operation, number: int | None) -> dict[str, Any]:
+    until = "open" if operation.end is None else f"until {format_time(operation.end)}"
+    extra = "".join(f" · {name}: {value}" for name, value in operation.extra.items())
     return {
         "process": str(operation.process),
         "number": number,
@@ -92,15 +110,15 @@ def _call(operation: Operation, number: int | None) -> dict[str, Any]:
         "from": operation.start,
         "until": operation.end,
         "label": _label(operation),
-        "told": told(operation),
-        "where": f"from {moment(operation.start)} {until}{more}",
+        "told": describe_operation(operation),
+        "where": f"from {format_time(operation.start)} {until}{extra}",
     }
 
 
 def _label(operation: Operation) -> str:
-    words = asked(operation)
-    if operation.kind in _ANSWER_FIRST and operation.outcome is Outcome.OK:
-        words += f" → {answered(operation).removeprefix('ok: ')}"
+    label = describe_invocation(operation)
+    if operation.kind in _LABELED_WITH_RESULT and operation.outcome is Outcome.OK:
+        label += f" → {describe_completion(operation).removeprefix('ok: ')}"
     elif operation.outcome is not Outcome.OK:
-        words += f" · {answered(operation)}"
-    return words if len(words) <= LABEL_SIGNS_MAX else words[: LABEL_SIGNS_MAX - 1] + "…"
+        label += f" · {describe_completion(operation)}"
+    return label if len(label) <= LABEL_CHARS_MAX else label[: LABEL_CHARS_MAX - 1] + "…"

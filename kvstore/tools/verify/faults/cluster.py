@@ -31,10 +31,10 @@ from kvstore.tools.local.cluster import (
     plain_environment,
 )
 from kvstore.tools.local.node_process import NodePlan, dying_with
-from kvstore.tools.verify.faults.links import Links, Post
+from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses
 
 DISK_BYTES_MIN = 48 << 20
-DISK_BYTES_A_STEP = 2 << 10
+DISK_BYTES_PER_STEP = 2 << 10
 DISK_BYTES_MAX = 512 << 20
 READY = b"mounted\n"
 TOOLS = ("unshare", "nsenter", "setpriv", "mount", "sh")
@@ -48,50 +48,50 @@ class SmallDisk:
     and setpriv of util-linux.
     """
 
-    def __init__(self, folder: Path, steps: int) -> None:
+    def __init__(self, directory: Path, steps: int) -> None:
         """steps: of the run, which must not fill it by themselves."""
-        self._bytes = min(DISK_BYTES_MIN + steps * DISK_BYTES_A_STEP, DISK_BYTES_MAX)
-        self.folder = folder
+        self._bytes = min(DISK_BYTES_MIN + steps * DISK_BYTES_PER_STEP, DISK_BYTES_MAX)
+        self.directory = directory
         """Where it is mounted, for who is inside."""
-        self._keeper: asyncio.subprocess.Process | None = None
+        self._holder: asyncio.subprocess.Process | None = None
 
     async def mount(self) -> None:
         """Raises OSError, which says why it can't be had here."""
         if missing := [tool for tool in TOOLS if shutil.which(tool) is None]:
             raise OSError(f"there is no {missing[0]} here")
-        self.folder.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(parents=True, exist_ok=True)
         script = 'mount -t tmpfs -o size="$1" kvstore "$2" && echo mounted && exec setpriv --pdeathsig KILL sleep inf'
-        self._keeper = await asyncio.create_subprocess_exec(
+        self._holder = await asyncio.create_subprocess_exec(
             *("unshare", "--user", "--map-root-user", "--mount"),
-            *("sh", "-c", script, "sh", str(self._bytes), str(self.folder)),
+            *("sh", "-c", script, "sh", str(self._bytes), str(self.directory)),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             process_group=0,
             preexec_fn=dying_with(os.getpid()),
         )
-        assert self._keeper.stdout is not None
-        assert self._keeper.stderr is not None
-        if await self._keeper.stdout.readline() != READY:
-            said = (await self._keeper.stderr.read()).decode(errors="replace").strip()
-            raise OSError(f"a disk can't be mounted in a user namespace here: {said}")
+        assert self._holder.stdout is not None
+        assert self._holder.stderr is not None
+        if await self._holder.stdout.readline() != READY:
+            stderr = (await self._holder.stderr.read()).decode(errors="replace").strip()
+            raise OSError(f"a disk can't be mounted in a user namespace here: {stderr}")
 
-    def inside(self, command: list[str]) -> list[str]:
+    def wrap_command(self, command: list[str]) -> list[str]:
         """The command, run where the disk is mounted; it dies with us all the same."""
-        assert self._keeper is not None
-        enter = ["nsenter", "--preserve-credentials", "--user", "--mount", "--target", str(self._keeper.pid), "--"]
+        assert self._holder is not None
+        enter = ["nsenter", "--preserve-credentials", "--user", "--mount", "--target", str(self._holder.pid), "--"]
         return [*enter, "setpriv", "--pdeathsig", "KILL", "--", *command]
 
     @property
-    def outside(self) -> Path:
+    def external_path(self) -> Path:
         """The folder as we reach it."""
-        assert self._keeper is not None
-        return Path(f"/proc/{self._keeper.pid}/root{self.folder}")
+        assert self._holder is not None
+        return Path(f"/proc/{self._holder.pid}/root{self.directory}")
 
     def fill(self, leave: int = 256 << 10) -> None:
         """Fills it but for about so many bytes. Raises OSError for anything but a disk that is full."""
         with self._ballast.open("ab") as ballast:
-            while (size := shutil.disk_usage(self.outside).free - leave) > 0:
+            while (size := shutil.disk_usage(self.external_path).free - leave) > 0:
                 try:
                     os.posix_fallocate(ballast.fileno(), os.fstat(ballast.fileno()).st_size, size)
                 except OSError as error:
@@ -104,21 +104,21 @@ class SmallDisk:
 
     async def close(self) -> None:
         """It is gone, with all that is on it."""
-        if self._keeper is not None and self._keeper.returncode is None:
+        if self._holder is not None and self._holder.returncode is None:
             with contextlib.suppress(ProcessLookupError):
-                self._keeper.kill()
-            await self._keeper.wait()
+                self._holder.kill()
+            await self._holder.wait()
 
     @property
     def _ballast(self) -> Path:
-        return self.outside / "ballast"
+        return self.external_path / "ballast"
 
 
 STOP_WITHIN_S = 15.0
-LOOK_TIMEOUT_S = 1.0
-OPERATE_TIMEOUT_S = 20.0
+OBSERVE_TIMEOUT_S = 1.0
+ADMIN_TIMEOUT_S = 20.0
 """Longer than a node takes for any step of a change of members."""
-GUESTS = 2
+SPARE_NODES = 2
 """One to be replaced, and one to replace it."""
 TEST_CLOCK = "KVSTORE_TEST_CLOCK"
 
@@ -126,43 +126,43 @@ TEST_CLOCK = "KVSTORE_TEST_CLOCK"
 class FaultyCluster(LocalCluster):
     """Leaves no process behind; the folder stays."""
 
-    def __init__(self, folder: Path, nodes: int, *, dice: random.Random, small_disk: SmallDisk | None = None) -> None:
+    def __init__(self, directory: Path, nodes: int, *, rng: random.Random, small_disk: SmallDisk | None = None) -> None:
         """dice: for what happens on the links. small_disk: of the last node. Raises ClusterFailed."""
-        layout, self._claim = free_layout(nodes + GUESTS)
-        layout = replace(layout, guests=GUESTS)
-        self.guests = layout.names()[nodes:]
+        layout, self._claim = free_layout(nodes + SPARE_NODES)
+        layout = replace(layout, guests=SPARE_NODES)
+        self.spares = layout.names()[nodes:]
         """Nodes that come and go (members.py); they are started when they are needed."""
         self.joined: set[str] = set()
         """The guests that are members."""
         self.epoch = 0
         """The highest that a change of members has seen."""
-        self._folder = folder
+        self._directory = directory
         self.small_disk = small_disk
-        posts = {
-            name: Post(
+        addresses = {
+            name: ProxyAddresses(
                 HostPort(HOST, layout.peer_port(index)), HostPort(HOST, layout.base_port + PROXIED_PORT_OFFSET + index)
             )
             for index, name in enumerate(layout.names())
         }
-        self.links = Links(posts, dice)
-        super().__init__(self._exposed(plan, posts) for plan in layout.plans(folder, plain_environment()))
+        self.links = LinkProxies(addresses, rng)
+        super().__init__(self._instrument(plan, addresses) for plan in layout.plans(directory, plain_environment()))
         self._http = Nodes(list(self.urls.values()), is_patient=False)
 
     @property
     def names(self) -> list[str]:
         """Those that are members all the time."""
-        return [name for name in self.processes if name not in self.guests]
+        return [name for name in self.processes if name not in self.spares]
 
     @property
     def members(self) -> list[str]:
         """As the last change has left them."""
         return [*self.names, *sorted(self.joined)]
 
-    def _exposed(self, plan: NodePlan, posts: Mapping[str, Post]) -> NodePlan:
+    def _instrument(self, plan: NodePlan, addresses: Mapping[str, ProxyAddresses]) -> NodePlan:
         """The node behind its proxy, with the clock and the disk that we give it."""
-        command = [*plan.command, "--peer-listen", str(posts[plan.name].behind)]
-        if self.small_disk is not None and self.small_disk.folder == plan.folder:
-            command = self.small_disk.inside(command)
+        command = [*plan.command, "--peer-listen", str(addresses[plan.name].listen)]
+        if self.small_disk is not None and self.small_disk.directory == plan.folder:
+            command = self.small_disk.wrap_command(command)
         clock = {TEST_CLOCK: str(self._clock_file(plan.name))}
         return replace(plan, command=command, environment={**plan.environment, **clock})
 
@@ -196,16 +196,16 @@ class FaultyCluster(LocalCluster):
         except TimeoutError:
             raise ClusterFailed(f"{name} did not stop within {STOP_WITHIN_S:.0f} s of SIGTERM") from None
 
-    def bend(self, name: str, offset_ms: int) -> None:
+    def set_clock_offset(self, name: str, offset_ms: int) -> None:
         """Sets the node's wall clock that far ahead, from one moment to the next."""
         new = self._clock_file(name).with_suffix(".new")
         new.write_text(str(offset_ms))
         new.replace(self._clock_file(name))
 
-    def lose_folder(self, name: str) -> None:
+    def wipe_data_directory(self, name: str) -> None:
         """All that the node had on disk is gone, but for its log. It must not run."""
-        folder = self.processes[name].plan.folder
-        for entry in folder.iterdir():
+        directory = self.processes[name].plan.folder
+        for entry in directory.iterdir():
             if entry.is_dir():
                 shutil.rmtree(entry)
             elif entry.name != "node.log":
@@ -213,7 +213,7 @@ class FaultyCluster(LocalCluster):
 
     def is_on_small_disk(self, name: str) -> bool:
         """Whether its folder is a disk of its own."""
-        return self.small_disk is not None and self.small_disk.folder == self.processes[name].plan.folder
+        return self.small_disk is not None and self.small_disk.directory == self.processes[name].plan.folder
 
     async def heal(self) -> None:
         """Everything as it should be: links, clocks, disks, and every process running. Does not wait."""
@@ -221,19 +221,19 @@ class FaultyCluster(LocalCluster):
         if self.small_disk is not None:
             self.small_disk.empty()
         for name in self.names:
-            self.bend(name, 0)
+            self.set_clock_offset(name, 0)
             self.processes[name].send(signal.SIGCONT)
         await self.start()
 
-    async def operate(self, name: str, path: str, body: Mapping[str, str] | None = None) -> Any:
+    async def admin_request(self, name: str, path: str, body: Mapping[str, str] | None = None) -> Any:
         """What that node answers below /v1/cluster: to a GET, or to a POST of the body. Raises KvstoreError."""
         path = CLUSTER + path
         url = self.urls[name]
         if body is None:
-            return await self._http.look(path, only=url, timeout_s=2 * LOOK_TIMEOUT_S)
+            return await self._http.look(path, only=url, timeout_s=2 * OBSERVE_TIMEOUT_S)
         headers = {"Content-Type": "application/json"}
         request = Request("POST", path, headers=headers, body=orjson.dumps(body), only=url, is_timed=False)
-        return (await self._http.ask(request, OPERATE_TIMEOUT_S)).json()
+        return (await self._http.ask(request, ADMIN_TIMEOUT_S)).json()
 
     # -- what is seen of nodes -------------------------------------------------------------------------------------
 
@@ -241,19 +241,19 @@ class FaultyCluster(LocalCluster):
         """The value of one series; None when the node does not answer."""
         request = Request("GET", "/metrics", only=self.urls[name], is_timed=False)
         try:
-            answer = await self._http.ask(request, LOOK_TIMEOUT_S)
+            response = await self._http.ask(request, OBSERVE_TIMEOUT_S)
         except KvstoreError:
             return None
-        lines = answer.body.decode().splitlines()
+        lines = response.body.decode().splitlines()
         return next((float(line.rpartition(" ")[2]) for line in lines if line.startswith(series + " ")), None)
 
     async def member(self, observer: str, name: str) -> dict[str, Any]:
         """What a node says of one, itself or another: state, incarnation, ...; nothing when it does not answer."""
         try:
-            page = await self._http.look(CLUSTER, only=self.urls[observer], timeout_s=LOOK_TIMEOUT_S)
+            page = await self._http.look(CLUSTER, only=self.urls[observer], timeout_s=OBSERVE_TIMEOUT_S)
         except KvstoreError:
             return {}
         return next((member for member in page["members"] if member["name"] == name), {})
 
     def _clock_file(self, name: str) -> Path:
-        return self._folder / f"{name}.clock"
+        return self._directory / f"{name}.clock"

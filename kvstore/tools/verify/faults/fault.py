@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from kvstore.tools.verify.faults.cluster import FaultyCluster
 
 
-class NotNow(Exception):
+class FaultUnavailable(Exception):
     """The fault can't begin as things stand, and says why: another one has not healed yet, or a tool is missing."""
 
 
@@ -19,9 +19,9 @@ class Fault(ABC):
 
     name: str
     """As --faults has it."""
-    minimum_s = 0.5
+    min_duration_s = 0.5
     """Acting for less it would not be felt."""
-    longest_s = math.inf
+    max_duration_s = math.inf
     """Acting for longer it would do nothing more."""
     loses_a_disk = False
     """Two of that kind at once are more than three replicas can do without."""
@@ -30,63 +30,63 @@ class Fault(ABC):
 
     begin_s: float | None = None
     end_s: float | None = None
-    seen: str | None = None
+    evidence: str | None = None
     """What was seen of it, in words."""
-    why_not: str | None = None
+    skip_reason: str | None = None
     """Why it did not begin, or what went wrong."""
-    failed = 0
+    failed_operations = 0
     """Calls that failed or whose end is unknown, while it acted; of its victims' own clients where it has victims."""
-    slowed = 0
+    slow_operations = 0
 
-    def __init__(self, cluster: FaultyCluster, dice: random.Random, for_s: float) -> None:
+    def __init__(self, cluster: FaultyCluster, rng: random.Random, duration_s: float) -> None:
         """for_s: how long it acts, if that is long enough to be felt."""
         self._cluster = cluster
-        self._dice = dice
-        self.for_s = round(min(max(self.minimum_s, for_s), self.longest_s), 1)
+        self._rng = rng
+        self.duration_s = round(min(max(self.min_duration_s, duration_s), self.max_duration_s), 1)
         self.victims: tuple[str, ...] = ()
         """Nodes whose clients must notice."""
-        self.says = self.draw()
+        self.description = self.plan()
         """What it does to whom, in a few words."""
 
     @property
     def has_begun(self) -> bool:
         """Whether it was tried at all."""
-        return self.begin_s is not None and self.why_not is None
+        return self.begin_s is not None and self.skip_reason is None
 
     @property
-    def has_acted(self) -> bool:
+    def had_effect(self) -> bool:
         """Whether nodes or links have shown it, or clients of its victims have felt it."""
-        return self.has_begun and (self.seen is not None or (bool(self.victims) and self.failed > 0))
+        return self.has_begun and (self.evidence is not None or (bool(self.victims) and self.failed_operations > 0))
 
     @abstractmethod
-    def draw(self) -> str:
+    def plan(self) -> str:
         """Chooses victims and sizes, and says so. Nothing else: a seed must tell the plan before anything happens."""
 
     @abstractmethod
     async def begin(self) -> None:
-        """From here on it acts. Raises NotNow."""
+        """From here on it acts. Raises FaultUnavailable."""
 
-    async def look(self) -> str | None:
+    async def observe(self) -> str | None:
         """What nodes or links show of it, in words; None while nothing is seen. Called again and again.
 
         Most victims are away: another node says that it does not hear them.
         """
-        return await self._away((observer, self._victim) for observer in self._cluster.others(self._victim))
+        return await self._find_unreachable((observer, self._victim) for observer in self._cluster.others(self._victim))
 
     @abstractmethod
     async def end(self) -> None:
         """Takes back what it did, without waiting for the nodes to be well."""
 
-    def _one(self) -> str:
+    def _pick_victim(self) -> str:
         """Some node, the only victim."""
-        return self._only(self._dice.choice(self._cluster.names))
+        return self._set_victim(self._rng.choice(self._cluster.names))
 
-    def _only(self, name: str) -> str:
+    def _set_victim(self, name: str) -> str:
         self._victim = name
         self.victims = (name,)
         return name
 
-    async def _away(self, pairs: Iterable[tuple[str, str]]) -> str | None:
+    async def _find_unreachable(self, pairs: Iterable[tuple[str, str]]) -> str | None:
         """Which first node of a pair says that it does not hear the second."""
         for observer, name in pairs:
             if (state := (await self._cluster.member(observer, name)).get("state")) in {"suspect", "down"}:

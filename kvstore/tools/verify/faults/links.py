@@ -34,21 +34,21 @@ HANDSHAKE_FRAMES = 2
 """In each direction: Hello and Proof, Welcome and Ready. They are neither doubled nor moved."""
 QUEUED_MAX = 1_000
 """Frames of one direction of one connection: what doesn't fit waits in its socket, as on a slow network."""
-OVERTAKEN_S = 0.03
+REORDER_DELAY_S = 0.03
 """How long at most a frame is held so that others overtake it."""
-REPEATED_S = 0.05
+DUPLICATE_DELAY_S = 0.05
 """How much later at most its double comes."""
-LOOK_AGAIN_S = 0.01
+POLL_EVERY_S = 0.01
 """How often a direction that is held up looks whether it still is."""
 CLOSE_WITHIN_S = 5.0
-REPEATABLE = (ReadRecord, Prepare, Accept, Heartbeat)
+DUPLICABLE = (ReadRecord, Prepare, Accept, Heartbeat)
 
-Pair = tuple[str, str]
+Link = tuple[str, str]
 """(from, to)"""
 
 
 @dataclass(frozen=True, slots=True)
-class Weather:
+class LinkConditions:
     """What happens to the frames on their way from one node to another."""
 
     is_held: bool = False
@@ -67,41 +67,41 @@ class Weather:
     """The chance that it comes twice."""
 
 
-CALM = Weather()
+NORMAL = LinkConditions()
 
 
 @dataclass(frozen=True, slots=True)
-class Post:
+class ProxyAddresses:
     """Where a node is dialled by the others, and where it listens itself."""
 
     peer: HostPort
-    behind: HostPort
+    listen: HostPort
 
 
-def between(ones: Sequence[str], others: Sequence[str]) -> list[Pair]:
+def links_between(group: Sequence[str], others: Sequence[str]) -> list[Link]:
     """Every link from one group to the other, in both directions."""
-    return [pair for a in ones for b in others for pair in ((a, b), (b, a))]
+    return [pair for a in group for b in others for pair in ((a, b), (b, a))]
 
 
-class Links:
+class LinkProxies:
     """The proxies of one cluster. Everything runs on the event loop that start() was called on."""
 
-    def __init__(self, posts: Mapping[str, Post], dice: random.Random | None = None) -> None:
-        self._posts = dict(posts)
-        self.dice = dice or random.Random()
+    def __init__(self, addresses: Mapping[str, ProxyAddresses], rng: random.Random | None = None) -> None:
+        self._addresses = dict(addresses)
+        self.rng = rng or random.Random()
         """What chances are taken from."""
-        self._cut: set[Pair] = set()
-        self._weather: dict[Pair, Weather] = {}
-        self._open: dict[Pair, set[asyncio.WriteTransport]] = {}
+        self._cut: set[Link] = set()
+        self._conditions: dict[Link, LinkConditions] = {}
+        self._open: dict[Link, set[asyncio.WriteTransport]] = {}
         self._servers: list[asyncio.Server] = []
         self._tasks: set[asyncio.Task[None]] = set()
-        self.seen: Counter[str] = Counter()
+        self.counters: Counter[str] = Counter()
         """What has happened to frames and connections so far, by word: refused, broken, held, delayed, ..."""
 
     async def start(self) -> None:
         """Listens at every peer address. Raises OSError."""
-        for name, post in self._posts.items():
-            self._servers.append(await self._listen(name, post))
+        for name, address in self._addresses.items():
+            self._servers.append(await self._listen(name, address))
 
     async def close(self) -> None:
         """Ends everything."""
@@ -116,38 +116,38 @@ class Links:
 
     def cut(self, sources: Iterable[str], targets: Iterable[str]) -> None:
         """From now on nobody of the one group reaches anybody of the other, in either direction."""
-        self.cut_pairs(between(list(sources), list(targets)))
+        self.cut_pairs(links_between(list(sources), list(targets)))
 
-    def cut_pairs(self, pairs: Iterable[Pair]) -> None:
+    def cut_pairs(self, pairs: Iterable[Link]) -> None:
         """From now on the first of each pair can't connect to the second. What is open breaks."""
         pairs = set(pairs)
         self._cut |= pairs
         for pair in pairs:
             for transport in self._open.get(pair, ()):
                 transport.abort()
-                self.seen["broken"] += 1
+                self.counters["broken"] += 1
 
-    def change(self, pairs: Iterable[Pair], **weather: object) -> None:
+    def change(self, pairs: Iterable[Link], **conditions: object) -> None:
         """From now on the weather on the way from the first of each pair to the second is like this in addition."""
         for pair in pairs:
-            self._weather[pair] = replace(self._weather.get(pair, CALM), **weather)  # type: ignore[arg-type]
+            self._conditions[pair] = replace(self._conditions.get(pair, NORMAL), **conditions)  # type: ignore[arg-type]
 
-    def mend(self, pairs: Iterable[Pair]) -> None:
+    def reconnect(self, pairs: Iterable[Link]) -> None:
         """Connections between these come about again; the weather stays."""
         self._cut -= set(pairs)
 
     def heal(self) -> None:
         """All links work again as links should."""
         self._cut.clear()
-        self._weather.clear()
+        self._conditions.clear()
 
-    def pairs(self) -> list[Pair]:
+    def pairs(self) -> list[Link]:
         """All there are."""
-        return [(a, b) for a in self._posts for b in self._posts if a != b]
+        return [(a, b) for a in self._addresses for b in self._addresses if a != b]
 
     # -- what passes -----------------------------------------------------------------------------------------------
 
-    async def _listen(self, target: str, post: Post) -> asyncio.Server:
+    async def _listen(self, target: str, address: ProxyAddresses) -> asyncio.Server:
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             task = asyncio.current_task()
             assert task is not None
@@ -161,7 +161,7 @@ class Links:
                 self._tasks.discard(task)
                 writer.transport.abort()
 
-        return await asyncio.start_server(serve, post.peer.host, post.peer.port)
+        return await asyncio.start_server(serve, address.peer.host, address.peer.port)
 
     async def _serve(self, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         first = await _read_frame(reader)
@@ -171,33 +171,35 @@ class Links:
         source = greeting.identity.name
         pair = source, target
         if pair in self._cut:
-            self.seen["refused"] += 1
+            self.counters["refused"] += 1
             return
-        behind = self._posts[target].behind
-        behind_reader, behind_writer = await asyncio.open_connection(behind.host, behind.port)
-        mine = self._open.setdefault(pair, set())
-        mine.add(writer.transport)
-        there = _Direction(self, pair, reader, behind_writer)
-        back = _Direction(self, (target, source), behind_reader, writer)
-        pumps = [asyncio.ensure_future(there.run(first)), asyncio.ensure_future(back.run())]
+        listen = self._addresses[target].listen
+        node_reader, node_writer = await asyncio.open_connection(listen.host, listen.port)
+        transports = self._open.setdefault(pair, set())
+        transports.add(writer.transport)
+        requests = _Direction(self, pair, reader, node_writer)
+        replies = _Direction(self, (target, source), node_reader, writer)
+        pumps = [asyncio.ensure_future(requests.run(first)), asyncio.ensure_future(replies.run())]
         try:
             await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for pump in pumps:
                 pump.cancel()
             await asyncio.gather(*pumps, return_exceptions=True)
-            mine.discard(writer.transport)
-            behind_writer.transport.abort()
+            transports.discard(writer.transport)
+            node_writer.transport.abort()
 
-    def weather(self, pair: Pair) -> Weather:
+    def conditions(self, pair: Link) -> LinkConditions:
         """As it is now."""
-        return self._weather.get(pair, CALM)
+        return self._conditions.get(pair, NORMAL)
 
 
 class _Direction:
     """The frames of one direction of one connection, from where they come in to where they leave."""
 
-    def __init__(self, links: Links, pair: Pair, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self, links: LinkProxies, pair: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         self._links = links
         self._pair = pair
         self._reader = reader
@@ -215,59 +217,59 @@ class _Direction:
         """
         with contextlib.suppress(OSError, EOFError, _Broken):
             async with asyncio.TaskGroup() as group:
-                leaving = group.create_task(self._leave())
+                sender = group.create_task(self._send_due_frames())
                 try:
                     if first is not None:
                         await self._push(self._now_s(), first)
                     while True:
                         await self._receive(await _read_frame(self._reader), is_request=first is not None)
                 finally:
-                    leaving.cancel()
+                    sender.cancel()
 
     async def _receive(self, frame: bytes, is_request: bool) -> None:
         """Decides when the frame leaves, and how often."""
-        weather = self._links.weather(self._pair)
-        seen = self._links.seen
-        chance = self._links.dice.random
+        conditions = self._links.conditions(self._pair)
+        counters = self._links.counters
+        draw = self._links.rng.random
         due_s = self._now_s()
-        if weather.delay_s or weather.jitter_s:
-            due_s += weather.delay_s + chance() * weather.jitter_s
-            seen["delayed"] += 1
-        if weather.breaks and chance() < weather.breaks:
-            seen["broken"] += 1
+        if conditions.delay_s or conditions.jitter_s:
+            due_s += conditions.delay_s + draw() * conditions.jitter_s
+            counters["delayed"] += 1
+        if conditions.breaks and draw() < conditions.breaks:
+            counters["broken"] += 1
             self._writer.transport.abort()
             raise _Broken
-        if weather.stalls and chance() < weather.stalls:
-            due_s += weather.stall_s
-            seen["stalled"] += 1
+        if conditions.stalls and draw() < conditions.stalls:
+            due_s += conditions.stall_s
+            counters["stalled"] += 1
         due_s = max(due_s, self._last_due_s)
-        is_free = self._count >= HANDSHAKE_FRAMES  # the handshake has an order
-        if is_free and weather.reorders and chance() < weather.reorders:
-            seen["reordered"] += 1
-            await self._push(due_s + chance() * OVERTAKEN_S, frame)
+        is_past_handshake = self._count >= HANDSHAKE_FRAMES  # the handshake has an order
+        if is_past_handshake and conditions.reorders and draw() < conditions.reorders:
+            counters["reordered"] += 1
+            await self._push(due_s + draw() * REORDER_DELAY_S, frame)
         else:
             self._last_due_s = due_s
             await self._push(due_s, frame)
-        if is_free and weather.doubles and chance() < weather.doubles:
-            twice = repeatable(frame) if is_request else frame
-            if twice is not None:
-                seen["doubled"] += 1
-                await self._push(due_s + chance() * REPEATED_S, twice)
+        if is_past_handshake and conditions.doubles and draw() < conditions.doubles:
+            duplicate = duplicable_part(frame) if is_request else frame
+            if duplicate is not None:
+                counters["doubled"] += 1
+                await self._push(due_s + draw() * DUPLICATE_DELAY_S, duplicate)
 
     async def _push(self, due_s: float, frame: bytes) -> None:
         self._count += 1
         await self._queue.put((due_s, self._count, frame))
 
-    async def _leave(self) -> None:
+    async def _send_due_frames(self) -> None:
         while True:
             due_s, number, frame = await self._queue.get()
             wait_s = due_s - self._now_s()
-            if self._links.weather(self._pair).is_held:
-                self._links.seen["held"] += 1
-                wait_s = LOOK_AGAIN_S
+            if self._links.conditions(self._pair).is_held:
+                self._links.counters["held"] += 1
+                wait_s = POLL_EVERY_S
             if wait_s > 0:  # in its place again, for others may overtake it meanwhile
                 self._queue.put_nowait((due_s, number, frame))
-                await asyncio.sleep(min(wait_s, LOOK_AGAIN_S))
+                await asyncio.sleep(min(wait_s, POLL_EVERY_S))
                 continue
             self._writer.write(frame)
             await self._writer.drain()
@@ -279,17 +281,17 @@ class _Broken(Exception):
 
 async def _read_frame(reader: asyncio.StreamReader) -> bytes:
     """One frame with its length in front. Raises EOFError at the end, ValueError for what is no frame."""
-    head = await reader.readexactly(LENGTH_BYTES)
-    length = int.from_bytes(head, "big")
+    header = await reader.readexactly(LENGTH_BYTES)
+    length = int.from_bytes(header, "big")
     if length > FRAME_BYTES_MAX:
         raise ValueError("no frame is that long")
-    return head + await reader.readexactly(length)
+    return header + await reader.readexactly(length)
 
 
-def repeatable(frame: bytes) -> bytes | None:
+def duplicable_part(frame: bytes) -> bytes | None:
     """The frame without what must not come twice; None when nothing is left of it."""
     requests = decode_requests(frame[LENGTH_BYTES:])
-    items = [(number, request) for number, request in requests.items if isinstance(request, REPEATABLE)]
+    items = [(number, request) for number, request in requests.items if isinstance(request, DUPLICABLE)]
     if not items:
         return None
     payload = encode(msgspec.structs.replace(requests, items=items))

@@ -7,12 +7,12 @@ import signal
 
 from kvstore.api.platforms import IS_POSIX
 from kvstore.tools.local.cluster import ClusterFailed
-from kvstore.tools.verify.faults.fault import Fault, NotNow
+from kvstore.tools.verify.faults.fault import Fault, FaultUnavailable
 
 if IS_POSIX:  # `verify --endpoints` imports this module on Windows too, but injects no faults
     import resource
 
-WELL_WITHIN_S = 20.0
+READY_TIMEOUT_S = 20.0
 """Before a folder is lost: as long as a clock may be wrong that another fault has set."""
 FILE_BYTES_MAX = 16 << 10
 """Below what a database and its log have from the start: the next write fails."""
@@ -22,17 +22,17 @@ DRIFT_MS_MAX = 4_000
 DRIFT_STEP_MS = 50
 DRIFT_STEP_S = 0.1
 """Half a second a second: a hundred thousand times what quartz does."""
-OFF_S = 0.3
+DETECTABLE_OFFSET_S = 0.3
 """Heartbeats tell offsets more finely than that."""
 
 
-class Kill(Fault):
+class KillFault(Fault):
     """kill -9, and a start on what is on the disk."""
 
     name = "kill"
 
-    def draw(self) -> str:
-        return f"kill -9 {self._one()}"
+    def plan(self) -> str:
+        return f"kill -9 {self._pick_victim()}"
 
     async def begin(self) -> None:
         await self._cluster.kill(self._victim)
@@ -41,14 +41,14 @@ class Kill(Fault):
         await self._cluster.start(self._victim)
 
 
-class Pause(Fault):
+class PauseFault(Fault):
     """SIGSTOP and SIGCONT: the process holds its connections, says nothing, and goes on as if no time had passed."""
 
     name = "pause"
-    minimum_s = 2.5  # a heartbeat that is late once proves nothing to the others
+    min_duration_s = 2.5  # a heartbeat that is late once proves nothing to the others
 
-    def draw(self) -> str:
-        return f"SIGSTOP {self._one()}"
+    def plan(self) -> str:
+        return f"SIGSTOP {self._pick_victim()}"
 
     async def begin(self) -> None:
         self._cluster.processes[self._victim].send(signal.SIGSTOP)
@@ -57,13 +57,13 @@ class Pause(Fault):
         self._cluster.processes[self._victim].send(signal.SIGCONT)
 
 
-class RollingRestart(Fault):
+class RollingRestartFault(Fault):
     """SIGTERM to one node after another, each once the one before is ready again, as an operator would."""
 
     name = "restart"
 
-    def draw(self) -> str:
-        self.victims = tuple(self._dice.sample(self._cluster.names, len(self._cluster.names)))
+    def plan(self) -> str:
+        self.victims = tuple(self._rng.sample(self._cluster.names, len(self._cluster.names)))
         self._drained: list[str] = []
         return f"SIGTERM and start again {', '.join(self.victims)}"
 
@@ -75,37 +75,37 @@ class RollingRestart(Fault):
             await self._cluster.start(name)
             await self._cluster.wait_ready([name])
 
-    async def look(self) -> str | None:
-        are_all = len(self._drained) == len(self.victims)
-        return f"{', '.join(self._drained)} drained and ended" if are_all else None
+    async def observe(self) -> str | None:
+        all_drained = len(self._drained) == len(self.victims)
+        return f"{', '.join(self._drained)} drained and ended" if all_drained else None
 
     async def end(self) -> None:
         """All of it is done already."""
 
 
-class LostFolder(Fault):
+class WipeFault(Fault):
     """A node is killed and its folder wiped: it comes back as one that has forgotten all it promised."""
 
     name = "wipe"
     loses_a_disk = True
 
-    def draw(self) -> str:
-        if self._cluster.is_on_small_disk(self._one()):  # a mount can't be removed, and others do as well
-            self._only(self._cluster.names[0])
+    def plan(self) -> str:
+        if self._cluster.is_on_small_disk(self._pick_victim()):  # a mount can't be removed, and others do as well
+            self._set_victim(self._cluster.names[0])
         return f"kill -9 {self._victim} and lose its folder"
 
     async def begin(self) -> None:
         """Only while all are well: two nodes that have forgotten are more than a majority of three can do without."""
         try:
-            await self._cluster.wait_ready(within_s=WELL_WITHIN_S)
+            await self._cluster.wait_ready(within_s=READY_TIMEOUT_S)
         except ClusterFailed as failed:
-            raise NotNow(str(failed)) from failed
+            raise FaultUnavailable(str(failed)) from failed
         self._before = await self._incarnation()
         await self._cluster.kill(self._victim)
-        self._cluster.lose_folder(self._victim)
+        self._cluster.wipe_data_directory(self._victim)
         await self._cluster.start(self._victim)
 
-    async def look(self) -> str | None:
+    async def observe(self) -> str | None:
         now = await self._incarnation()
         return f"{self._victim} came back as a new incarnation" if now not in {None, self._before} else None
 
@@ -116,22 +116,22 @@ class LostFolder(Fault):
         return (await self._cluster.member(self._victim, self._victim)).get("incarnation")
 
 
-class DiskFull(Fault):
+class DiskFullFault(Fault):
     """The small disk of the last node is filled up. See SmallDisk for how it comes to have one."""
 
     name = "disk-full"
-    minimum_s = 1.5
+    min_duration_s = 1.5
 
-    def draw(self) -> str:
-        return f"the disk of {self._only(self._cluster.names[-1])} is full"
+    def plan(self) -> str:
+        return f"the disk of {self._set_victim(self._cluster.names[-1])} is full"
 
     async def begin(self) -> None:
         if (disk := self._cluster.small_disk) is None:
-            raise NotNow("no node has a disk of its own")
+            raise FaultUnavailable("no node has a disk of its own")
         self._disk = disk
         self._disk.fill()
 
-    async def look(self) -> str | None:
+    async def observe(self) -> str | None:
         self._disk.fill()  # anew: a node whose disk is full makes room
         is_full = await self._cluster.metric(self._victim, "kvstore_disk_full")
         return f"{self._victim} was read-only" if is_full else None
@@ -140,23 +140,23 @@ class DiskFull(Fault):
         self._disk.empty()
 
 
-class DiskFails(Fault):
+class DiskErrorFault(Fault):
     """Writes to the disk fail (a limit on the size of files is set from outside): the node must end, not go on."""
 
     name = "disk-fails"
-    minimum_s = 1.0
+    min_duration_s = 1.0
 
-    def draw(self) -> str:
-        return f"writes to the disk of {self._one()} fail"
+    def plan(self) -> str:
+        return f"writes to the disk of {self._pick_victim()} fail"
 
     async def begin(self) -> None:
         if not hasattr(resource, "prlimit"):
-            raise NotNow("limits of other processes can't be set on this system")
+            raise FaultUnavailable("limits of other processes can't be set on this system")
         if self._cluster.processes[self._victim].pid is None:
-            raise NotNow(f"{self._victim} does not run")
+            raise FaultUnavailable(f"{self._victim} does not run")
         self._limit_files(FILE_BYTES_MAX)
 
-    async def look(self) -> str | None:
+    async def observe(self) -> str | None:
         process = self._cluster.processes[self._victim]
         return None if process.pid is not None else f"{self._victim} ended: {await process.ended()}"
 
@@ -172,42 +172,42 @@ class DiskFails(Fault):
             resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard if size is None else size, hard))
 
 
-class ClockJump(Fault):
+class ClockJumpFault(Fault):
     """A wall clock is suddenly off, and later right again."""
 
     name = "clock-jump"
-    minimum_s = 2.5
+    min_duration_s = 2.5
 
-    def draw(self) -> str:
-        victim = self._one()
-        self._jump_ms = self._dice.choice(JUMPS_MS)
+    def plan(self) -> str:
+        victim = self._pick_victim()
+        self._jump_ms = self._rng.choice(JUMPS_MS)
         return f"clock of {victim} jumps by {self._jump_ms / 1000:+g} s"
 
     async def begin(self) -> None:
-        self._cluster.bend(self._victim, self._jump_ms)
+        self._cluster.set_clock_offset(self._victim, self._jump_ms)
 
-    async def look(self) -> str | None:
+    async def observe(self) -> str | None:
         """A peer has measured that the clock is off."""
         for observer in self._cluster.others(self._victim):
-            off_s = await self._cluster.metric(observer, f'kvstore_clock_offset_seconds{{peer="{self._victim}"}}')
-            if off_s is not None and abs(off_s) > OFF_S:
+            offset_s = await self._cluster.metric(observer, f'kvstore_clock_offset_seconds{{peer="{self._victim}"}}')
+            if offset_s is not None and abs(offset_s) > DETECTABLE_OFFSET_S:
                 refused = await self._cluster.metric(self._victim, "kvstore_clock_refused")
-                return f"{observer} measured {off_s:+.1f} s" + (f"; {self._victim} stood back" if refused else "")
+                return f"{observer} measured {offset_s:+.1f} s" + (f"; {self._victim} stood back" if refused else "")
         return None
 
     async def end(self) -> None:
-        self._cluster.bend(self._victim, 0)
+        self._cluster.set_clock_offset(self._victim, 0)
 
 
-class ClockDrift(ClockJump):
+class ClockDriftFault(ClockJumpFault):
     """A wall clock runs too fast or too slow, until it is set right."""
 
     name = "clock-drift"
     _drifting: asyncio.Task[None] | None = None
 
-    def draw(self) -> str:
-        victim = self._one()
-        self._sign = self._dice.choice((1, -1))
+    def plan(self) -> str:
+        victim = self._pick_victim()
+        self._sign = self._rng.choice((1, -1))
         return f"clock of {victim} runs {'fast' if self._sign > 0 else 'slow'} by half"
 
     async def begin(self) -> None:
@@ -215,7 +215,7 @@ class ClockDrift(ClockJump):
 
     async def _drift(self) -> None:
         for offset_ms in range(DRIFT_STEP_MS, DRIFT_MS_MAX, DRIFT_STEP_MS):
-            self._cluster.bend(self._victim, self._sign * offset_ms)
+            self._cluster.set_clock_offset(self._victim, self._sign * offset_ms)
             await asyncio.sleep(DRIFT_STEP_S)
 
     async def end(self) -> None:

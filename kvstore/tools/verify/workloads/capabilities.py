@@ -24,7 +24,7 @@ async def _watch(client: AsyncClient, key: str) -> None:
         pass
 
 
-TRIALS: Mapping[str, Callable[[AsyncClient, str], Awaitable[object]]] = {
+PROBES: Mapping[str, Callable[[AsyncClient, str], Awaitable[object]]] = {
     "register": lambda client, key: client.compare_and_set(key, None, "0"),
     "counter": lambda client, key: client.compare_and_set(key, None, "0"),
     "set": _weak_levels,
@@ -39,14 +39,14 @@ TRIALS: Mapping[str, Callable[[AsyncClient, str], Awaitable[object]]] = {
 }
 
 
-async def lacking(store: Store, workloads: Iterable[str], prefix: str) -> dict[str, str]:
+async def unsupported_workloads(store: Store, workloads: Iterable[str], prefix: str) -> dict[str, str]:
     """The workloads that the store refuses, and why. Touches keys with the prefix. Raises NotAllowed."""
     refusals: dict[str, str] = {}
     async with AsyncClient(store) as client:
-        for name in (name for name in workloads if name in TRIALS):
+        for name in (name for name in workloads if name in PROBES):
             try:
                 await client.put(f"{prefix}trial/write", "0")
-                await TRIALS[name](client, f"{prefix}trial/{name}")
+                await PROBES[name](client, f"{prefix}trial/{name}")
             except Unsupported as refusal:
                 refusals[name] = f"the store refuses ({refusal.detail.rstrip('.')})"
             except NotAllowed:

@@ -11,67 +11,71 @@ from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError
 from kvstore.tools.verify.checkers.sessions import MONOTONIC_READS, READ_YOUR_WRITES
-from kvstore.tools.verify.history import Kind
-from kvstore.tools.verify.workloads.keys import KEYS_AT_ONCE, WEAK_LEVELS, seen, version_of
-from kvstore.tools.verify.workloads.worker import Worker, Workload
+from kvstore.tools.verify.history import OperationKind
+from kvstore.tools.verify.workloads.keys import KEYS_AT_ONCE, WEAK_LEVELS, read_fields, write_fields
+from kvstore.tools.verify.workloads.worker import Workload, WorkloadClient
 from kvstore.values import Consistency
 
-WRITES = 0.3
+WRITE_SHARE = 0.3
 
 
-class Sessions(Workload):
+class SessionWorkload(Workload):
     """All share a few keys, so that each sees more than it wrote."""
 
     name = "session"
-    roams = True
+    picks_node = True
 
-    async def step(self, worker: Worker) -> None:
+    async def step(self, worker: WorkloadClient) -> None:
         """One call."""
-        key = f"{self._prefix}session-{worker.dice.randrange(KEYS_AT_ONCE)}"
-        level = worker.dice.choice(WEAK_LEVELS)
-        asked = worker.dice.choice(list(self._members.clients))
+        key = f"{self._prefix}session-{worker.rng.randrange(KEYS_AT_ONCE)}"
+        level = worker.rng.choice(WEAK_LEVELS)
+        member = worker.rng.choice(list(self._members.clients))
         nodes = self._members.nodes
         fields: dict[str, Any]
-        if worker.dice.random() < WRITES:
-            kind = Kind.WEAK_PUT
+        if worker.rng.random() < WRITE_SHARE:
+            kind = OperationKind.WEAK_PUT
             fields = {"value": worker.new_value()}
         else:
-            kind = Kind.WEAK_READ
+            kind = OperationKind.WEAK_READ
             fields = {"claims": [MONOTONIC_READS, READ_YOUR_WRITES]}
-        ask = partial(_by_client, self._members.clients[asked]) if nodes is None else partial(_by_header, nodes, asked)
-        request = partial(ask, worker, key, fields.get("value"), level)
-        await worker.call(kind, key, request, dict, level=level, asked=asked, **fields)
+        send = (
+            partial(_send_with_client, self._members.clients[member])
+            if nodes is None
+            else partial(_send_with_header, nodes, member)
+        )
+        request = partial(send, worker, key, fields.get("value"), level)
+        await worker.call(kind, key, request, dict, level=level, asked=member, **fields)
 
 
-async def _by_client(
-    client: AsyncClient, worker: Worker, key: str, value: str | None, level: Consistency
+async def _send_with_client(
+    client: AsyncClient, worker: WorkloadClient, key: str, value: str | None, level: Consistency
 ) -> dict[str, Any]:
     """Writes the value; reads where it is None."""
     session = client.session(worker.memory.get(HEADER), consistency=level)
     try:
-        return seen(await session.get(key)) if value is None else version_of(await session.put(key, value))
+        return read_fields(await session.get(key)) if value is None else write_fields(await session.put(key, value))
     finally:
         worker.memory[HEADER] = session.header
 
 
-async def _by_header(
-    nodes: Nodes, asked: str, worker: Worker, key: str, value: str | None, level: Consistency
+async def _send_with_header(
+    nodes: Nodes, member: str, worker: WorkloadClient, key: str, value: str | None, level: Consistency
 ) -> dict[str, Any]:
     """The same, but the node keeps the session up to date, as it does for programs without our client."""
     headers = {HEADER: worker.memory.get(HEADER, NEW)}
     if value is None:
-        request = Request("GET", key_path(key), {"consistency": level}, headers, only=asked)
+        request = Request("GET", key_path(key), {"consistency": level}, headers, only=member)
     else:
-        query = {name: str(said) for name, said in worker.writing(level).items()}
-        request = Request("PUT", key_path(key), query, headers, value.encode(), only=asked)
+        query = {name: str(option) for name, option in worker.write_options(level).items()}
+        request = Request("PUT", key_path(key), query, headers, value.encode(), only=member)
     try:
-        answer = await nodes.ask(request, worker.store.timeout_s)
+        response = await nodes.ask(request, worker.store.timeout_s)
     except KvstoreError as error:
         if request.is_read and error.code == "not-found":
             return {"value": None, "version": None}
         raise
-    worker.memory[HEADER] = answer.headers[HEADER]
+    worker.memory[HEADER] = response.headers[HEADER]
     return {
-        "version": answer.headers["ETag"].strip('"'),
-        **({"value": answer.body.decode()} if request.is_read else {}),
+        "version": response.headers["ETag"].strip('"'),
+        **({"value": response.body.decode()} if request.is_read else {}),
     }

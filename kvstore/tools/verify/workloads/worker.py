@@ -28,17 +28,27 @@ from kvstore.backends.credentials import NOBODY, Credentials
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost, NotApplied, OutcomeUnknown
-from kvstore.tools.verify.history import Kind, Outcome, Recorder
+from kvstore.tools.verify.history import OperationKind, Outcome, Recorder
 from kvstore.values import Consistency
 
-READS = frozenset({Kind.READ, Kind.WEAK_READ, Kind.READ_ALL, Kind.COUNT, Kind.RESULT, Kind.INSPECT, Kind.AUDIT})
+READS = frozenset(
+    {
+        OperationKind.READ,
+        OperationKind.WEAK_READ,
+        OperationKind.READ_ALL,
+        OperationKind.COUNT,
+        OperationKind.RESULT,
+        OperationKind.INSPECT,
+        OperationKind.AUDIT,
+    }
+)
 CONFLICTS = (ConditionFailed, LockHeld, LockLost)
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Effort:
+class OperationTiming:
     """How one call went, for who wants to know what a fault did."""
 
     start_s: float
@@ -49,11 +59,11 @@ class Effort:
 
 
 @dataclass
-class Journal:
+class RunJournal:
     """What all workers write into."""
 
     recorder: Recorder
-    efforts: list[Effort] = field(default_factory=list)
+    timings: list[OperationTiming] = field(default_factory=list)
     unknown: int = 0
     """How many of them ended so."""
     numbers: Iterator[int] = field(default_factory=lambda: count(1))
@@ -61,11 +71,11 @@ class Journal:
 
 
 @dataclass(frozen=True, slots=True)
-class Told(Generic[Result]):
+class Completion(Generic[T]):
     """What a call came to."""
 
     outcome: Outcome
-    result: Result | None = None
+    result: T | None = None
 
     @property
     def is_ok(self) -> bool:
@@ -73,19 +83,19 @@ class Told(Generic[Result]):
         return self.outcome is Outcome.OK
 
 
-Looks = Iterable[Awaitable[Told[Any]]]
+FinalReads = Iterable[Awaitable[Completion[Any]]]
 
 
-class Worker:
+class WorkloadClient:
     """One client, with one call in flight at most."""
 
     def __init__(
         self,
-        journal: Journal,
+        journal: RunJournal,
         workload: str,
         endpoints: list[str],
         node: str | None,
-        dice: random.Random,
+        rng: random.Random,
         timeout_s: float,
         weak_copies: int | None = 1,
         *,
@@ -100,13 +110,13 @@ class Worker:
         self._journal = journal
         self._workload = workload
         self.node = node
-        self.dice = dice
+        self.rng = rng
         self._weak_copies = weak_copies
         self.process = next(journal.numbers)
         self.store = store_for_address(endpoints, credentials, timeout_s=timeout_s, idempotent=idempotent)
         self.client = AsyncClient(self.store)
         self.endpoints = endpoints
-        self.was_in_vain = False
+        self.last_failed = False
         """Whether its last call failed, or is unknown."""
         self.memory: dict[str, Any] = {}
         """What the workload wants to remember of this worker."""
@@ -115,74 +125,74 @@ class Worker:
         """One that is written once, so that whoever reads it knows who wrote it."""
         return str(next(self._journal.numbers))
 
-    def twin(self) -> Worker:
+    def fork(self) -> WorkloadClient:
         """The same client as another process, for a call at the same time."""
-        twin = copy.copy(self)
-        twin.process = next(self._journal.numbers)
-        return twin
+        forked = copy.copy(self)
+        forked.process = next(self._journal.numbers)
+        return forked
 
-    def witness(self, watcher: int, key: str, value: str | None, version: str) -> None:
+    def record_event(self, watcher: int, key: str, value: str | None, version: str) -> None:
         """Records an event that has come to that process."""
-        call = self._journal.recorder.begin(watcher, Kind.EVENT, key, workload=self._workload, watcher=watcher)
+        call = self._journal.recorder.begin(watcher, OperationKind.EVENT, key, workload=self._workload, watcher=watcher)
         self._journal.recorder.end(call, Outcome.OK, value=value, version=version)
 
-    def writing(self, level: Consistency) -> dict[str, Any]:
+    def write_options(self, level: Consistency) -> dict[str, Any]:
         """How the client writes at that level."""
         return {"consistency": level, "w": None if level == "strong" else self._weak_copies}
 
     async def call(
         self,
-        kind: Kind,
+        kind: OperationKind,
         key: str,
-        request: Callable[[], Awaitable[Result]],
-        tell: Callable[[Result], dict[str, Any]] = lambda result: {},
+        request: Callable[[], Awaitable[T]],
+        result_fields: Callable[[T], dict[str, Any]] = lambda result: {},
         **fields: Any,
-    ) -> Told[Result]:
+    ) -> Completion[T]:
         """Makes the request and records it: `fields` with its invocation, `tell(result)` with its success."""
         journal = self._journal
         process = self.process
-        where = {"workload": self._workload, **({} if self.node is None else {"node": self.node})}
+        origin_fields = {"workload": self._workload, **({} if self.node is None else {"node": self.node})}
         start_s = time.monotonic()
-        call = journal.recorder.begin(process, kind, key, **{**where, **fields})
+        call = journal.recorder.begin(process, kind, key, **{**origin_fields, **fields})
         outcome = Outcome.UNKNOWN
-        told = {}
+        completion_fields = {}
         result = None
         try:
             result = await request()
-            outcome, told = Outcome.OK, tell(result)
+            outcome, completion_fields = Outcome.OK, result_fields(result)
         except KvstoreError as raised:
-            outcome, told = outcome_of(raised, kind)
-        except (KeyError, ValueError, TypeError) as strange:  # an answer that is none of the API's
+            outcome, completion_fields = classify_error(raised, kind)
+        except (KeyError, ValueError, TypeError) as error:  # an answer that is none of the API's
             outcome = Outcome.FAIL if kind in READS else Outcome.UNKNOWN
-            told = {"error": f"strange answer: {strange!r}"}
+            completion_fields = {"error": f"strange answer: {error!r}"}
         finally:  # cancelled, or a fault of ours: nobody knows
-            journal.recorder.end(call, outcome, **told)
-            journal.efforts.append(Effort(start_s, time.monotonic(), self.node, outcome))
-            self.was_in_vain = outcome in (Outcome.FAIL, Outcome.UNKNOWN)
+            journal.recorder.end(call, outcome, **completion_fields)
+            journal.timings.append(OperationTiming(start_s, time.monotonic(), self.node, outcome))
+            self.last_failed = outcome in (Outcome.FAIL, Outcome.UNKNOWN)
             if outcome is Outcome.UNKNOWN:
                 journal.unknown += 1
                 self.process = next(journal.numbers)
-        return Told(outcome, result)
+        return Completion(outcome, result)
 
 
-def outcome_of(error: KvstoreError, kind: Kind) -> tuple[Outcome, dict[str, Any]]:
+def classify_error(error: KvstoreError, kind: OperationKind) -> tuple[Outcome, dict[str, Any]]:
     """What the error proves, and what else it says. Whatever it does not prove is unknown."""
-    more: dict[str, Any] = {"error": error.code}
+    fields: dict[str, Any] = {"error": error.code}
     if kind in READS:
-        return Outcome.FAIL, more
+        return Outcome.FAIL, fields
     if isinstance(error, OutcomeUnknown) or not isinstance(error, NotApplied):
-        return Outcome.UNKNOWN, more
+        return Outcome.UNKNOWN, fields
     if error.status is not None and error.fields.get("outcome") != "not-applied":
-        return Outcome.UNKNOWN, more  # a status alone proves nothing: who knows who sent it
+        return Outcome.UNKNOWN, fields  # a status alone proves nothing: who knows who sent it
     if isinstance(error, CONFLICTS):
         if "version" in error.fields:
-            more["version"] = error.fields["version"]
-        return Outcome.CONFLICT, more
-    return Outcome.FAIL, more
+            fields["version"] = error.fields["version"]
+        return Outcome.CONFLICT, fields
+    return Outcome.FAIL, fields
 
 
 @dataclass(frozen=True)
-class Members:
+class MemberClients:
     """For workloads that choose whom a call goes to."""
 
     clients: Mapping[str, AsyncClient]
@@ -197,58 +207,58 @@ class Workload(ABC):
     name: str
     share = 1.0
     """Of the rate, beside other workloads: less where a step takes many rounds."""
-    team: int | None = None
+    group_size: int | None = None
     """So many workers share their keys, and further ones get others; None: all do."""
-    backs_off = 0
+    backoff_steps = 0
     """About so many steps are left out after a call in vain: a cluster that only times out proves nothing."""
-    roams = False
+    picks_node = False
     """Whether it chooses a node for each call, so that no worker keeps to one."""
 
-    def __init__(self, prefix: str, members: Members) -> None:
+    def __init__(self, prefix: str, members: MemberClients) -> None:
         """prefix: of all names that it touches."""
         self._prefix = prefix
         self._members = members
 
     @abstractmethod
-    async def step(self, worker: Worker) -> None:
+    async def step(self, worker: WorkloadClient) -> None:
         """One call or a few. Never raises for what a cluster may do."""
 
-    def beside(self, worker: Worker) -> Iterable[Coroutine[Any, Any, None]]:
+    def background_tasks(self, worker: WorkloadClient) -> Iterable[Coroutine[Any, Any, None]]:
         """What runs all the while, and is cancelled after the final looks."""
         return ()
 
-    async def finish(self, worker: Worker) -> bool:
+    async def finish(self, worker: WorkloadClient) -> bool:
         """Everything is healed: the final looks of one worker. False, and no more of them, when one has no answer."""
-        for look in self.final_looks(worker):
-            if not (await look).is_ok:
+        for read in self.final_reads(worker):
+            if not (await read).is_ok:
                 return False
         return True
 
-    def final_looks(self, worker: Worker) -> Looks:
+    def final_reads(self, worker: WorkloadClient) -> FinalReads:
         """One call after another."""
         return ()
 
 
-class Rotating(Workload):
+class RotatingKeyWorkload(Workload):
     """One key at a time, and another after a while: what is read of it, and what is unknown, stays little."""
 
-    steps_each = 200
+    steps_per_key = 200
     _steps = _finished = 0
 
     def next_key(self) -> str:
         """For one more step."""
         self._steps += 1
-        return self._key((self._steps - 1) // self.steps_each)
+        return self._key((self._steps - 1) // self.steps_per_key)
 
     @abstractmethod
-    async def look(self, worker: Worker, key: str) -> Told[Any]:
+    async def read_key(self, worker: WorkloadClient, key: str) -> Completion[Any]:
         """Reads it."""
 
-    def final_looks(self, worker: Worker) -> Looks:
+    def final_reads(self, worker: WorkloadClient) -> FinalReads:
         """At each key once, by whichever worker is free."""
-        while self._finished * self.steps_each < self._steps:
+        while self._finished * self.steps_per_key < self._steps:
             self._finished += 1
-            yield self.look(worker, self._key(self._finished - 1))
+            yield self.read_key(worker, self._key(self._finished - 1))
 
     def _key(self, number: int) -> str:
         return f"{self._prefix}{self.name}-{number}"

@@ -18,7 +18,7 @@ from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 State = Hashable
-UNSEEN: Final = -1
+UNOBSERVED: Final = -1
 """The state that no observer accepts: every change to such a state leads here."""
 NEVER: Final = 2**62
 """Later than every event."""
@@ -43,7 +43,7 @@ class Step(NamedTuple):
         return self.target is not None or self.appends is not None
 
 
-def leading(steps: Iterable[Step], needed: set[State]) -> list[Step]:
+def steps_leading_to(steps: Iterable[Step], needed: set[State]) -> list[Step]:
     """Those that lead to a needed state, at once or by others of them. What they accept is needed, too."""
     found: list[Step] = []
     left = list(steps)
@@ -55,85 +55,87 @@ def leading(steps: Iterable[Step], needed: set[State]) -> list[Step]:
     return found
 
 
-FORESIGHT: Final = 4
+LOOKAHEAD_READS: Final = 4
 """How many reads ahead are looked at: the next few say nearly all that later ones do."""
 
 
-class Moment(NamedTuple):
+class CompletionPoint(NamedTuple):
     """One completion: what may be done before it, and what must be."""
 
-    must: int
+    completing: int
     """The bit of the operation that completes here."""
-    exact: Mapping[State, int]
+    exact_observers: Mapping[State, int]
     """Bits of the observers in flight that accept this state alone."""
     observers: tuple[tuple[int, frozenset[State]], ...]
     """The other observers."""
-    changes: tuple[Change, ...]
+    changes: tuple[InFlightChange, ...]
     """Definite ones in flight, the one that completes soonest first."""
     sources: Mapping[State, int]
     """Bits of those that lead to this state."""
-    unseen: int
+    unobserved: int
     """Bits of blind changes to UNSEEN among them."""
     available: int
     """Bits of the optional changes that were invoked before."""
     resets: int
     """Bits of changes among `changes` that leave a state of their own, whatever they met."""
-    foreseen: tuple[tuple[int, str, int], ...]
+    upcoming_reads: tuple[tuple[int, str, int], ...]
     """Texts that are read here or later with no reset invoked from now on: (bit of the read or 0, text, the
     place of its completion)."""
 
 
-class Change(NamedTuple):
+class InFlightChange(NamedTuple):
     """A definite change in flight."""
 
     bit: int
-    place: int
+    position: int
     """Of its completion, in the order of all."""
-    kind: int
+    effect_id: int
     """The same for all that do the same thing."""
     step: Step
 
 
-class Placed(NamedTuple):
+class SlottedStep(NamedTuple):
     """A definite operation, at the place of its completion."""
 
     bit: int
-    since: int
+    first_point: int
     """The first moment in which it is in flight."""
     step: Step
 
 
-def kinds_of(optional: Sequence[Step]) -> list[tuple[Step, int]]:
+def group_by_effect(optional: Sequence[Step]) -> list[tuple[Step, int]]:
     """One of each that do the same thing, and the bits of all of those."""
-    kinds: dict[tuple[object, ...], tuple[Step, int]] = {}
+    effects: dict[tuple[object, ...], tuple[Step, int]] = {}
     for index, step in enumerate(optional):
-        does = _does(step)
-        kinds[does] = step, kinds.get(does, (step, 0))[1] | 1 << index
-    return list(kinds.values())
+        effect = _effect(step)
+        effects[effect] = step, effects.get(effect, (step, 0))[1] | 1 << index
+    return list(effects.values())
 
 
-def _does(step: Step) -> tuple[object, ...]:
+def _effect(step: Step) -> tuple[object, ...]:
     return step.accepts, step.target, step.appends
 
 
-def moments_of(definite: Sequence[Step], optional: Sequence[Step], appends: bool) -> tuple[list[Moment], list[Placed]]:
+def build_completion_points(
+    definite: Sequence[Step], optional: Sequence[Step], appends: bool
+) -> tuple[list[CompletionPoint], list[SlottedStep]]:
     """A moment for each completion, in order. A bit is free again for others once its operation has completed."""
     completing = sorted(definite, key=lambda step: step.completed or 0)
-    place_of = {step.invoked: place for place, step in enumerate(completing)}
-    kinds: dict[tuple[object, ...], int] = {}
-    in_flight: dict[int, Placed] = {}
+    position_of = {step.invoked: position for position, step in enumerate(completing)}
+    effects: dict[tuple[object, ...], int] = {}
+    in_flight: dict[int, SlottedStep] = {}
     free: list[int] = []
     bits = invoked = optionals = 0
-    foreseen = _foreseen(definite, optional, completing) if appends else {}
-    moments = []
-    placed = []
-    for place, step in enumerate(completing):
+    upcoming = _upcoming_reads(definite, optional, completing) if appends else {}
+    points = []
+    slotted = []
+    for position, step in enumerate(completing):
         now = step.completed or 0
         while invoked < len(definite) and definite[invoked].invoked < now:
             if not free:
                 free.append(1 << bits)
                 bits += 1
-            in_flight[place_of[definite[invoked].invoked]] = Placed(free.pop(), place, definite[invoked])
+            in_flight[position_of[definite[invoked].invoked]] = SlottedStep(free.pop(), position, definite[invoked])
             invoked += 1
         while optionals < len(optional) and optional[optionals].invoked < now:
             optionals += 1
@@ -141,11 +143,13 @@ def moments_of(definite: Sequence[Step], optional: Sequence[Step], appends: bool
         sources: dict[State, int] = {}
         observers = []
         changes = []
-        unseen = resets = 0
-        for other_place, (bit, _, other) in sorted(in_flight.items()):
+        unobserved = resets = 0
+        for other_position, (bit, _, other) in sorted(in_flight.items()):
             accepts = other.accepts or frozenset()
             if other.is_change:
-                changes.append(Change(bit, other_place, kinds.setdefault(_does(other), len(kinds)), other))
+                changes.append(
+                    InFlightChange(bit, other_position, effects.setdefault(_effect(other), len(effects)), other)
+                )
             elif len(accepts) == 1:
                 (state,) = accepts
                 exact[state] = exact.get(state, 0) | bit
@@ -154,24 +158,26 @@ def moments_of(definite: Sequence[Step], optional: Sequence[Step], appends: bool
             if other.target is not None:
                 sources[other.target] = sources.get(other.target, 0) | bit
                 resets |= bit
-                if other.accepts is None and other.target == UNSEEN:
-                    unseen |= bit
-        done = in_flight[place]
-        placed.append(done)
+                if other.accepts is None and other.target == UNOBSERVED:
+                    unobserved |= bit
+        done = in_flight[position]
+        slotted.append(done)
         ahead = tuple(
-            (next((one.bit for one in in_flight.values() if one.step is read), 0), text, far)
-            for read, text, far in foreseen.get(now, ())
+            (next((entry.bit for entry in in_flight.values() if entry.step is read), 0), text, read_position)
+            for read, text, read_position in upcoming.get(now, ())
         )
         available = (1 << optionals) - 1
-        moments.append(
-            Moment(done.bit, exact, tuple(observers), tuple(changes), sources, unseen, available, resets, ahead)
+        points.append(
+            CompletionPoint(
+                done.bit, exact, tuple(observers), tuple(changes), sources, unobserved, available, resets, ahead
+            )
         )
-        del in_flight[place]
+        del in_flight[position]
         free.append(done.bit)
-    return moments, placed
+    return points, slotted
 
 
-def _foreseen(
+def _upcoming_reads(
     definite: Sequence[Step], optional: Sequence[Step], completing: Sequence[Step]
 ) -> dict[int, list[tuple[Step, str, int]]]:
     """For each completion the reads, that completion's or later ones', before which nothing resets the text."""
@@ -179,8 +185,8 @@ def _foreseen(
         return {}
     resets = sorted(step.invoked for step in definite if step.target is not None)
     reads = [step for step in completing if not step.is_change and step.accepts is not None and len(step.accepts) == 1]
-    place = {step.invoked: index for index, step in enumerate(completing)}
-    seen: dict[int, list[tuple[Step, str, int]]] = {}
+    position = {step.invoked: index for index, step in enumerate(completing)}
+    upcoming: dict[int, list[tuple[Step, str, int]]] = {}
     first = 0
     for step in completing:
         now = step.completed or 0
@@ -188,82 +194,84 @@ def _foreseen(
             first += 1
         after = resets[bisect_right(resets, now)] if resets and resets[-1] > now else None
         ahead = []
-        for read in reads[first : first + FORESIGHT]:
+        for read in reads[first : first + LOOKAHEAD_READS]:
             if after is not None and (read.completed or 0) > after:
                 break
-            ahead.append((read, str(next(iter(read.accepts or ()))), place[read.invoked]))
-        seen[now] = ahead
-    return seen
+            ahead.append((read, str(next(iter(read.accepts or ()))), position[read.invoked]))
+        upcoming[now] = ahead
+    return upcoming
 
 
 LOOK_BACK: Final = 16
 """How many of those that wait for a state are looked at: the last to complete are nearly always the last invoked."""
 
 
-class Waiting:
+class StateDemand:
     """For each state who accepts it alone, and which changes lead to it: is leaving it now leaving it for good?"""
 
-    def __init__(self, placed: Sequence[Placed], optional: Sequence[Step], moments: Sequence[Moment]) -> None:
-        self._placed = placed
-        self._moments = moments
-        self._completions = [one.step.completed or 0 for one in placed]
+    def __init__(
+        self, slotted: Sequence[SlottedStep], optional: Sequence[Step], points: Sequence[CompletionPoint]
+    ) -> None:
+        self._slotted = slotted
+        self._points = points
+        self._completions = [entry.step.completed or 0 for entry in slotted]
         self._optional = optional
-        self._places: dict[State, list[int]] = defaultdict(list)
-        self._until: dict[State, list[int]] = defaultdict(list)
+        self._positions: dict[State, list[int]] = defaultdict(list)
+        self._deadlines: dict[State, list[int]] = defaultdict(list)
         self._sources: dict[State, list[int]] = defaultdict(list)
-        self._spare: dict[State, int] = defaultdict(int)
-        for place, one in enumerate(placed):
-            if one.step.accepts is not None and len(one.step.accepts) == 1:
-                (state,) = one.step.accepts
-                self._places[state].append(place)
-                self._until[state].append(self._completions[place])
-            if one.step.target is not None:
-                self._sources[one.step.target].append(one.step.invoked)
+        self._optional_sources: dict[State, int] = defaultdict(int)
+        for position, entry in enumerate(slotted):
+            if entry.step.accepts is not None and len(entry.step.accepts) == 1:
+                (state,) = entry.step.accepts
+                self._positions[state].append(position)
+                self._deadlines[state].append(self._completions[position])
+            if entry.step.target is not None:
+                self._sources[entry.step.target].append(entry.step.invoked)
         for invoked in self._sources.values():
             invoked.sort()
         for index, step in enumerate(optional):
             if step.target is not None:
-                self._spare[step.target] |= 1 << index
+                self._optional_sources[step.target] |= 1 << index
 
-    def last(self, passed: int, state: State, done: int, used: int) -> int | None:
+    def blocking_position(self, passed: int, state: State, done: int, used: int) -> int | None:
         """The place of the latest invoked of those that must meet the state before it is left; None: it may be left."""
-        places = self._places.get(state)
-        if places is None or self._moments[passed].sources.get(state, 0) & ~done:
+        positions = self._positions.get(state)
+        if positions is None or self._points[passed].sources.get(state, 0) & ~done:
             return None
         found = None
         latest = -1
-        end = bisect_left(self._until[state], self._next_source(passed, state, used))
-        for place in reversed(places[max(0, end - LOOK_BACK) : end]):
-            if place < passed:
+        end = bisect_left(self._deadlines[state], self._next_source(passed, state, used))
+        for position in reversed(positions[max(0, end - LOOK_BACK) : end]):
+            if position < passed:
                 break
-            one = self._placed[place]
-            if one.step.invoked > latest and not (one.since <= passed and done & one.bit):
-                found = place
-                latest = one.step.invoked
+            entry = self._slotted[position]
+            if entry.step.invoked > latest and not (entry.first_point <= passed and done & entry.bit):
+                found = position
+                latest = entry.step.invoked
         return found
 
-    def first(self, passed: int, state: State, done: int) -> int:
+    def first_position(self, passed: int, state: State, done: int) -> int:
         """The place of the first completion of those that wait for the state, or beyond all."""
-        places = self._places.get(state, ())
-        for index in range(bisect_left(places, passed), len(places)):
-            one = self._placed[places[index]]
-            if not (one.since <= passed and done & one.bit):
-                return places[index]
-        return len(self._placed)
+        positions = self._positions.get(state, ())
+        for index in range(bisect_left(positions, passed), len(positions)):
+            entry = self._slotted[positions[index]]
+            if not (entry.first_point <= passed and done & entry.bit):
+                return positions[index]
+        return len(self._slotted)
 
     def _next_source(self, passed: int, state: State, used: int) -> int:
         """When the next change to this state is invoked, of those that are not in flight."""
         sources = self._sources.get(state, ())
         index = bisect_right(sources, self._completions[passed])
-        moment = sources[index] if index < len(sources) else NEVER
-        spare = self._spare.get(state, 0) & ~used
-        return min(moment, self._optional[(spare & -spare).bit_length() - 1].invoked) if spare else moment
+        invoked_at = sources[index] if index < len(sources) else NEVER
+        unused = self._optional_sources.get(state, 0) & ~used
+        return min(invoked_at, self._optional[(unused & -unused).bit_length() - 1].invoked) if unused else invoked_at
 
 
 class Contradiction(NamedTuple):
     """Operations that can't all be as they were told."""
 
-    place: int
+    position: int
     """The place of the completion by which there is surely no order."""
     invoked: frozenset[int]
     """The operations, by their invocations."""
@@ -272,14 +280,14 @@ class Contradiction(NamedTuple):
 class _Zone(NamedTuple):
     begin: int
     end: int
-    place: int
+    position: int
     """The place of the latest completion that it rests on."""
     invoked: frozenset[int]
     """What it rests on."""
 
 
-def contradiction(
-    completing: Sequence[Step], optional: Sequence[Step], beginnings: Collection[State]
+def find_contradiction(
+    completing: Sequence[Step], optional: Sequence[Step], initial_states: Collection[State]
 ) -> Contradiction | None:
     """The one that is seen earliest; None: none is seen, and a search must tell.
 
@@ -287,62 +295,64 @@ def contradiction(
     """
     needs: dict[State, list[int]] = defaultdict(list)
     sources: dict[State, list[Step]] = defaultdict(list)
-    for place, step in enumerate(completing):
+    for position, step in enumerate(completing):
         if step.accepts is not None and len(step.accepts) == 1:
-            needs[next(iter(step.accepts))].append(place)
+            needs[next(iter(step.accepts))].append(position)
     for step in (*completing, *optional):
         if step.target is not None:
             sources[step.target].append(step)
     completions = [step.completed or 0 for step in completing]
     found: list[Contradiction] = []
     zones: dict[State, _Zone] = {}
-    for state, places in needs.items():
-        is_first = state in beginnings
-        if is_first and len(beginnings) > 1:
+    for state, positions in needs.items():
+        is_initial = state in initial_states
+        if is_initial and len(initial_states) > 1:
             continue
         changes = sorted(sources.get(state, ()), key=lambda step: step.invoked)
-        change = None if is_first or not changes else changes[0]
+        change = None if is_initial or not changes else changes[0]
         others = changes if change is None else changes[1:]
         until = others[0].invoked if others else NEVER
-        met = places[: bisect_left(places, until, key=completions.__getitem__)]
-        if met and change is not None and completions[met[0]] < change.invoked:
-            found.append(Contradiction(met[0], frozenset((change.invoked, completing[met[0]].invoked))))
-        elif met and (is_first or change is not None):
-            zone = _zone(met, change, completing, completions)
+        observed = positions[: bisect_left(positions, until, key=completions.__getitem__)]
+        if observed and change is not None and completions[observed[0]] < change.invoked:
+            found.append(Contradiction(observed[0], frozenset((change.invoked, completing[observed[0]].invoked))))
+        elif observed and (is_initial or change is not None):
+            zone = _build_zone(observed, change, completing, completions)
             if zone.begin < zone.end:
                 zones[state] = zone
-    found += _inside(zones, completing, completions)
-    found += _overlapping(zones.values())
-    return min(found, key=lambda one: one.place, default=None)
+    found += _operations_inside_zones(zones, completing, completions)
+    found += _overlapping_zones(zones.values())
+    return min(found, key=lambda entry: entry.position, default=None)
 
 
-def _zone(met: Sequence[int], change: Step | None, completing: Sequence[Step], completions: Sequence[int]) -> _Zone:
+def _build_zone(
+    observed: Sequence[int], change: Step | None, completing: Sequence[Step], completions: Sequence[int]
+) -> _Zone:
     """change: None where the register began so."""
-    last = max(met, key=lambda place: completing[place].invoked)
+    last = max(observed, key=lambda position: completing[position].invoked)
     end = completing[last].invoked
     if change is None:
         return _Zone(-1, end, last, frozenset((end,)))
-    begin = completions[met[0]]
-    rests_on = {change.invoked, completing[met[0]].invoked, end}
+    begin = completions[observed[0]]
+    evidence = {change.invoked, completing[observed[0]].invoked, end}
     if change.completed is not None and change.completed < begin:
         begin = change.completed
-        rests_on = {change.invoked, end}
-    return _Zone(begin, max(end, change.invoked), last, frozenset(rests_on))
+        evidence = {change.invoked, end}
+    return _Zone(begin, max(end, change.invoked), last, frozenset(evidence))
 
 
-def _inside(
+def _operations_inside_zones(
     zones: Mapping[State, _Zone], completing: Sequence[Step], completions: Sequence[int]
 ) -> list[Contradiction]:
     """Of each zone one, a blind change rather than what itself rests on a state: that is easier to explain."""
     found = []
     for state, zone in zones.items():
         within: Step | None = None
-        for place in range(bisect_left(completions, zone.begin), bisect_left(completions, zone.end)):
-            step = completing[place]
-            is_of_it = step.target == state or (step.accepts is not None and state in step.accepts)
-            if step.invoked > zone.begin and not is_of_it and (within is None or step.accepts is None):
+        for position in range(bisect_left(completions, zone.begin), bisect_left(completions, zone.end)):
+            step = completing[position]
+            involves_state = step.target == state or (step.accepts is not None and state in step.accepts)
+            if step.invoked > zone.begin and not involves_state and (within is None or step.accepts is None):
                 within = step
-                at = max(place, zone.place)
+                at = max(position, zone.position)
                 if step.accepts is None:
                     break
         if within is not None:
@@ -350,12 +360,12 @@ def _inside(
     return found
 
 
-def _overlapping(zones: Iterable[_Zone]) -> list[Contradiction]:
+def _overlapping_zones(zones: Iterable[_Zone]) -> list[Contradiction]:
     found = []
     longest: _Zone | None = None
     for zone in sorted(zones, key=lambda zone: zone.begin):
         if longest is not None and zone.begin < longest.end:
-            found.append(Contradiction(max(zone.place, longest.place), zone.invoked | longest.invoked))
+            found.append(Contradiction(max(zone.position, longest.position), zone.invoked | longest.invoked))
         if longest is None or zone.end > longest.end:
             longest = zone
     return found

@@ -38,30 +38,30 @@ from typing import Final, NamedTuple
 
 from kvstore.tools.verify.checkers.linearizability.moments import (
     NEVER,
-    UNSEEN,
-    Moment,
+    UNOBSERVED,
+    CompletionPoint,
     State,
+    StateDemand,
     Step,
-    Waiting,
-    contradiction,
-    kinds_of,
-    leading,
-    moments_of,
+    build_completion_points,
+    find_contradiction,
+    group_by_effect,
+    steps_leading_to,
 )
 
-RELUCTANCE: Final = 0.5
+OPTIONAL_PENALTY: Final = 0.5
 """An optional change is used after a definite one that helps the same."""
 
-_Node = tuple[int, State, int, int]
+_Configuration = tuple[int, State, int, int]
 """(completions passed, state, bits done of those in flight, bits of optional changes used)."""
 
 
-class _Way(NamedTuple):
+class _Transition(NamedTuple):
     """Where a change leads."""
 
     urgency: float
     """The place of the first completion that it helps: lower is more urgent."""
-    place: int
+    position: int
     """Of its own completion."""
     target: State
     done: int
@@ -77,139 +77,150 @@ class Search:
         optional = [step for step in ordered if step.completed is None and step.is_change]
         definite = [step for step in ordered if step.completed is not None]
         self._appends = any(step.appends is not None for step in ordered)
-        self._moments, placed = moments_of(definite, optional, self._appends)
-        self._waiting = Waiting([] if self._appends else placed, optional, self._moments)
-        self._kinds = kinds_of(optional)
-        self._been: dict[tuple[int, State, int], list[int]] = {}
-        self._open: list[_Node] = []
-        self.completions = [one.step.completed or 0 for one in placed]
+        self._points, slotted = build_completion_points(definite, optional, self._appends)
+        self._demand = StateDemand([] if self._appends else slotted, optional, self._points)
+        self._optional_groups = group_by_effect(optional)
+        self._visited: dict[tuple[int, State, int], list[int]] = {}
+        self._stack: list[_Configuration] = []
+        self.completions = [entry.step.completed or 0 for entry in slotted]
         self.steps = 0
         """How many places were visited."""
         self.furthest = 0
         """How many completions were passed, or looked ahead to. The next one is not explained, if the answer is no."""
-        self.answer: bool | None = None
-        beginnings = list(initial)
-        seen = None if self._appends else contradiction([one.step for one in placed], optional, beginnings)
-        self.suspects: frozenset[int] = frozenset() if seen is None else seen.invoked
+        self.is_linearizable: bool | None = None
+        initial_states = list(initial)
+        contradiction_found = (
+            None if self._appends else find_contradiction([entry.step for entry in slotted], optional, initial_states)
+        )
+        self.suspects: frozenset[int] = frozenset() if contradiction_found is None else contradiction_found.invoked
         """Operations that contradict one another, by their invocations, where that is seen without a search."""
-        if seen is not None:
-            self.answer = False
-            self.furthest = seen.place
+        if contradiction_found is not None:
+            self.is_linearizable = False
+            self.furthest = contradiction_found.position
             return
-        for state in beginnings:
-            self._reach(0, state, 0, 0)
+        for state in initial_states:
+            self._visit(0, state, 0, 0)
 
     def run(self, steps: int) -> bool | None:
         """Searches on, for so many steps at most. Whether there is an order; None: not known yet."""
         end = self.steps + steps
-        while self.answer is None:
-            if not self._open:
-                self.answer = False
+        while self.is_linearizable is None:
+            if not self._stack:
+                self.is_linearizable = False
             elif self.steps >= end:
                 break
             else:
                 self.steps += 1
-                self._expand(self._open.pop())
-        return self.answer
+                self._expand(self._stack.pop())
+        return self.is_linearizable
 
     @property
     def stuck_at(self) -> int:
         """When the answer is no: the order of the completion that nothing explains."""
         return self.completions[self.furthest]
 
-    def _reach(self, passed: int, state: State, done: int, used: int) -> None:
+    def _visit(self, passed: int, state: State, done: int, used: int) -> None:
         """Does what costs nothing here, passes the completions of what is done, and keeps the place for later."""
-        moments = self._moments
+        points = self._points
         while True:
-            if passed == len(moments):
-                self.answer = True
+            if passed == len(points):
+                self.is_linearizable = True
                 return
-            moment = moments[passed]
-            done |= moment.exact.get(state, 0)
-            for bit, accepts in moment.observers:
+            point = points[passed]
+            done |= point.exact_observers.get(state, 0)
+            for bit, accepts in point.observers:
                 if not done & bit and state in accepts:
                     done |= bit
-            if state == UNSEEN:
-                done |= moment.unseen
-            if not done & moment.must:
+            if state == UNOBSERVED:
+                done |= point.unobserved
+            if not done & point.completing:
                 break
-            done ^= moment.must
+            done ^= point.completing
             passed += 1
         self.furthest = max(self.furthest, passed)
-        if moment.foreseen and self._is_hopeless(moment, state, done):
+        if point.upcoming_reads and self._is_dead_end(point, state, done):
             return
-        been = self._been.setdefault((passed, state, done), [])
-        for other in been:
+        visited = self._visited.setdefault((passed, state, done), [])
+        for other in visited:
             if other & used == other:
                 return
-        been.append(used)
-        self._open.append((passed, state, done, used))
+        visited.append(used)
+        self._stack.append((passed, state, done, used))
 
-    def _expand(self, node: _Node) -> None:
+    def _expand(self, configuration: _Configuration) -> None:
         """Reaches every place that a change leads to, and what is most urgent last: it is gone on with first."""
-        passed, state, _, _ = node
-        ways = sorted(self._ways(node), key=lambda way: (way.urgency, way.place), reverse=True)
-        for way in ways:
-            if way.target != state:
-                last = self._waiting.last(passed, state, way.done, way.used)
+        passed, state, _, _ = configuration
+        transitions = sorted(
+            self._transitions(configuration),
+            key=lambda transition: (transition.urgency, transition.position),
+            reverse=True,
+        )
+        for transition in transitions:
+            if transition.target != state:
+                last = self._demand.blocking_position(passed, state, transition.done, transition.used)
                 if last is not None:
                     self.furthest = max(self.furthest, last)
                     continue
-            self._reach(passed, way.target, way.done, way.used)
-            if self.answer:
+            self._visit(passed, transition.target, transition.done, transition.used)
+            if self.is_linearizable:
                 return
 
-    def _ways(self, node: _Node) -> Iterator[_Way]:
-        passed, state, done, used = node
-        moment = self._moments[passed]
-        if moment.available:
-            yield from self._optional_ways(node, moment)
+    def _transitions(self, configuration: _Configuration) -> Iterator[_Transition]:
+        passed, state, done, used = configuration
+        point = self._points[passed]
+        if point.available:
+            yield from self._optional_transitions(configuration, point)
         tried: set[int] = set()
-        for bit, place, kind, step in moment.changes:
-            if done & bit or kind in tried or (step.accepts is not None and state not in step.accepts):
+        for bit, position, effect_id, step in point.changes:
+            if done & bit or effect_id in tried or (step.accepts is not None and state not in step.accepts):
                 continue
-            tried.add(kind)
+            tried.add(effect_id)
             is_blind = step.accepts is None and step.appends is None
-            target = self._after(step, state)
-            after = done | bit | (moment.unseen if is_blind else 0)
-            yield _Way(min(place, self._waiting.first(passed, target, done)), place, target, after, used)
+            target = self._apply(step, state)
+            after = done | bit | (point.unobserved if is_blind else 0)
+            yield _Transition(
+                min(position, self._demand.first_position(passed, target, done)), position, target, after, used
+            )
 
-    def _optional_ways(self, node: _Node, moment: Moment) -> Iterator[_Way]:
-        passed, state, done, used = node
-        free = moment.available & ~used
-        needed = None if self._appends else self._needed(moment, done, free)
-        for step, twins in self._kinds:
-            mine = twins & free
-            if not mine or (step.accepts is not None and state not in step.accepts):
+    def _optional_transitions(self, configuration: _Configuration, point: CompletionPoint) -> Iterator[_Transition]:
+        passed, state, done, used = configuration
+        free = point.available & ~used
+        needed = None if self._appends else self._needed_states(point, done, free)
+        for step, group_bits in self._optional_groups:
+            unused = group_bits & free
+            if not unused or (step.accepts is not None and state not in step.accepts):
                 continue
-            target = self._after(step, state)
+            target = self._apply(step, state)
             if target == state or (needed is not None and target not in needed):
                 continue
-            hidden = moment.unseen if step.accepts is None and step.appends is None else 0
-            urgency = self._waiting.first(passed, target, done) + RELUCTANCE
-            yield _Way(urgency, NEVER, target, done | hidden, used | (mine & -mine))
+            hidden = point.unobserved if step.accepts is None and step.appends is None else 0
+            urgency = self._demand.first_position(passed, target, done) + OPTIONAL_PENALTY
+            yield _Transition(urgency, NEVER, target, done | hidden, used | (unused & -unused))
 
-    def _after(self, step: Step, state: State) -> State:
+    def _apply(self, step: Step, state: State) -> State:
         return step.target if step.appends is None else f"{state}{step.appends}"
 
-    def _needed(self, moment: Moment, done: int, free: int) -> set[State]:
+    def _needed_states(self, point: CompletionPoint, done: int, free: int) -> set[State]:
         """The states that somebody waits for. `free`: the optional changes that are left."""
-        needed: set[State] = {state for state, bits in moment.exact.items() if bits & ~done}
-        for bit, accepts in moment.observers:
+        needed: set[State] = {state for state, bits in point.exact_observers.items() if bits & ~done}
+        for bit, accepts in point.observers:
             if not done & bit:
                 needed |= accepts
-        for bit, _, _, step in moment.changes:
+        for bit, _, _, step in point.changes:
             if not done & bit and step.accepts is not None:
                 needed |= step.accepts
-        leading((step for step, twins in self._kinds if step.accepts is not None and twins & free), needed)
+        steps_leading_to(
+            (step for step, group_bits in self._optional_groups if step.accepts is not None and group_bits & free),
+            needed,
+        )
         return needed
 
-    def _is_hopeless(self, moment: Moment, state: State, done: int) -> bool:
+    def _is_dead_end(self, point: CompletionPoint, state: State, done: int) -> bool:
         """Texts only grow until the next reset: one that is read later must begin with what is there."""
-        if moment.resets & ~done:
+        if point.resets & ~done:
             return False
-        for bit, text, place in moment.foreseen:
+        for bit, text, position in point.upcoming_reads:
             if not done & bit and not text.startswith(str(state)):
-                self.furthest = max(self.furthest, place)
+                self.furthest = max(self.furthest, position)
                 return True
         return False

@@ -28,19 +28,28 @@ from typing import Any, Final
 import orjson
 from msgspec import UNSET
 
-from kvstore.tools.verify.checkers.linearizability.moments import UNSEEN, State, Step, leading
+from kvstore.tools.verify.checkers.linearizability.moments import UNOBSERVED, State, Step, steps_leading_to
 from kvstore.tools.verify.checkers.linearizability.search import Search
-from kvstore.tools.verify.history import Kind, Operation, Outcome
+from kvstore.tools.verify.history import Operation, OperationKind, Outcome
 
-WRITES: Final = frozenset((Kind.PUT, Kind.DELETE, Kind.CAS, Kind.FENCED_PUT, Kind.WEAK_PUT, Kind.WEAK_DELETE))
-WEAK: Final = frozenset((Kind.WEAK_PUT, Kind.WEAK_DELETE))
-KINDS: Final = frozenset((*WRITES, Kind.READ, Kind.APPEND))
-STRONG: Final = KINDS - WEAK - {Kind.FENCED_PUT}
+WRITES: Final = frozenset(
+    (
+        OperationKind.PUT,
+        OperationKind.DELETE,
+        OperationKind.CAS,
+        OperationKind.FENCED_PUT,
+        OperationKind.WEAK_PUT,
+        OperationKind.WEAK_DELETE,
+    )
+)
+WEAK: Final = frozenset((OperationKind.WEAK_PUT, OperationKind.WEAK_DELETE))
+KINDS: Final = frozenset((*WRITES, OperationKind.READ, OperationKind.APPEND))
+STRONG: Final = KINDS - WEAK - {OperationKind.FENCED_PUT}
 """What promises an order."""
 
 
 @dataclass(frozen=True)
-class _Place:
+class _RawState:
     """A state, before those that nobody can tell apart are made one."""
 
     value: State
@@ -50,158 +59,179 @@ class _Place:
 
 _ANY: Final = object()
 """In place of a version, for all of them."""
-_Told = dict[tuple[Any, Any], list[tuple[_Place, int]]]
+_StateIndex = dict[tuple[Any, Any], list[tuple[_RawState, int]]]
 """States by value and version; UNSET in place of a value for all of them."""
 
 
-class _Else:
+class _Unique:
     """A value or version that is none of those in the history. It equals itself alone."""
 
 
 @dataclass(frozen=True)
-class _Claim:
+class _Observation:
     """What an observer says of the state it met."""
 
     value: Any = UNSET
     version: Any = UNSET
-    but_value: Any = UNSET
-    but_version: Any = UNSET
+    excluded_value: Any = UNSET
+    excluded_version: Any = UNSET
 
 
 class Translation:
     """One key's operations, as steps of a search."""
 
-    def __init__(self, operations: Sequence[Operation], initial: Any = None, *, any_beginning: bool = False) -> None:
+    def __init__(
+        self, operations: Sequence[Operation], initial: Any = None, *, any_initial_state: bool = False
+    ) -> None:
         """any_beginning: the key may have held anything at the beginning, instead of `initial`."""
-        self.operations = [operation for operation in operations if says_something(operation)]
-        self._is_text = any(operation.kind == Kind.APPEND for operation in self.operations)
+        self.operations = [operation for operation in operations if is_relevant(operation)]
+        self._is_text = any(operation.kind == OperationKind.APPEND for operation in self.operations)
         if self._is_text:
-            self.operations = [op for op in self.operations if op.result is not UNSET or not _observes(op)]
+            self.operations = [op for op in self.operations if op.result is not UNSET or not _is_observer(op)]
             self.steps = [_text_step(operation) for operation in self.operations]
-            self.unseen = self._unseen_texts()
-            self.beginnings: set[State] = self._texts() if any_beginning else {"" if initial is None else initial}
+            self.unobserved = self._unobserved_text_changes()
+            self.initial_states: set[State] = (
+                self._possible_initial_texts() if any_initial_state else {"" if initial is None else initial}
+            )
             return
         self._known_versions = {
             operation.version
             for operation in self.operations
-            if operation.kind in WRITES and operation.outcome is not Outcome.CONFLICT and _has(operation.version)
+            if operation.kind in WRITES and operation.outcome is not Outcome.CONFLICT and _is_set(operation.version)
         }
         self._value_of_version = _values_of_versions(self.operations)
-        places: dict[_Place, int] = {_Place(_token(initial), None if initial is None else UNSET): 0}
-        if any_beginning:
-            for place in self._anything():
-                places.setdefault(place, len(places))
-        beginnings = set(places.values())
-        targets = [self._target(operation, places) for operation in self.operations]
-        told: _Told = {}
-        for place, number in places.items():
-            for value in (place.value, UNSET):
-                for version in (place.version, _ANY):
-                    told.setdefault((value, version), []).append((place, number))
+        state_ids: dict[_RawState, int] = {_RawState(_comparable(initial), None if initial is None else UNSET): 0}
+        if any_initial_state:
+            for raw_state in self._possible_initial_states():
+                state_ids.setdefault(raw_state, len(state_ids))
+        initial_states = set(state_ids.values())
+        targets = [self._target(operation, state_ids) for operation in self.operations]
+        index: _StateIndex = {}
+        for raw_state, number in state_ids.items():
+            for value in (raw_state.value, UNSET):
+                for version in (raw_state.version, _ANY):
+                    index.setdefault((value, version), []).append((raw_state, number))
         steps = [
-            Step(op.invoked, _completed(op), self._accepts(op, told), target)
+            Step(op.invoked, _completed(op), self._accepts(op, index), target)
             for op, target in zip(self.operations, targets, strict=True)
         ]
-        self.steps, self.beginnings = joined(steps, beginnings)
+        self.steps, self.initial_states = simplify(steps, initial_states)
         useful = {step.invoked for step in self.steps}
         self.operations = [operation for operation in self.operations if operation.invoked in useful]
-        self.unseen = [op for op, step in zip(self.operations, self.steps, strict=True) if step.target == UNSEEN]
+        self.unobserved = [
+            op for op, step in zip(self.operations, self.steps, strict=True) if step.target == UNOBSERVED
+        ]
 
     def search(self) -> Search:
         """A new search."""
-        return Search(self.steps, self.beginnings)
+        return Search(self.steps, self.initial_states)
 
-    def _anything(self) -> Iterable[_Place]:
+    def _possible_initial_states(self) -> Iterable[_RawState]:
         """What a key may have held before the first operation: what somebody claims to have seen, or something else."""
-        yield _Place(_Else(), _Else())
+        yield _RawState(_Unique(), _Unique())
         for operation in self.operations:
-            claim = _claim_of(operation)
-            if claim is not None and (claim.value is not UNSET or claim.version is not UNSET):
-                value = self._value_of_version.get(claim.version, _Else()) if claim.value is UNSET else claim.value
-                yield _Place(value, None if value is None else claim.version)
+            observation = _observation_of(operation)
+            if observation is not None and (observation.value is not UNSET or observation.version is not UNSET):
+                value = (
+                    self._value_of_version.get(observation.version, _Unique())
+                    if observation.value is UNSET
+                    else observation.value
+                )
+                yield _RawState(value, None if value is None else observation.version)
 
-    def _unseen_texts(self) -> list[Operation]:
+    def _unobserved_text_changes(self) -> list[Operation]:
         """Changes whose text is in none that was accepted: before the next one of those, a reset wiped it out."""
         accepted = [str(state) for step in self.steps for state in step.accepts or ()]
-        unseen = []
+        unobserved = []
         for operation, step in zip(self.operations, self.steps, strict=True):
             if step.appends is not None:
                 seen = any(step.appends in text for text in accepted)
             else:
                 seen = any(text.startswith(str(step.target)) for text in accepted)
             if step.is_change and not seen:
-                unseen.append(operation)
-        return unseen
+                unobserved.append(operation)
+        return unobserved
 
-    def _texts(self) -> set[State]:
+    def _possible_initial_texts(self) -> set[State]:
         """The same for texts: the beginning of a text that is read, or something else."""
         read = [str(state) for step in self.steps for state in step.accepts or ()]
         return {"\0", *(text[:length] for text in read for length in range(len(text) + 1))}
 
-    def _target(self, operation: Operation, places: dict[_Place, int]) -> int | None:
-        if _observes(operation):
+    def _target(self, operation: Operation, state_ids: dict[_RawState, int]) -> int | None:
+        if _is_observer(operation):
             return None
-        value = None if operation.kind in (Kind.DELETE, Kind.WEAK_DELETE) else operation.argument
-        place = _Place(_token(value), None) if value is None else _Place(_token(value), operation.version)
-        return places.setdefault(place, len(places))
+        value = None if operation.kind in (OperationKind.DELETE, OperationKind.WEAK_DELETE) else operation.argument
+        raw_state = (
+            _RawState(_comparable(value), None) if value is None else _RawState(_comparable(value), operation.version)
+        )
+        return state_ids.setdefault(raw_state, len(state_ids))
 
-    def _accepts(self, operation: Operation, told: _Told) -> frozenset[State] | None:
-        claim = _claim_of(operation)
-        if claim is None:
+    def _accepts(self, operation: Operation, index: _StateIndex) -> frozenset[State] | None:
+        observation = _observation_of(operation)
+        if observation is None:
             return None
-        versions = [_ANY] if claim.version is UNSET else [claim.version]
-        if claim.version is not UNSET and claim.version not in self._known_versions:
+        versions = [_ANY] if observation.version is UNSET else [observation.version]
+        if observation.version is not UNSET and observation.version not in self._known_versions:
             versions.append(UNSET)  # nobody knows the version of those
-        likely = (one for version in versions for one in told.get((claim.value, version), ()))
-        return frozenset(number for place, number in likely if self._agrees(place, claim))
+        candidates = (entry for version in versions for entry in index.get((observation.value, version), ()))
+        return frozenset(number for raw_state, number in candidates if self._matches(raw_state, observation))
 
-    def _agrees(self, place: _Place, claim: _Claim) -> bool:
-        if claim.value is not UNSET and place.value != claim.value:
+    def _matches(self, raw_state: _RawState, observation: _Observation) -> bool:
+        if observation.value is not UNSET and raw_state.value != observation.value:
             return False
-        if claim.version is not UNSET and not self._may_have(place, claim.version):
+        if observation.version is not UNSET and not self._may_have_version(raw_state, observation.version):
             return False
-        if claim.but_value is not UNSET and place.value == claim.but_value:
+        if observation.excluded_value is not UNSET and raw_state.value == observation.excluded_value:
             return False
-        return claim.but_version is UNSET or place.version is UNSET or place.version != claim.but_version
+        return (
+            observation.excluded_version is UNSET
+            or raw_state.version is UNSET
+            or raw_state.version != observation.excluded_version
+        )
 
-    def _may_have(self, place: _Place, version: Any) -> bool:
-        if place.version is not UNSET:
-            return bool(place.version == version)
+    def _may_have_version(self, raw_state: _RawState, version: Any) -> bool:
+        if raw_state.version is not UNSET:
+            return bool(raw_state.version == version)
         if version is None or version in self._known_versions:
             return False
-        return bool(self._value_of_version.get(version, place.value) == place.value)
+        return bool(self._value_of_version.get(version, raw_state.value) == raw_state.value)
 
 
-def joined(steps: Sequence[Step], beginnings: Iterable[State]) -> tuple[list[Step], set[State]]:
+def simplify(steps: Sequence[Step], initial_states: Iterable[State]) -> tuple[list[Step], set[State]]:
     """Without changes that are of no use, and with one state for all those that the same observers accept."""
     definite = [step for step in steps if step.completed is not None]
     optional = [step for step in steps if step.completed is None and step.accepts != frozenset((step.target,))]
     needed: set[State] = {state for step in definite for state in step.accepts or ()}
-    useful = {step.invoked for step in (*definite, *leading(optional, needed))}
-    left = [step for step in steps if step.invoked in useful]
+    useful = {step.invoked for step in (*definite, *steps_leading_to(optional, needed))}
+    kept = [step for step in steps if step.invoked in useful]
     observers: dict[State, list[int]] = {}
-    for step in left:
+    for step in kept:
         for state in step.accepts or ():
             observers.setdefault(state, []).append(step.invoked)
-    names: dict[tuple[int, ...], int] = {}
-    one = {state: names.setdefault(tuple(by), len(names)) for state, by in observers.items()}
+    ids_by_observers: dict[tuple[int, ...], int] = {}
+    merged = {
+        state: ids_by_observers.setdefault(tuple(observed_by), len(ids_by_observers))
+        for state, observed_by in observers.items()
+    }
     return [
         step._replace(
-            accepts=None if step.accepts is None else frozenset(one[state] for state in step.accepts),
-            target=None if step.target is None else one.get(step.target, UNSEEN),
+            accepts=None if step.accepts is None else frozenset(merged[state] for state in step.accepts),
+            target=None if step.target is None else merged.get(step.target, UNOBSERVED),
         )
-        for step in left
-    ], {one.get(state, UNSEEN) for state in beginnings}
+        for step in kept
+    ], {merged.get(state, UNOBSERVED) for state in initial_states}
 
 
-def says_something(operation: Operation) -> bool:
+def is_relevant(operation: Operation) -> bool:
     """Whether the operation constrains a register, or may change it."""
     if operation.kind not in KINDS or operation.outcome is Outcome.FAIL:
         return False
-    if operation.kind == Kind.READ:
-        return operation.outcome is Outcome.OK and (_has(operation.result) or _has(operation.version))
+    if operation.kind == OperationKind.READ:
+        return operation.outcome is Outcome.OK and (_is_set(operation.result) or _is_set(operation.version))
     if operation.outcome is Outcome.CONFLICT:
-        return operation.kind == Kind.CAS or (operation.kind in (Kind.PUT, Kind.DELETE) and saw(operation))
+        return operation.kind == OperationKind.CAS or (
+            operation.kind in (OperationKind.PUT, OperationKind.DELETE) and has_observation(operation)
+        )
     return True
 
 
@@ -214,53 +244,53 @@ def _completed(operation: Operation) -> int | None:
     return None if is_optional(operation) else operation.completed
 
 
-def _observes(operation: Operation) -> bool:
+def _is_observer(operation: Operation) -> bool:
     """Whether it changes nothing, and only tells what it met."""
-    return operation.kind == Kind.READ or operation.outcome is Outcome.CONFLICT
+    return operation.kind == OperationKind.READ or operation.outcome is Outcome.CONFLICT
 
 
-def saw(operation: Operation) -> bool:
+def has_observation(operation: Operation) -> bool:
     """Whether it tells anything of what it met."""
     return operation.result is not UNSET or operation.version is not UNSET
 
 
-def _has(told: Any) -> bool:
-    return told is not UNSET
+def _is_set(field: Any) -> bool:
+    return field is not UNSET
 
 
-def _claim_of(operation: Operation) -> _Claim | None:
-    if operation.kind == Kind.READ:
-        return _Claim(*_seen(operation))
+def _observation_of(operation: Operation) -> _Observation | None:
+    if operation.kind == OperationKind.READ:
+        return _Observation(*_observed_state(operation))
     if operation.outcome is Outcome.CONFLICT:
-        value, version = _seen(operation)
-        expected = operation.expected if operation.expected is UNSET else _token(operation.expected)
-        return _Claim(value, version, expected, operation.expected_version)
-    if operation.kind != Kind.CAS:
+        value, version = _observed_state(operation)
+        expected = operation.expected if operation.expected is UNSET else _comparable(operation.expected)
+        return _Observation(value, version, expected, operation.expected_version)
+    if operation.kind != OperationKind.CAS:
         return None
     if operation.expected_version is not UNSET:
         if operation.expected_version is None:
-            return _Claim(_token(None))
-        return _Claim(version=operation.expected_version)
-    return _Claim(_token(None if operation.expected is UNSET else operation.expected))
+            return _Observation(_comparable(None))
+        return _Observation(version=operation.expected_version)
+    return _Observation(_comparable(None if operation.expected is UNSET else operation.expected))
 
 
-def _seen(operation: Operation) -> tuple[Any, Any]:
+def _observed_state(operation: Operation) -> tuple[Any, Any]:
     """(value, version) that was told; an absent key has neither."""
-    value = operation.result if operation.result is UNSET else _token(operation.result)
+    value = operation.result if operation.result is UNSET else _comparable(operation.result)
     if operation.result is None or (operation.result is UNSET and operation.version is None):
-        return _token(None), UNSET
+        return _comparable(None), UNSET
     return value, operation.version
 
 
 def _values_of_versions(operations: Iterable[Operation]) -> dict[Any, State]:
     return {
-        operation.version: _token(operation.result)
+        operation.version: _comparable(operation.result)
         for operation in operations
-        if operation.kind == Kind.READ and _has(operation.version) and _has(operation.result)
+        if operation.kind == OperationKind.READ and _is_set(operation.version) and _is_set(operation.result)
     }
 
 
-def _token(value: Any) -> State:
+def _comparable(value: Any) -> State:
     """The value as something that can be compared: 1, true and "1" differ."""
     if value is None or isinstance(value, str):
         return value
@@ -270,12 +300,12 @@ def _token(value: Any) -> State:
 def _text_step(operation: Operation) -> Step:
     """Where texts are appended to, a state is the text. Versions are not looked at."""
     completed = _completed(operation)
-    if operation.kind == Kind.READ or operation.outcome is Outcome.CONFLICT:
+    if operation.kind == OperationKind.READ or operation.outcome is Outcome.CONFLICT:
         return Step(operation.invoked, completed, frozenset((_text(operation.result),)))
-    if operation.kind == Kind.APPEND:
+    if operation.kind == OperationKind.APPEND:
         return Step(operation.invoked, completed, appends=_text(operation.argument))
-    value = None if operation.kind in (Kind.DELETE, Kind.WEAK_DELETE) else operation.argument
-    has_expected = operation.kind == Kind.CAS and operation.expected_version is UNSET
+    value = None if operation.kind in (OperationKind.DELETE, OperationKind.WEAK_DELETE) else operation.argument
+    has_expected = operation.kind == OperationKind.CAS and operation.expected_version is UNSET
     expected = None if operation.expected is UNSET else operation.expected
     accepts = frozenset((_text(expected),)) if has_expected else None
     return Step(operation.invoked, completed, accepts, _text(value))

@@ -14,7 +14,7 @@ from kvstore.cluster.link.frames import RequestFrame, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, NodeIdentity, encode_handshake
 from kvstore.cluster.model.changes import ReadBack
 from kvstore.cluster.protocol.messages import Forward, Prepare, ReadRecord
-from kvstore.tools.verify.faults.links import Links, Post, repeatable
+from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses, duplicable_part
 from tests.support.ports import PortBlock
 
 WAIT_S = 5.0
@@ -44,16 +44,16 @@ class Wire:
         self.ports = PortBlock()
         base = self.ports.base
         self.posts = {
-            name: Post(HostPort("127.0.0.1", base + place), HostPort("127.0.0.1", base + 10 + place))
+            name: ProxyAddresses(HostPort("127.0.0.1", base + place), HostPort("127.0.0.1", base + 10 + place))
             for place, name in enumerate(("a", "b"))
         }
-        self.links = Links(self.posts, random.Random(3))
+        self.links = LinkProxies(self.posts, random.Random(3))
         self._dialled: list[asyncio.StreamWriter] = []
         self.accepted: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
 
     async def start(self) -> None:
         await self.links.start()
-        behind = self.posts["b"].behind
+        behind = self.posts["b"].listen
 
         async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await self.accepted.put((reader, writer))
@@ -110,8 +110,8 @@ async def test_a_cut_breaks_what_is_open_and_refuses_what_comes(wire: Wire) -> N
     reader, _ = await wire.dial()
     with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
         await frame(reader)
-    assert wire.links.seen["refused"] == 1
-    wire.links.mend([("a", "b"), ("b", "a")])
+    assert wire.links.counters["refused"] == 1
+    wire.links.reconnect([("a", "b"), ("b", "a")])
     await wire.connected()
 
 
@@ -137,7 +137,7 @@ async def test_late_frames_keep_their_order(wire: Wire) -> None:
     writer.write(b"".join(framed(one) for one in sent))
     assert [await frame(there) for _ in sent] == sent
     assert asyncio.get_running_loop().time() - began_s > 0.05
-    assert wire.links.seen["delayed"] == len(sent)
+    assert wire.links.counters["delayed"] == len(sent)
 
 
 async def test_reordered_frames_all_arrive_in_another_order(wire: Wire) -> None:
@@ -165,7 +165,7 @@ async def test_a_lossy_link_breaks_its_connection(wire: Wire) -> None:
     writer.write(framed(b"x"))
     with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
         await frame(there)
-    assert wire.links.seen["broken"] == 1
+    assert wire.links.counters["broken"] == 1
 
 
 async def test_replies_come_twice_whole(wire: Wire) -> None:
@@ -193,9 +193,9 @@ async def test_noise_is_let_go(wire: Wire) -> None:
 def test_what_is_handed_to_a_primary_never_comes_twice() -> None:
     forward = Forward(b"k", ReadBack(), 2, 1000)
     both = RequestFrame(4, 5, 6, [(1, forward), (2, Prepare(b"k", 7)), (3, ReadRecord(b"k", True))])
-    twice = repeatable(framed(encode(both)))
+    twice = duplicable_part(framed(encode(both)))
     assert twice is not None
     requests = decode_requests(twice[4:])
     assert (requests.epoch, requests.fingerprint, requests.sent_ms) == (4, 5, 6)
     assert [number for number, _ in requests.items] == [2, 3]
-    assert repeatable(framed(encode(RequestFrame(4, 5, 6, [(1, forward)])))) is None
+    assert duplicable_part(framed(encode(RequestFrame(4, 5, 6, [(1, forward)])))) is None

@@ -12,9 +12,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from kvstore.tools.verify.history import History, Kind, Outcome, Recorder
+from kvstore.tools.verify.history import History, OperationKind, Outcome, Recorder
 from kvstore.tools.verify.workloads.keys import compare_and_set, put, read
-from kvstore.tools.verify.workloads.worker import Journal, Worker
+from kvstore.tools.verify.workloads.worker import RunJournal, WorkloadClient
 
 TIMEOUT_S = 0.6
 """A refusal that may be tried again is, until then."""
@@ -66,7 +66,7 @@ async def nonsense(writer: asyncio.StreamWriter) -> None:
 
 
 @asynccontextmanager
-async def worker_of(reply: Reply) -> AsyncIterator[tuple[Worker, Recorder]]:
+async def worker_of(reply: Reply) -> AsyncIterator[tuple[WorkloadClient, Recorder]]:
     """A worker whose only node answers like this."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -85,8 +85,8 @@ async def worker_of(reply: Reply) -> AsyncIterator[tuple[Worker, Recorder]]:
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     host, port = server.sockets[0].getsockname()
     recorder = Recorder(time.monotonic)
-    journal = Journal(recorder)
-    worker = Worker(journal, "register", [f"http://{host}:{port}"], "n1", random.Random(1), TIMEOUT_S)
+    journal = RunJournal(recorder)
+    worker = WorkloadClient(journal, "register", [f"http://{host}:{port}"], "n1", random.Random(1), TIMEOUT_S)
     try:
         async with worker.client:
             yield worker, recorder
@@ -150,21 +150,23 @@ async def test_a_read_without_an_answer_fails_for_it_changes_nothing(reply: Repl
 
 
 async def test_a_node_that_was_never_reached_did_nothing() -> None:
-    journal = Journal(Recorder(time.monotonic))
+    journal = RunJournal(Recorder(time.monotonic))
     with socket.socket() as deaf:  # the port is ours, and nobody listens there
         deaf.bind(("127.0.0.1", 0))
         node = f"http://127.0.0.1:{deaf.getsockname()[1]}"
-        worker = Worker(journal, "register", [node], "n1", random.Random(1), TIMEOUT_S)
+        worker = WorkloadClient(journal, "register", [node], "n1", random.Random(1), TIMEOUT_S)
         async with worker.client:
             told = await put(worker, "k", "1")
     assert told.outcome is Outcome.FAIL
-    assert journal.efforts[0].node == "n1"
+    assert journal.timings[0].node == "n1"
 
 
 async def test_a_conflict_says_what_was_there() -> None:
     async with worker_of(problem(412, "version-mismatch", "not-applied", version="0a")) as (worker, recorder):
         worker.memory["k"] = None
-        told = await worker.call(Kind.CAS, "k", lambda: worker.client.compare_and_set("k", None, "2"), value="2")
+        told = await worker.call(
+            OperationKind.CAS, "k", lambda: worker.client.compare_and_set("k", None, "2"), value="2"
+        )
         assert told.outcome is Outcome.CONFLICT
         assert recorder.history().operations[0].version == "0a"
 
@@ -185,7 +187,7 @@ async def test_a_cancelled_call_is_unknown() -> None:
 async def test_what_was_seen_is_what_is_compared_with() -> None:
     async with worker_of(answering(200, WRITTEN, ETag='"01"', **{"KV-Receipt": "n=3"})) as (worker, recorder):
         await read(worker, "k")
-        worker.dice.random = lambda: 0.99  # type: ignore[method-assign]  # it does not look again
+        worker.rng.random = lambda: 0.99  # type: ignore[method-assign]  # it does not look again
         await compare_and_set(worker, "k", "2")
         cas = recorder.history().operations[-1]
         assert cas.expected == json.dumps(WRITTEN)

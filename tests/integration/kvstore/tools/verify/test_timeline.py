@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.tools.verify.explain.timeline import timeline
+from kvstore.tools.verify.explain.timeline import render_timeline
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.judge import judge
 from tests.unit.kvstore.tools.verify.histories import begin, end, history, one
@@ -36,7 +36,7 @@ def violated() -> History:
 
 def page() -> str:
     judged = violated()
-    return timeline(judged, judge(judged), "run.jsonl")
+    return render_timeline(judged, judge(judged), "run.jsonl")
 
 
 def in_browser(script: str, tmp_path: Path, *flags: str) -> Any:
@@ -107,7 +107,7 @@ def test_the_keyboard_goes_everywhere(tmp_path: Path) -> None:
     assert labels[2] == "3read → 'a'"
     assert labels[3].startswith("2put ")
     assert labels[5] == labels[0]
-    assert "Process 3 asked for read and was told ok: 'a'" in told["seen"][2][1]
+    assert "Process 3 invoked read and got ok: 'a'" in told["seen"][2][1]
     assert told["stops"] == 1
     assert told["lit"] == 1
 

@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 
 from msgspec import UNSET
 
-from kvstore.tools.verify.history import Kind, Operation, Outcome
+from kvstore.tools.verify.history import Operation, OperationKind, Outcome
 
 FOR_EVER = 10**9
-DELETES = (Kind.DELETE, Kind.WEAK_DELETE)
-WEAK = (Kind.WEAK_PUT, Kind.WEAK_DELETE)
+DELETES = (OperationKind.DELETE, OperationKind.WEAK_DELETE)
+WEAK = (OperationKind.WEAK_PUT, OperationKind.WEAK_DELETE)
 
 Held = tuple[Any, Any]
 """(value, version): version UNSET where nobody was told."""
@@ -30,8 +30,12 @@ def has_order(operations: Sequence[Operation], initial: Any = None) -> bool:
     """Whether some order of the operations on one key explains every answer."""
     done = [op for op in operations if op.outcome is not Outcome.FAIL]
     known = Known(
-        {op.version for op in done if op.outcome is not Outcome.CONFLICT and op.kind != Kind.READ} - {UNSET},
-        {op.version: op.result for op in done if op.kind == Kind.READ and UNSET not in (op.version, op.result)},
+        {op.version for op in done if op.outcome is not Outcome.CONFLICT and op.kind != OperationKind.READ} - {UNSET},
+        {
+            op.version: op.result
+            for op in done
+            if op.kind == OperationKind.READ and UNSET not in (op.version, op.result)
+        },
     )
     return _search(done, (initial, UNSET), known)
 
@@ -62,13 +66,13 @@ def _end(op: Operation) -> int:
 
 def _apply(op: Operation, held: Held, known: Known) -> Held | None:
     """What is there afterwards; None if the answer can't be explained here."""
-    if op.kind == Kind.READ:
+    if op.kind == OperationKind.READ:
         return held if op.completed is None or _is(held, op.result, op.version, known) else None
     if op.outcome is Outcome.CONFLICT:
         return held if _is(held, op.result, op.version, known) and not _holds(op, held, known) else None
-    if op.kind == Kind.CAS and not _holds(op, held, known):
+    if op.kind == OperationKind.CAS and not _holds(op, held, known):
         return None
-    if op.kind == Kind.APPEND:
+    if op.kind == OperationKind.APPEND:
         return f"{held[0] or ''}{op.argument}", UNSET
     return (None, UNSET) if op.kind in DELETES or op.argument is None else (op.argument, op.version)
 

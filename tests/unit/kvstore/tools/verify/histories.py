@@ -8,12 +8,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from kvstore.tools.verify.history import Collector, History, Kind, Operation, Outcome, events_of
+from kvstore.tools.verify.history import History, HistoryBuilder, Operation, OperationKind, Outcome, to_events
 
 
 def history(*events: Mapping[str, Any]) -> History:
     """The history of these events; their times count up from 0."""
-    collector = Collector()
+    collector = HistoryBuilder()
     for at, event in enumerate(events):
         collector.add({"at": float(at), **event})
     return collector.history()
@@ -41,7 +41,7 @@ def in_a_row(*calls: Iterable[Mapping[str, Any]]) -> History:
 
 def write_history(operations: Iterable[Operation], path: Path) -> None:
     """Writes them as JSON lines."""
-    path.write_text("".join(f"{json.dumps(event)}\n" for event in events_of(operations)))
+    path.write_text("".join(f"{json.dumps(event)}\n" for event in to_events(operations)))
 
 
 class Register:
@@ -53,7 +53,13 @@ class Register:
         *,
         processes: int = 4,
         values: int = 3,
-        kinds: Sequence[str] = (Kind.READ, Kind.PUT, Kind.CAS, Kind.DELETE, Kind.WEAK_PUT),
+        kinds: Sequence[str] = (
+            OperationKind.READ,
+            OperationKind.PUT,
+            OperationKind.CAS,
+            OperationKind.DELETE,
+            OperationKind.WEAK_PUT,
+        ),
         unknown: float = 0.1,
         versions: bool = False,
         key: str = "k",
@@ -94,29 +100,29 @@ class Register:
         process = self._idle.pop(self._dice.randrange(len(self._idle)))
         kind = self._dice.choice(self._kinds)
         call: dict[str, Any] = begin(process, kind, self._key)
-        if kind in (Kind.PUT, Kind.CAS, Kind.WEAK_PUT, Kind.APPEND):
+        if kind in (OperationKind.PUT, OperationKind.CAS, OperationKind.WEAK_PUT, OperationKind.APPEND):
             call["value"] = str(self._dice.randrange(self._values))
-        if kind == Kind.CAS and self._versions:
+        if kind == OperationKind.CAS and self._versions:
             call["expected_version"] = self._dice.choice((None, self._version))
-        elif kind == Kind.CAS:
+        elif kind == OperationKind.CAS:
             call["expected"] = self._dice.choice((None, *map(str, range(self._values))))
         self._called[process] = call
         self.events.append(dict(call))
 
     def _take_effect(self, process: int) -> None:
         call = self._called.pop(process)
-        is_write = call["op"] != Kind.READ
+        is_write = call["op"] != OperationKind.READ
         is_unknown = is_write and self._dice.random() < self._unknown
-        if is_unknown or call["op"] == Kind.WEAK_PUT:
+        if is_unknown or call["op"] == OperationKind.WEAK_PUT:
             self._late.append(call)
             self._to_answer[process] = end(process, "unknown" if is_unknown else "ok")
             return
         self._to_answer[process] = end(process, **self._done(call))
 
     def _done(self, call: Mapping[str, Any]) -> dict[str, Any]:
-        if call["op"] == Kind.READ:
+        if call["op"] == OperationKind.READ:
             return {"value": self._value, **self._told()}
-        if call["op"] == Kind.CAS and not self._holds(call):
+        if call["op"] == OperationKind.CAS and not self._holds(call):
             return {"outcome": "conflict", **(self._told() or {"value": self._value})}
         self._write(call)
         return self._told() if self._value is not None else {}
@@ -131,12 +137,12 @@ class Register:
 
     def _write(self, call: Mapping[str, Any]) -> None:
         self._written += 1
-        before = self._value or "" if call["op"] == Kind.APPEND else ""
-        self._value = None if call["op"] == Kind.DELETE else f"{before}{call['value']}"
+        before = self._value or "" if call["op"] == OperationKind.APPEND else ""
+        self._value = None if call["op"] == OperationKind.DELETE else f"{before}{call['value']}"
         self._version = None if self._value is None else self._written
 
     def _late_effect(self, call: Mapping[str, Any]) -> None:
-        if call["op"] != Kind.CAS or self._holds(call):
+        if call["op"] != OperationKind.CAS or self._holds(call):
             self._write(call)
 
     def _answer(self, process: int) -> None:

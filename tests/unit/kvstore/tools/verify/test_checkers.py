@@ -10,13 +10,13 @@ import pytest
 from kvstore.tools.verify.checkers import convergence, counters, locks, sessions, sets, votes
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.judge import judge
-from kvstore.tools.verify.verdict import Judgement, Verdict
+from kvstore.tools.verify.verdict import CheckResult, Verdict
 from tests.unit.kvstore.tools.verify.histories import begin, end, history, in_a_row, one
 
 
-def what(judgement: Judgement) -> str:
+def what(judgement: CheckResult) -> str:
     assert judgement.verdict is Verdict.VIOLATED
-    return " ".join(finding.what for finding in judgement.findings)
+    return " ".join(finding.message for finding in judgement.findings)
 
 
 def add(element: int, outcome: str = "ok", level: str = "strong") -> list[dict[str, Any]]:

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.tools.verify.formats import INITIAL, guess_format, read_as
-from kvstore.tools.verify.history import History, HistoryError, Kind, Outcome, Recorder, events_of
+from kvstore.tools.verify.formats import INITIAL_VALUES, guess_format, read_history
+from kvstore.tools.verify.history import History, HistoryError, OperationKind, Outcome, Recorder, to_events
 from kvstore.tools.verify.judge import judge
 from tests.support.repository import ROOT
 from tests.unit.kvstore.tools.verify.histories import write_history
@@ -34,7 +34,7 @@ def labels() -> dict[str, Any]:
 def test_examples_get_the_verdict_in_their_names(path: Path) -> None:
     form, verdict = path.stem.split("-")[:2]
 
-    assert judge(read_as(path, form), initial=INITIAL[form]).verdict == verdict
+    assert judge(read_history(path, form), initial=INITIAL_VALUES[form]).verdict == verdict
     assert guess_format(path) == form or path.stat().st_size == 0
 
 
@@ -42,26 +42,26 @@ def test_examples_get_the_verdict_in_their_names(path: Path) -> None:
 @pytest.mark.parametrize("name", labels() or ["none"])
 def test_labelled_histories_get_their_verdicts(name: str) -> None:
     label = labels()[name]
-    history = read_as(LABELLED / name, label["model"])
+    history = read_history(LABELLED / name, label["model"])
     wanted = {True: "valid", False: "violated", None: "undecided"}[label["linearizable"]]
 
     assert len(history) == label["invocations"]
-    assert judge(history, initial=INITIAL[label["model"]]).verdict == wanted
+    assert judge(history, initial=INITIAL_VALUES[label["model"]]).verdict == wanted
 
 
 def test_an_etcd_log_is_read_as_its_format_says() -> None:
-    history = read_as(Path(__file__).parent / "examples" / "etcd-valid.log", "etcd")
+    history = read_history(Path(__file__).parent / "examples" / "etcd-valid.log", "etcd")
 
     told = [(op.kind, op.argument, op.outcome) for op in history]
     assert told == [
-        (Kind.PUT, 1, Outcome.OK),
-        (Kind.READ, None, Outcome.OK),
-        (Kind.CAS, 3, Outcome.CONFLICT),
-        (Kind.PUT, 4, Outcome.UNKNOWN),
-        (Kind.CAS, 2, Outcome.OK),
-        (Kind.READ, None, Outcome.FAIL),
-        (Kind.READ, None, Outcome.OK),
-        (Kind.READ, None, Outcome.OK),
+        (OperationKind.PUT, 1, Outcome.OK),
+        (OperationKind.READ, None, Outcome.OK),
+        (OperationKind.CAS, 3, Outcome.CONFLICT),
+        (OperationKind.PUT, 4, Outcome.UNKNOWN),
+        (OperationKind.CAS, 2, Outcome.OK),
+        (OperationKind.READ, None, Outcome.FAIL),
+        (OperationKind.READ, None, Outcome.OK),
+        (OperationKind.READ, None, Outcome.OK),
     ]
     assert [op.is_open for op in history] == [False, False, False, True, False, False, False, False]
 
@@ -87,7 +87,7 @@ def test_a_history_is_the_same_however_it_was_saved(example: str, how: str, tmp_
     (tmp_path / "saved").write_bytes(SAVED[how](path.read_text("utf-8")))
 
     assert guess_format(tmp_path / "saved") == form
-    assert calls(read_as(tmp_path / "saved", form)) == calls(read_as(path, form))
+    assert calls(read_history(tmp_path / "saved", form)) == calls(read_history(path, form))
 
 
 def calls(history: History) -> list[tuple[Any, ...]]:
@@ -112,16 +112,21 @@ def test_json_is_understood_as_other_programs_write_it(how: str, tmp_path: Path)
     (tmp_path / "written").write_text(WRITTEN[how](list(map(json.loads, path.read_text("utf-8").splitlines()))))
 
     assert guess_format(tmp_path / "written") == "jsonl"
-    assert calls(read_as(tmp_path / "written", "jsonl")) == calls(read_as(path, "jsonl"))
+    assert calls(read_history(tmp_path / "written", "jsonl")) == calls(read_history(path, "jsonl"))
 
 
 def test_operations_go_by_their_common_names(tmp_path: Path) -> None:
-    names = {"write": Kind.PUT, "GET": Kind.READ, "compareAndSet": Kind.CAS, "weak_read": Kind.WEAK_READ}
+    names = {
+        "write": OperationKind.PUT,
+        "GET": OperationKind.READ,
+        "compareAndSet": OperationKind.CAS,
+        "weak_read": OperationKind.WEAK_READ,
+    }
     fields = {"type": "invoke", "key": "k", "value": 1, "expected": 2}
     lines = [json.dumps({"process": name, "op": name, **fields}) for name in names]
     (tmp_path / "history").write_text("\n".join(lines))
 
-    assert [op.kind for op in read_as(tmp_path / "history", "jsonl")] == list(names.values())
+    assert [op.kind for op in read_history(tmp_path / "history", "jsonl")] == list(names.values())
 
 
 @pytest.mark.parametrize("example", ["jsonl-valid.jsonl", "etcd-valid.log", "kv-valid.txt"])
@@ -133,9 +138,9 @@ def test_a_last_line_that_was_cut_short_is_left_out_and_told(example: str, tmp_p
     (tmp_path / "cut").write_text("".join(lines)[: -len(lines[-1]) + 30])
     (tmp_path / "whole").write_text("".join(lines[:-1]))
 
-    cut = read_as(tmp_path / "cut", form)
-    assert calls(cut) == calls(read_as(tmp_path / "whole", form))
-    assert cut.notes == judge(cut, initial=INITIAL[form]).notes[:1]
+    cut = read_history(tmp_path / "cut", form)
+    assert calls(cut) == calls(read_history(tmp_path / "whole", form))
+    assert cut.notes == judge(cut, initial=INITIAL_VALUES[form]).notes[:1]
     assert f"the last event, in line {len(lines)}, is cut short" in cut.notes[0]
 
 
@@ -149,7 +154,7 @@ def test_a_last_line_that_was_cut_short_is_left_out_and_told(example: str, tmp_p
 def test_the_nemesis_is_no_client(form: str, line: str, tmp_path: Path) -> None:
     (tmp_path / "history").write_text(f"{line}\n{line}\n")
 
-    history = read_as(tmp_path / "history", form)
+    history = read_history(tmp_path / "history", form)
     assert (len(history), history.notes) == (0, ("2 events of the nemesis, which is no client, were left out",))
 
 
@@ -201,19 +206,19 @@ def test_what_is_no_history_is_refused_with_its_line(form: str, text: str, says:
     path.write_text(text + "\n")
 
     with pytest.raises(HistoryError) as refused:
-        read_as(path, form)
+        read_history(path, form)
 
     assert says in str(refused.value)
 
 
 def test_a_process_has_one_call_in_flight() -> None:
     recorder = Recorder(lambda: 0.0)
-    call = recorder.begin(1, Kind.PUT, "k", value="a")
+    call = recorder.begin(1, OperationKind.PUT, "k", value="a")
 
     with pytest.raises(HistoryError, match="another of its own is in flight"):
-        recorder.begin(1, Kind.READ, "k")
+        recorder.begin(1, OperationKind.READ, "k")
     recorder.ok(call)
-    recorder.begin(1, Kind.READ, "k")
+    recorder.begin(1, OperationKind.READ, "k")
 
 
 def test_what_is_recorded_is_read_back_the_same(tmp_path: Path) -> None:
@@ -222,14 +227,14 @@ def test_what_is_recorded_is_read_back_the_same(tmp_path: Path) -> None:
     with path.open("wb") as file:
         now = iter(range(100))
         recorder = Recorder(lambda: float(next(now)), file)
-        recorder.ok(recorder.begin(1, Kind.PUT, "k", value="a", node="n1"), version="10")
-        recorder.conflict(recorder.begin(2, Kind.CAS, "k", value="b", expected=None), value="a")
-        recorder.unknown(recorder.begin(3, Kind.DELETE, "k"), error="outcome-unknown")
-        recorder.begin(4, Kind.READ, "k")
+        recorder.ok(recorder.begin(1, OperationKind.PUT, "k", value="a", node="n1"), version="10")
+        recorder.conflict(recorder.begin(2, OperationKind.CAS, "k", value="b", expected=None), value="a")
+        recorder.unknown(recorder.begin(3, OperationKind.DELETE, "k"), error="outcome-unknown")
+        recorder.begin(4, OperationKind.READ, "k")
     written = recorder.history()
 
-    assert read_as(path, "jsonl").operations == written.operations
+    assert read_history(path, "jsonl").operations == written.operations
     write_history(written, other)
-    assert events_of(read_as(other, "jsonl")) == events_of(written)
+    assert to_events(read_history(other, "jsonl")) == to_events(written)
     assert [op.outcome for op in written] == ["ok", "conflict", "unknown", "unknown"]
-    assert written.operations[2].more == {"error": "outcome-unknown"}
+    assert written.operations[2].extra == {"error": "outcome-unknown"}

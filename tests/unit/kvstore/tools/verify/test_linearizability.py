@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 
 from kvstore.tools.verify.checkers import registers
 from kvstore.tools.verify.checkers.linearizability.translation import KINDS, Translation
-from kvstore.tools.verify.checkers.registers import Budget
-from kvstore.tools.verify.explain.minimal import explain_register, since
-from kvstore.tools.verify.history import History, Kind
+from kvstore.tools.verify.checkers.registers import SearchBudget
+from kvstore.tools.verify.explain.minimal import explain_register, suffix_since
+from kvstore.tools.verify.history import History, OperationKind
 from kvstore.tools.verify.verdict import Verdict
 from tests.unit.kvstore.tools.verify.brute_force import has_order
 from tests.unit.kvstore.tools.verify.histories import Register, begin, end, history, in_a_row, one
 
-TEXTS = (Kind.READ, Kind.PUT, Kind.APPEND, Kind.APPEND)
+TEXTS = (OperationKind.READ, OperationKind.PUT, OperationKind.APPEND, OperationKind.APPEND)
 
 
 def is_linearizable(judged: History) -> bool:
@@ -32,7 +32,15 @@ def anything(draw: st.DrawFn) -> History:
     """Some calls with answers that need not be true, on two or three values, with and without versions."""
     dice = random.Random(draw(st.integers(0, 2**32)))
     versions = draw(st.booleans())
-    kinds = draw(st.sampled_from((tuple(Register(dice)._kinds), TEXTS, (Kind.READ, Kind.WEAK_PUT, Kind.CAS, Kind.PUT))))
+    kinds = draw(
+        st.sampled_from(
+            (
+                tuple(Register(dice)._kinds),
+                TEXTS,
+                (OperationKind.READ, OperationKind.WEAK_PUT, OperationKind.CAS, OperationKind.PUT),
+            )
+        )
+    )
     versions = versions and kinds != TEXTS
     register = Register(dice, processes=draw(st.integers(1, 4)), values=2, kinds=kinds, unknown=0.3, versions=versions)
     events = register.run(draw(st.integers(1, 7)))
@@ -64,7 +72,7 @@ def test_the_search_finds_an_order_exactly_where_there_is_one(judged: History) -
     assert is_linearizable(judged) is has_order(judged.operations)
 
 
-STRONG_KINDS = (Kind.READ, Kind.PUT, Kind.CAS, Kind.DELETE)
+STRONG_KINDS = (OperationKind.READ, OperationKind.PUT, OperationKind.CAS, OperationKind.DELETE)
 
 
 @st.composite
@@ -101,7 +109,7 @@ def test_thousands_of_calls_by_fifty_processes_on_one_key(values: int, versions:
     )
     judged = history(*register.run(3000))
 
-    assert registers.check(judged, budget=Budget(steps_per_key=50_000)).verdict is Verdict.VALID
+    assert registers.check(judged, budget=SearchBudget(steps_per_key=50_000)).verdict is Verdict.VALID
 
 
 @pytest.mark.parametrize("versions", [False, True])
@@ -115,7 +123,7 @@ def test_one_old_answer_among_thousands_at_once_is_found(versions: bool) -> None
     late = events[reads[-len(reads) // 8]]
     late.update({name: old[name] for name in ("value", "version") if name in old})
 
-    judgement = registers.check(history(*events), budget=Budget(steps_per_key=50_000), explain=explain_register)
+    judgement = registers.check(history(*events), budget=SearchBudget(steps_per_key=50_000), explain=explain_register)
 
     assert judgement.verdict is Verdict.VIOLATED
     assert len(judgement.findings[0].operations) <= 4
@@ -153,7 +161,7 @@ def test_an_explanation_is_itself_a_violation_and_nothing_in_it_can_go(judged: H
 
 
 def test_an_explanation_of_a_long_history_is_short() -> None:
-    strong = (Kind.READ, Kind.PUT, Kind.CAS)
+    strong = (OperationKind.READ, OperationKind.PUT, OperationKind.CAS)
     events = Register(random.Random(1), processes=5, values=1000, kinds=strong, unknown=0.0).run(200)
     old = next(event["value"] for event in events if event["type"] == "ok" and event.get("value"))
     events += [*one("w", "put", value="new"), *one("r", "read", told_value=old)]
@@ -189,7 +197,7 @@ def test_what_nobody_wrote_is_told_as_such() -> None:
     (finding,) = registers.check(judged, explain=explain_register).findings
 
     assert len(finding.operations) == 1
-    assert "nobody had written that" in finding.what
+    assert "nobody had written that" in finding.message
 
 
 @pytest.mark.parametrize("outcome", ["ok", "unknown"])
@@ -218,7 +226,7 @@ def test_a_weak_write_of_long_ago_may_still_explain_what_is_read() -> None:
     """So it stays where one looks at the end alone."""
     judged = in_a_row(one(1, "weak-put", value="w"), one(2, "put", value="s"), one(3, "read", told_value="w"))
 
-    assert [op.kind for op in since(judged.operations, 4)] == ["weak-put", "read"]
+    assert [op.kind for op in suffix_since(judged.operations, 4)] == ["weak-put", "read"]
 
 
 def test_what_is_proved_not_done_is_never_seen() -> None:
@@ -275,7 +283,7 @@ def hard(key: str, writers: int = 22) -> list[dict[str, Any]]:
 def test_an_illegal_key_is_found_although_others_are_hard() -> None:
     judged = history(*hard("a"), *hard("b"), *one(1, "put", "z", value="a"), *one(2, "read", "z", told_value="b"))
 
-    judgement = registers.check(judged, budget=Budget(steps_per_key=5_000))
+    judgement = registers.check(judged, budget=SearchBudget(steps_per_key=5_000))
 
     assert judgement.verdict is Verdict.VIOLATED
     assert [finding.key for finding in judgement.findings] == ["z"]
@@ -298,16 +306,16 @@ def test_every_key_is_looked_at_and_the_first_few_are_explained() -> None:
 
 def test_what_is_left_when_the_verdict_is_sure_gets_less(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each of the hard keys could take the whole budget."""
-    monkeypatch.setattr(registers, "ALL_WHEN_SURE", 10_000)
+    monkeypatch.setattr(registers, "TOTAL_STEPS_AFTER_VIOLATION", 10_000)
     events = [event for number in range(10) for event in hard(f"h{number}")]
     judged = history(*events, *one(1, "put", "z", value="a"), *one(2, "read", "z", told_value="b"))
 
-    stuck, undecided = registers.search_all(judged.by_key(*KINDS), None, Budget(), lambda done, of: None)
+    stuck, undecided = registers.search_all(judged.by_key(*KINDS), None, SearchBudget(), lambda done, of: None)
 
     assert list(stuck) == ["z"]
     assert len(undecided) == 10
     assert sum(search.steps for search in undecided.values() if search is not None) <= (
-        10 * registers.FIRST_ROUND + registers.ALL_WHEN_SURE
+        10 * registers.FIRST_ROUND_STEPS + registers.TOTAL_STEPS_AFTER_VIOLATION
     )
 
 
@@ -318,8 +326,8 @@ def test_no_stretch_of_what_really_happened_is_wrong(seed: int, versions: bool, 
     judged = history(*register.run(operations))
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(registers, "SIZES", (2, 3, 8))
-        assert registers.wrong_stretch(judged.operations) is None
+        patch.setattr(registers, "SEGMENT_SIZES", (2, 3, 8))
+        assert registers.find_violating_segment(judged.operations) is None
 
 
 @pytest.mark.parametrize("versions", [False, True])
@@ -346,7 +354,7 @@ def test_a_lost_update_after_thousands_of_calls_on_one_key_is_found() -> None:
 
 
 def test_a_search_that_takes_too_long_is_undecided() -> None:
-    judgement = registers.check(history(*hard("a")), budget=Budget(steps_per_key=5_000))
+    judgement = registers.check(history(*hard("a")), budget=SearchBudget(steps_per_key=5_000))
 
     assert judgement.verdict is Verdict.UNDECIDED
     assert judgement.undecided == ("a",)

@@ -8,22 +8,22 @@ from pathlib import Path
 import pytest
 
 from kvstore.tools.verify.faults.cluster import FaultyCluster
-from kvstore.tools.verify.faults.schedule import GROUPS, KINDS, Schedule, chosen_kinds
+from kvstore.tools.verify.faults.schedule import GROUPS, KINDS, FaultSchedule, parse_fault_kinds
 from kvstore.tools.verify.history import Outcome
-from kvstore.tools.verify.workloads.worker import Effort
+from kvstore.tools.verify.workloads.worker import OperationTiming
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> FaultyCluster:
     """One that is never started."""
-    cluster = FaultyCluster(tmp_path, 3, dice=random.Random(1))
+    cluster = FaultyCluster(tmp_path, 3, rng=random.Random(1))
     cluster._claim.close()
     return cluster
 
 
 def plan(cluster: FaultyCluster, seed: int, faults: str = "all", time_s: float = 60.0) -> list[tuple[str, float, str]]:
-    schedule = Schedule(cluster, chosen_kinds(faults), time_s, seed)
-    return [(fault.name, fault.for_s, fault.says) for fault in schedule.faults]
+    schedule = FaultSchedule(cluster, parse_fault_kinds(faults), time_s, seed)
+    return [(fault.name, fault.duration_s, fault.description) for fault in schedule.faults]
 
 
 def test_a_seed_is_a_plan(cluster: FaultyCluster) -> None:
@@ -42,53 +42,55 @@ def test_every_fault_comes_once_before_any_comes_again(cluster: FaultyCluster) -
 
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_no_cut_takes_more_than_a_minority(tmp_path: Path, nodes: int) -> None:
-    cluster = FaultyCluster(tmp_path, nodes, dice=random.Random(1))
+    cluster = FaultyCluster(tmp_path, nodes, rng=random.Random(1))
     cluster._claim.close()
     for seed in range(20):
-        for fault in Schedule(cluster, chosen_kinds("kill,pause,isolate,halves,one-way,wipe"), 30, seed).faults:
+        for fault in FaultSchedule(
+            cluster, parse_fault_kinds("kill,pause,isolate,halves,one-way,wipe"), 30, seed
+        ).faults:
             assert 0 < len(fault.victims) < nodes / 2
 
 
 def test_names_and_groups() -> None:
-    assert chosen_kinds("none") == []
-    assert chosen_kinds("all") == list(KINDS)
-    assert chosen_kinds("pause, kill") == ["kill", "pause"]
-    assert set(chosen_kinds("partition,kill")) == {*GROUPS["partition"], "kill"}
+    assert parse_fault_kinds("none") == []
+    assert parse_fault_kinds("all") == list(KINDS)
+    assert parse_fault_kinds("pause, kill") == ["kill", "pause"]
+    assert set(parse_fault_kinds("partition,kill")) == {*GROUPS["partition"], "kill"}
     with pytest.raises(ValueError, match="fire"):
-        chosen_kinds("kill,fire")
+        parse_fault_kinds("kill,fire")
 
 
 def test_what_calls_felt_is_counted_of_the_victims_own_clients(cluster: FaultyCluster) -> None:
-    schedule = Schedule(cluster, ["kill"], 5.0, 1)
+    schedule = FaultSchedule(cluster, ["kill"], 5.0, 1)
     fault = schedule.faults[0]
     victim = fault.victims[0]
     other = cluster.others(*fault.victims)[0]
     fault.begin_s = 10.0
     fault.end_s = 20.0
-    usual = [Effort(1.0 + place / 100, 1.005 + place / 100, other, Outcome.OK) for place in range(50)]
-    schedule.count(
+    usual = [OperationTiming(1.0 + place / 100, 1.005 + place / 100, other, Outcome.OK) for place in range(50)]
+    schedule.count_affected(
         [
             *usual,
-            Effort(11.0, 11.1, victim, Outcome.FAIL),
-            Effort(9.5, 11.5, victim, Outcome.UNKNOWN),
-            Effort(12.0, 14.0, victim, Outcome.OK),
-            Effort(12.0, 12.1, other, Outcome.FAIL),
-            Effort(21.0, 22.0, victim, Outcome.FAIL),
+            OperationTiming(11.0, 11.1, victim, Outcome.FAIL),
+            OperationTiming(9.5, 11.5, victim, Outcome.UNKNOWN),
+            OperationTiming(12.0, 14.0, victim, Outcome.OK),
+            OperationTiming(12.0, 12.1, other, Outcome.FAIL),
+            OperationTiming(21.0, 22.0, victim, Outcome.FAIL),
         ]
     )
-    assert (fault.failed, fault.slowed) == (2, 2)
-    assert fault.has_acted
+    assert (fault.failed_operations, fault.slow_operations) == (2, 2)
+    assert fault.had_effect
 
 
 def test_what_nobody_saw_has_not_acted(cluster: FaultyCluster) -> None:
-    schedule = Schedule(cluster, ["kill", "slow"], 5.0, 1)
+    schedule = FaultSchedule(cluster, ["kill", "slow"], 5.0, 1)
     for fault in schedule.faults:
         fault.begin_s = 10.0
         fault.end_s = 20.0
-    schedule.count([])
-    assert schedule.missed() == ["kill", "slow"]
+    schedule.count_affected([])
+    assert schedule.unobserved_kinds() == ["kill", "slow"]
     for fault in schedule.faults:
-        fault.seen = "something"
-    assert schedule.missed() == []
-    schedule.faults[0].why_not = "it could not begin"
-    assert schedule.missed() == [schedule.faults[0].name]
+        fault.evidence = "something"
+    assert schedule.unobserved_kinds() == []
+    schedule.faults[0].skip_reason = "it could not begin"
+    assert schedule.unobserved_kinds() == [schedule.faults[0].name]
