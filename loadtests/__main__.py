@@ -18,7 +18,7 @@ import msgspec
 from kvstore.cli.common.options import DURATION
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.tools.local.cluster import HOST, ClusterFailed, plain_environment
-from loadtests.cluster import LOCUST_OFFSET, LoadCluster, fresh_cluster, started
+from loadtests.fresh_cluster import LOCUST_OFFSET, LoadCluster, fresh_cluster, started
 from loadtests.profiles import PROFILES
 from loadtests.thresholds import DEFAULT_FILE, load_thresholds
 from loadtests.verdict import ExitCode, read_verdict, show

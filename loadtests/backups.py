@@ -17,7 +17,7 @@ import aiohttp
 import click
 
 from kvstore import Put, connect
-from loadtests.cluster import fresh_cluster
+from loadtests.fresh_cluster import fresh_cluster
 from loadtests.moves import BATCH, Load, kvstore
 
 

@@ -23,7 +23,7 @@ import click
 from kvstore import AsyncClient, KvstoreError, connect
 from kvstore.tools.local.node_process import dying_with
 from loadtests.backups import fill
-from loadtests.cluster import fresh_cluster
+from loadtests.fresh_cluster import fresh_cluster
 from tests.support.etcd import EtcdCluster
 
 WRITERS = 8

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 import click
 
 import kvstore
-from loadtests.cluster import fresh_cluster
+from loadtests.fresh_cluster import fresh_cluster
 
 Call = Callable[[kvstore.AsyncClient], Awaitable[object]]
 CALLERS = (1, 64)

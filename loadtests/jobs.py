@@ -15,7 +15,7 @@ import click
 import kvstore
 from examples import job_queue
 from kvstore.tools.local.cluster import ClusterFailed
-from loadtests.cluster import RESTART_AFTER_S, LoadCluster, fresh_cluster
+from loadtests.fresh_cluster import RESTART_AFTER_S, LoadCluster, fresh_cluster
 
 TIMEOUT_S = 30.0
 STALLED_S = 120.0

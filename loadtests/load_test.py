@@ -22,11 +22,11 @@ from kvstore.api.addresses import backend_kind, without_user
 from kvstore.backends.credentials import VARIABLES, Credentials
 from kvstore.client.stores import member_addresses
 from kvstore.tools.local.node_process import dying_with
-from loadtests.judge import Finding, Judge
-from loadtests.nodes import Nodes
+from loadtests.node_selector import Nodes
 from loadtests.profiles import PROFILES
 from loadtests.thresholds import DEFAULT_FILE, Measured, Thresholds, judge, load_thresholds
 from loadtests.verdict import Verdict, show
+from loadtests.verifier import Finding, Judge
 
 DEFAULT_NODES = "http://127.0.0.1:7001,http://127.0.0.1:7002,http://127.0.0.1:7003"
 """Where `make run` listens."""

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct, field
 
 from kvstore.api.text_files import read_toml
 from loadtests.profiles import PROFILES
-from loadtests.requests import MADE_BY, is_made
+from loadtests.request_names import MADE_BY, is_made
 
 DEFAULT_FILE = Path(__file__).with_name("thresholds.toml")
 

@@ -10,8 +10,8 @@ from locust import FastHttpUser, between, task
 
 from kvstore.values import Fence, Put
 from loadtests.load_test import LoadTest
-from loadtests.requests import MIXES
-from loadtests.ways import OverHttp, ThroughClient, Way
+from loadtests.request_names import MIXES
+from loadtests.transports import OverHttp, ThroughClient, Way
 
 CONNECT_TIMEOUT_S = 2.0
 ANSWER_TIMEOUT_S = 15.0

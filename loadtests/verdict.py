@@ -13,8 +13,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from loadtests.judge import Finding
 from loadtests.thresholds import Row
+from loadtests.verifier import Finding
 
 GOOD = "green"
 BAD = "bold red"

@@ -19,7 +19,7 @@ import kvstore
 from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.server.http.file_limits import raise_open_file_limit
 from kvstore.tools.local.cluster import HOST
-from loadtests.cluster import LoadCluster, fresh_cluster
+from loadtests.fresh_cluster import LoadCluster, fresh_cluster
 
 AT_ONCE = 500
 LATE_S = 30.0

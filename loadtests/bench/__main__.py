@@ -27,10 +27,10 @@ from rich.table import Table
 
 from loadtests.bench import scripts, security
 from loadtests.bench.cases import CASES, GROUPS, Case
-from loadtests.bench.load import Impatient, Tally, patient
+from loadtests.bench.load_generator import Impatient, Tally, patient
 from loadtests.bench.recovery import held_dead, quick_after_s
 from loadtests.bench.scripts import Work
-from loadtests.bench.sides import BARE, Side, cores_of_members, cpu_s, rss_mib, sides
+from loadtests.bench.systems import BARE, Side, cores_of_members, cpu_s, rss_mib, sides
 
 PATIENCE_S = 5.0
 """Of clients at a fixed rate; with a member that dies, and under an overload, 1 s."""

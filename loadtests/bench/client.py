@@ -25,7 +25,7 @@ import aiohttp
 import click
 
 import kvstore
-from loadtests.bench.sides import Side, sides
+from loadtests.bench.systems import Side, sides
 from loadtests.bench.tables import print_markdown
 
 CALLS = {

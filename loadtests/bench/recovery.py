@@ -7,7 +7,7 @@ import json
 import time
 from contextlib import closing
 
-from loadtests.bench.load import Addresses
+from loadtests.bench.load_generator import Addresses
 
 QUICK_S = 0.1
 """A strong put that takes no longer is quick: some ten times what it takes at rest."""

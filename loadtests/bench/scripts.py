@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-from loadtests.bench.load import HEAD_END, Script
+from loadtests.bench.load_generator import HEAD_END, Script
 
 BATCH = 100
 """Keys in a request of `batch` and `fill`."""

@@ -28,10 +28,10 @@ from kvstore.backends.credentials import Credentials
 from kvstore.tls.authority import Authority
 from kvstore.tools.local.cluster import HOST
 from loadtests.bench import scripts
-from loadtests.bench.load import Script, Tally, patient
+from loadtests.bench.load_generator import Script, Tally, patient
 from loadtests.bench.scripts import Work
-from loadtests.bench.sides import cores_of_members
-from loadtests.cluster import LoadCluster, fresh_cluster
+from loadtests.bench.systems import cores_of_members
+from loadtests.fresh_cluster import LoadCluster, fresh_cluster
 
 GROUP = "security"
 OPEN = "open"

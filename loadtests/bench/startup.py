@@ -15,7 +15,7 @@ import click
 
 from kvstore.tools.local.cluster import plain_environment
 from loadtests.bench.tables import print_markdown
-from loadtests.cluster import fresh_cluster
+from loadtests.fresh_cluster import fresh_cluster
 
 BASELINE = "python -c 'import click'"
 COMMANDS = ("put greeting hello", "get greeting", "incr visits", "delete unused")

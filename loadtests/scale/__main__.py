@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from loadtests.scale.cost_model import Figures, figures_of
 from matplotlib import pyplot
 
 from kvstore.api.limits import PARTITIONS_MAX
-from loadtests.scale.figures import Figures, figures_of
 
 PAGE = Path(__file__).parents[2] / "docs" / "scale.md"
 SIZES = (3, 5, 12, 20, 30, 50, 100, 300, 1_000)

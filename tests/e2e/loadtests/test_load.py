@@ -9,7 +9,7 @@ from concurrent.futures import Future
 
 import pytest
 
-from loadtests.bench.load import Addresses, Impatient, Script, patient
+from loadtests.bench.load_generator import Addresses, Impatient, Script, patient
 
 ANSWERS = {
     b"/ok": b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok",

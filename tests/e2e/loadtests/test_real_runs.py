@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.requests import is_made
+from loadtests.request_names import is_made
 from loadtests.verdict import ExitCode
 from tests.e2e.loadtests.locust_process import ended
 from tests.support.ports import PortBlock

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.bench.load import Impatient, Tally
+from loadtests.bench.load_generator import Impatient, Tally
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client
 

@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.backends.cluster.routing.route import Destination
 from kvstore.backends.cluster.routing.table import RoutingTable, decode_overview
-from loadtests.answers import Answer, failure_name, lower_level
-from loadtests.nodes import AWAY_S, Nodes
+from loadtests.node_selector import AWAY_S, Nodes
+from loadtests.responses import Answer, failure_name, lower_level
 
 
 def refused(status: int, code: str, outcome: str, **headers: str) -> Answer:

@@ -1,6 +1,6 @@
 """The two bounds of docs/scale.md."""
 
-from loadtests.scale.figures import figures_of
+from loadtests.scale.cost_model import figures_of
 
 
 def test_up_to_a_hundred_nodes_are_even_within_a_tenth_and_move_a_tenth_more_than_the_least_at_most() -> None:

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.judge import Finding
 from loadtests.thresholds import DEFAULT_FILE, Limits, Measured, Row, Thresholds, judge, load_thresholds
 from loadtests.verdict import ExitCode, Verdict, read_verdict, show
+from loadtests.verifier import Finding
 
 STRONG = "GET /v1/kv [strong]"
 

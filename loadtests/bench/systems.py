@@ -1,7 +1,7 @@
 """What kvstore is measured beside, each fresh and in processes of its own: a cluster of etcd, and a bare route.
 
 The bare route is one aiohttp handler that answers every request at once and keeps nothing: what a request costs before
-any key-value store has done anything. It can be run by itself: `python -m loadtests.bench.sides PORT`.
+any key-value store has done anything. It can be run by itself: `python -m loadtests.bench.systems PORT`.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ import uvloop
 from aiohttp import web
 
 from kvstore.tools.local.cluster import HOST, ClusterFailed
-from loadtests.bench.load import Addresses
-from loadtests.cluster import fresh_cluster, started
+from loadtests.bench.load_generator import Addresses
+from loadtests.fresh_cluster import fresh_cluster, started
 
 BARE = "bare route"
 READY_S_MAX = 30.0
@@ -123,7 +123,7 @@ def bare_route(base_port: int) -> Iterator[Side]:
     """The yardstick."""
     address = (HOST, base_port + BARE_OFFSET)
     with ExitStack() as stack:
-        pid = _started(stack, [sys.executable, "-m", "loadtests.bench.sides", str(address[1])])
+        pid = _started(stack, [sys.executable, "-m", "loadtests.bench.systems", str(address[1])])
         _wait_until(lambda: bool(_page(address, "/")), BARE)
         yield Side(BARE, [address], [pid])
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from loadtests.answers import CONFLICTS
+from loadtests.responses import CONFLICTS
 
 MIXES: Mapping[str, Mapping[str, int]] = {
     "ReadMostlyUser": {

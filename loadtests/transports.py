@@ -25,8 +25,17 @@ from kvstore.client.background_loop import BackgroundLoop
 from kvstore.client.stores import store_for_address
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost
 from kvstore.values import Delete, Get, LockLease, Put, Value
-from loadtests.answers import CONFLICTS, MEANS, RETRY_LATER, Answer, failure_name, level_asked, lower_level, wrong_level
 from loadtests.load_test import LoadTest
+from loadtests.responses import (
+    CONFLICTS,
+    MEANS,
+    RETRY_LATER,
+    Answer,
+    failure_name,
+    level_asked,
+    lower_level,
+    wrong_level,
+)
 
 BACK_OFF_S_MAX = 5.0
 Found = tuple[bytes, str | None]
