@@ -18,17 +18,17 @@ import msgspec
 from kvstore.cli.common.options import DURATION
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.tools.local.cluster import HOST, ClusterFailed, plain_environment
-from loadtests.fresh_cluster import LOCUST_OFFSET, LoadCluster, fresh_cluster, started
+from loadtests.fresh_cluster import LOCUST_OFFSET, LoadCluster, fresh_cluster, start_process
 from loadtests.profiles import PROFILES
 from loadtests.thresholds import DEFAULT_FILE, load_thresholds
-from loadtests.verdict import ExitCode, read_verdict, show
+from loadtests.verdict import LoadTestExitCode, print_verdict, read_verdict
 
 HERE = Path(__file__).parent
 STOP_TIMEOUT_S = 8
 """What a user has begun is finished: longer than a node tries."""
-AFTER_S_MAX = 180.0
+VERDICT_TIMEOUT_S = 180.0
 """From the end of the load to the verdict."""
-REPORT_S_MAX = 60.0
+REPORT_TIMEOUT_S = 60.0
 """The same when it is interrupted: somebody waits for it."""
 POLL_S = 0.25
 LOG_LINES = 30
@@ -65,78 +65,82 @@ def main(
         load_thresholds(thresholds, profile)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--thresholds") from error
-    folder = report or Path("loadtest-report") / f"{time.strftime('%Y-%m-%dT%H-%M-%S')}-{profile}"
-    folder = folder.absolute()
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "verdict.json").unlink(missing_ok=True)  # of an earlier run
+    report_dir = report or Path("loadtest-report") / f"{time.strftime('%Y-%m-%dT%H-%M-%S')}-{profile}"
+    report_dir = report_dir.absolute()
+    report_dir.mkdir(parents=True, exist_ok=True)
+    (report_dir / "verdict.json").unlink(missing_ok=True)  # of an earlier run
     options = ["-u", str(users), "-t", f"{max(1, round(seconds))}s", "--processes", str(processes)]
     options += ["--threshold-profile", profile, "--thresholds", str(thresholds.absolute()), *locust]
     try:
         with fresh_cluster(base_port=base_port, offsets=[LOCUST_OFFSET]) as cluster:
-            troubles = _run(cluster, profile, seconds, folder, options)
+            problems = _run(cluster, profile, seconds, report_dir, options)
     except ClusterFailed as error:
         raise click.ClickException(str(error)) from error
-    sys.exit(_conclude(folder, troubles))
+    sys.exit(_print_result(report_dir, problems))
 
 
-def _run(cluster: LoadCluster, profile: str, seconds: float, folder: Path, options: Sequence[str]) -> list[str]:
+def _run(cluster: LoadCluster, profile: str, seconds: float, report_dir: Path, options: Sequence[str]) -> list[str]:
     """The load, from its start until the report is there. What went wrong with it, in words."""
-    troubles: list[str] = []
-    process = _start_locust(cluster, folder, options)
+    problems: list[str] = []
+    process = _start_locust(cluster, report_dir, options)
     with ExitStack() as stack:
-        stack.callback(_end, process)
+        stack.callback(_stop_locust, process)
         progress = stack.enter_context(ProgressDisplay(every_s=15.0))
         progress.print_line(f"{len(cluster.urls)} nodes: {' '.join(cluster.urls.values())}")
-        killing: Iterator[int] = cluster.kill_in_turn(seconds, progress.print_line) if profile == "chaos" else iter(())
-        deaths = 0
+        kills: Iterator[int] = (
+            cluster.kill_nodes_in_rotation(seconds, progress.print_line) if profile == "chaos" else iter(())
+        )
+        kill_count = 0
         began_s = time.monotonic()
         try:
-            while process.poll() is None and (passed_s := time.monotonic() - began_s) < seconds + AFTER_S_MAX:
-                deaths = next(killing, deaths)
-                progress.show(f"{passed_s:5.1f} s  {state_of(folder / 'stats_stats_history.csv')}", passed_s, seconds)
+            while process.poll() is None and (elapsed_s := time.monotonic() - began_s) < seconds + VERDICT_TIMEOUT_S:
+                kill_count = next(kills, kill_count)
+                progress.show(
+                    f"{elapsed_s:5.1f} s  {progress_text(report_dir / 'stats_stats_history.csv')}", elapsed_s, seconds
+                )
                 time.sleep(POLL_S)
         except ClusterFailed as error:
-            troubles.append(f"no more nodes could be killed: {error}")
+            problems.append(f"no more nodes could be killed: {error}")
         except KeyboardInterrupt:
-            troubles.append("it was interrupted before its time was over")
+            problems.append("it was interrupted before its time was over")
             progress.print_line("interrupted: the report follows (once more: end without it)")
         if profile == "chaos":
-            progress.print_line(f"nodes were killed {deaths} times")
-            if not deaths:
-                troubles.append("the load was over before a node was killed: give it more time")
+            progress.print_line(f"nodes were killed {kill_count} times")
+            if not kill_count:
+                problems.append("the load was over before a node was killed: give it more time")
     if process.returncode:
-        cluster.save_logs(folder / "nodes")
-    return troubles
+        cluster.save_logs(report_dir / "nodes")
+    return problems
 
 
-def _start_locust(cluster: LoadCluster, folder: Path, options: Sequence[str]) -> subprocess.Popen[bytes]:
+def _start_locust(cluster: LoadCluster, report_dir: Path, options: Sequence[str]) -> subprocess.Popen[bytes]:
     port = cluster.base_port + LOCUST_OFFSET
     command = [sys.executable, "-m", "locust", "-f", str(HERE / "locustfile.py"), "--headless", "--only-summary"]
     command += ["--nodes", ",".join(cluster.urls.values()), "--stop-timeout", str(STOP_TIMEOUT_S)]
     command += ["--master-bind-host", HOST, "--master-bind-port", str(port), "--master-port", str(port)]
-    command += ["--csv", str(folder / "stats"), "--csv-full-history", "--html", str(folder / "report.html")]
-    command += ["--verdict", str(folder / "verdict.json"), *options]
+    command += ["--csv", str(report_dir / "stats"), "--csv-full-history", "--html", str(report_dir / "report.html")]
+    command += ["--verdict", str(report_dir / "verdict.json"), *options]
     environment = {
         name: value for name, value in plain_environment().items() if not name.startswith(("LOCUST_", "LOADTEST_"))
     }
-    with (folder / "locust.log").open("wb") as log:
-        return started(command, log, cwd=HERE.parent, env=environment)
+    with (report_dir / "locust.log").open("wb") as log:
+        return start_process(command, log, cwd=HERE.parent, env=environment)
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _stop_locust(process: subprocess.Popen[bytes]) -> None:
     """Asks the master alone to end: it needs its workers for the report. Afterwards none of them is left."""
     try:
         if process.poll() is None:
             process.terminate()
             with suppress(subprocess.TimeoutExpired):
-                process.wait(REPORT_S_MAX)
+                process.wait(REPORT_TIMEOUT_S)
     finally:  # also when somebody doesn't want to wait
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
 
 
-def state_of(history: Path) -> str:
+def progress_text(history: Path) -> str:
     """In words, by the last whole row of Locust's history of all requests together; empty before there is one."""
     try:
         with history.open("rb") as file:
@@ -154,18 +158,18 @@ def state_of(history: Path) -> str:
     return ""
 
 
-def _conclude(folder: Path, troubles: list[str]) -> int:
+def _print_result(report_dir: Path, problems: list[str]) -> int:
     """Says where the report is and, last, what it came to. Returns the exit code."""
-    print(f"\nreport: {folder / 'report.html'}\n        {folder}/*.csv, locust.log, verdict.json\n")
+    print(f"\nreport: {report_dir / 'report.html'}\n        {report_dir}/*.csv, locust.log, verdict.json\n")
     try:
-        verdict = read_verdict(folder / "verdict.json")
+        verdict = read_verdict(report_dir / "verdict.json")
     except OSError:
-        log = (folder / "locust.log").read_text(errors="replace").splitlines()
+        log = (report_dir / "locust.log").read_text(errors="replace").splitlines()
         print("Locust came to no verdict. The end of its log:\n", *log[-LOG_LINES:], sep="\n")
-        return ExitCode.BREACHED
-    verdict = msgspec.structs.replace(verdict, troubles=[*verdict.troubles, *troubles])
-    verdict.write(folder / "verdict.json")
-    show(verdict)
+        return LoadTestExitCode.FAILED
+    verdict = msgspec.structs.replace(verdict, problems=[*verdict.problems, *problems])
+    verdict.write(report_dir / "verdict.json")
+    print_verdict(verdict)
     return verdict.exit_code
 
 

@@ -18,26 +18,26 @@ import click
 
 from kvstore import Put, connect
 from loadtests.fresh_cluster import fresh_cluster
-from loadtests.moves import BATCH, Load, kvstore
+from loadtests.moves import BATCH, FixedRateLoad, run_kvstore
 
 
-async def timed(url: str, *words: str) -> None:
+async def run_timed(url: str, *arguments: str) -> None:
     """Runs the command, and prints what it took."""
     began_s = time.monotonic()
-    told = await kvstore(url, *words)
-    print(f"{time.monotonic() - began_s:6.1f} s  kvstore {' '.join(words)}: {told}", flush=True)
+    output = await run_kvstore(url, *arguments)
+    print(f"{time.monotonic() - began_s:6.1f} s  kvstore {' '.join(arguments)}: {output}", flush=True)
 
 
 async def back_up(urls: list[str], file: str, rate: int) -> list[str]:
     """The errors that applications saw meanwhile."""
-    async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as beside:
-        load = Load(session, urls)
-        running = beside.create_task(load.run(rate))
+    async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as tasks:
+        load = FixedRateLoad(session, urls)
+        running = tasks.create_task(load.run(rate))
         quiet_ms = await load.quiet_p99_ms()
-        await timed(urls[0], "backup", file)
-        print(f"p99 before : meanwhile {quiet_ms:.0f} : {load.p99_ms():.0f} ms; {len(load.errors)} errors")
+        await run_timed(urls[0], "backup", file)
+        print(f"p99 before : meanwhile {quiet_ms:.0f} : {load.take_p99_ms():.0f} ms; {len(load.errors)} errors")
         running.cancel()
-    await timed(urls[0], "backup", "check", file)
+    await run_timed(urls[0], "backup", "check", file)
     return load.errors
 
 
@@ -46,22 +46,28 @@ def fill(urls: list[str], keys: int) -> None:
     with connect(urls, timeout=60) as client:
         for first in range(0, keys, BATCH):
             numbers = range(first, min(first + BATCH, keys))
-            client.batch([Put(f"kept/{one:08}", random.randbytes(255)) for one in numbers])
+            client.batch([Put(f"kept/{number:08}", random.randbytes(255)) for number in numbers])
 
 
 @click.command(help=__doc__)
 @click.option("--keys", default=100_000, show_default=True)
 @click.option("--rate", default=400, show_default=True, help="Requests a second during the backup.")
 def main(keys: int, rate: int) -> None:
-    with tempfile.TemporaryDirectory() as folder, fresh_cluster() as old:
+    with tempfile.TemporaryDirectory() as directory, fresh_cluster() as old:
         urls = list(old.urls.values())
-        file = f"{folder}/backup"
+        file = f"{directory}/backup"
         fill(urls, keys)
         errors = asyncio.run(back_up(urls, file, rate))
-        with fresh_cluster(5) as new, connect(urls, timeout=60) as was, connect(new.urls["n5"], timeout=60) as now:
-            asyncio.run(timed(new.urls["n1"], "restore", file))
-            sides = [((one.key, one.value) for one in side.list("kept/", values=True)) for side in (was, now)]
-            same = Counter(one == other for one, other in zip_longest(*sides))
+        with (
+            fresh_cluster(5) as new,
+            connect(urls, timeout=60) as source,
+            connect(new.urls["n5"], timeout=60) as restored,
+        ):
+            asyncio.run(run_timed(new.urls["n1"], "restore", file))
+            listings = [
+                ((one.key, one.value) for one in side.list("kept/", values=True)) for side in (source, restored)
+            ]
+            same = Counter(one == other for one, other in zip_longest(*listings))
     print(f"{same[True]:,} keys are equal, {same[False]:,} differ", *errors[:5], sep="\n")
     sys.exit(bool(errors) or same != Counter({True: keys}))
 

@@ -21,7 +21,7 @@ from subprocess import PIPE
 import click
 
 from kvstore import AsyncClient, KvstoreError, connect
-from kvstore.tools.local.node_process import dying_with
+from kvstore.tools.local.node_process import die_with_parent_hook
 from loadtests.backups import fill
 from loadtests.fresh_cluster import fresh_cluster
 from tests.support.etcd import EtcdCluster
@@ -31,12 +31,12 @@ FOLLOW_S = 3.0
 BEGAN_S = time.monotonic()
 
 
-def say(words: str) -> None:
+def log(message: str) -> None:
     """A line of the timeline."""
-    print(f"{time.monotonic() - BEGAN_S:7.1f} s  {words}", flush=True)
+    print(f"{time.monotonic() - BEGAN_S:7.1f} s  {message}", flush=True)
 
 
-class Application:
+class WritingApplication:
     """Changes, adds and deletes keys, and remembers what was acknowledged."""
 
     def __init__(self, keys: int, rate: int) -> None:
@@ -67,17 +67,17 @@ class Application:
             await asyncio.sleep(due_s - time.monotonic())
 
 
-async def move(old: str, new: str, application: Application) -> int:
+async def migrate(old: str, new: str, application: WritingApplication) -> int:
     """The steps of docs/copy.md; the exit code of the copy."""
     writing = asyncio.create_task(application.run(old))
     began_s = time.monotonic()
     command = (sys.executable, "-m", "kvstore", "copy", old, new, "--follow")
-    copy = await asyncio.create_subprocess_exec(*command, stderr=PIPE, preexec_fn=dying_with(os.getpid()))
+    copy = await asyncio.create_subprocess_exec(*command, stderr=PIPE, preexec_fn=die_with_parent_hook(os.getpid()))
     assert copy.stderr is not None
     async for line in copy.stderr:
-        say(line.decode().rstrip())
+        log(line.decode().rstrip())
         if line.startswith(b"caught up"):
-            say(f"copied and checked in {time.monotonic() - began_s:.1f} s")
+            log(f"copied and checked in {time.monotonic() - began_s:.1f} s")
             break
     await asyncio.sleep(FOLLOW_S)
     application.is_stopping, stopped_s = True, time.monotonic()
@@ -85,28 +85,29 @@ async def move(old: str, new: str, application: Application) -> int:
     with suppress(ProcessLookupError):
         copy.terminate()
     async for line in copy.stderr:
-        say(line.decode().rstrip())
+        log(line.decode().rstrip())
     exit_code = await copy.wait()
     async with connect(new, timeout=30) as client:
         await client.put("switched", b"yes")
-    say(f"pause: {time.monotonic() - stopped_s:.2f} s from stopping the writers to the first write at etcd")
+    log(f"pause: {time.monotonic() - stopped_s:.2f} s from stopping the writers to the first write at etcd")
     return exit_code
 
 
 def compare(old: str, new: str, acknowledged: dict[str, bytes | None]) -> bool:
     """By the ordinary client, with nothing of the copy's own check."""
     same = Counter[bool]()
-    held = {}
-    with connect(old, timeout=60) as was, connect(new, timeout=60) as now:
-        sides = [
-            ((one.key, one.value, one.content_type) for one in side.list("kept/", values=True)) for side in (was, now)
+    target_values = {}
+    with connect(old, timeout=60) as source, connect(new, timeout=60) as target:
+        listings = [
+            ((one.key, one.value, one.content_type) for one in side.list("kept/", values=True))
+            for side in (source, target)
         ]
-        for one, other in zip_longest(*sides):
+        for one, other in zip_longest(*listings):
             same[one == other] += 1
             if other and other[0] in acknowledged:
-                held[other[0]] = other[1]
-    lost = sum(held.get(key) != value for key, value in acknowledged.items())
-    say(f"{same[True]:,} keys are equal, {same[False]:,} differ; {lost:,} acknowledged writes are lost")
+                target_values[other[0]] = other[1]
+    lost = sum(target_values.get(key) != value for key, value in acknowledged.items())
+    log(f"{same[True]:,} keys are equal, {same[False]:,} differ; {lost:,} acknowledged writes are lost")
     return not same[False] and not lost
 
 
@@ -116,13 +117,13 @@ def compare(old: str, new: str, acknowledged: dict[str, bytes | None]) -> bool:
 def main(keys: int, rate: int) -> None:
     if shutil.which("etcd") is None:
         raise click.ClickException("etcd is not installed (Debian: etcd-server)")
-    with tempfile.TemporaryDirectory() as folder, fresh_cluster() as cluster, EtcdCluster(Path(folder)) as etcd:
+    with tempfile.TemporaryDirectory() as directory, fresh_cluster() as cluster, EtcdCluster(Path(directory)) as etcd:
         old = ",".join(cluster.urls.values())
-        application = Application(keys, rate)
+        application = WritingApplication(keys, rate)
         fill([old], keys)
-        say(f"the cluster has {keys:,} keys")
-        exit_code = asyncio.run(move(old, etcd.address, application))
-        say(f"exit {exit_code}; the application made {application.writes:,} writes, {application.errors} failed")
+        log(f"the cluster has {keys:,} keys")
+        exit_code = asyncio.run(migrate(old, etcd.address, application))
+        log(f"exit {exit_code}; the application made {application.writes:,} writes, {application.errors} failed")
         is_exact = compare(old, etcd.address, application.acknowledged)
     sys.exit(bool(exit_code) or not is_exact)
 

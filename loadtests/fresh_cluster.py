@@ -24,26 +24,28 @@ from kvstore.tools.local.cluster import (
     is_free,
     plain_environment,
 )
-from kvstore.tools.local.node_process import NodePlan, dying_with
+from kvstore.tools.local.node_process import NodePlan, die_with_parent_hook
 
 LOCUST_OFFSET = 70
 """Workers meet their master on a port between those of the nodes for HTTP and those for peers."""
 RESTART_AFTER_S = 2.0
 """Of a node that was killed in its turn."""
-BACK_S_MAX = 60.0
+RESTART_TIMEOUT_S = 60.0
 """From its start until it is ready again."""
-BEGIN_SHARE = 0.1
-END_SHARE = 0.85
-GAP_SHARE = 1 / 15
+FIRST_KILL_FRACTION = 0.1
+LAST_KILL_FRACTION = 0.85
+KILL_GAP_FRACTION = 1 / 15
 """Of a chaotic run: users are there before the first death, and see the last one's node come back."""
-GAP_S_MIN = 1.5
+KILL_GAP_S_MIN = 1.5
 """Between a node's return and the next death."""
 
-Settings = Callable[[str], Mapping[str, object]]
+NodeSettings = Callable[[str], Mapping[str, object]]
 """Of the node of that name, those that are not as they come."""
 
 
-def started(command: Sequence[str], log: IO[bytes] | int = subprocess.DEVNULL, **more: Any) -> subprocess.Popen[bytes]:
+def start_process(
+    command: Sequence[str], log: IO[bytes] | int = subprocess.DEVNULL, **popen_options: Any
+) -> subprocess.Popen[bytes]:
     """A process that dies with us. Ctrl-C is for us alone, who end things in order."""
     return subprocess.Popen(
         command,
@@ -51,74 +53,74 @@ def started(command: Sequence[str], log: IO[bytes] | int = subprocess.DEVNULL, *
         stdout=log,
         stderr=log,
         process_group=0,
-        preexec_fn=dying_with(os.getpid()),  # noqa: PLW1509 - as LocalCluster starts its nodes
-        **more,
+        preexec_fn=die_with_parent_hook(os.getpid()),  # noqa: PLW1509 - as LocalCluster starts its nodes
+        **popen_options,
     )
 
 
 class LoadCluster(LocalCluster):
     """Its nodes are started, killed and ended by `run`, for callers that have no event loop."""
 
-    def __init__(self, layout: Layout, folder: Path, runner: asyncio.Runner, settings: Settings) -> None:
+    def __init__(self, layout: Layout, directory: Path, runner: asyncio.Runner, settings: NodeSettings) -> None:
         def with_settings(plan: NodePlan) -> NodePlan:
             variables = {f"KVSTORE_{name.upper()}": str(value) for name, value in settings(plan.name).items()}
             return replace(plan, environment={**plan.environment, **variables})
 
-        super().__init__(map(with_settings, layout.plans(folder, plain_environment())))
+        super().__init__(map(with_settings, layout.plans(directory, plain_environment())))
         self.base_port = layout.base_port
         self.run = runner.run
-        self._folder = folder
+        self._directory = directory
 
-    def kill_in_turn(self, seconds: float, say: Callable[[str], None]) -> Iterator[int]:
+    def kill_nodes_in_rotation(self, seconds: float, log: Callable[[str], None]) -> Iterator[int]:
         """Kills one node after another, once the one before is back. To be gone on with again and again.
 
         seconds: how long the load runs. Yields how many it has killed so far. Raises ClusterFailed when one stays away.
         """
         began_s = time.monotonic()
-        deaths = 0
-        next_s = began_s + BEGIN_SHARE * seconds
+        kill_count = 0
+        next_s = began_s + FIRST_KILL_FRACTION * seconds
         for name in itertools.cycle(self.names):
             while time.monotonic() < next_s:
-                yield deaths
-            if time.monotonic() - began_s > END_SHARE * seconds:
+                yield kill_count
+            if time.monotonic() - began_s > LAST_KILL_FRACTION * seconds:
                 return
-            say(f"{time.monotonic() - began_s:5.1f} s  {name} is killed (SIGKILL to {self.processes[name].pid})")
+            log(f"{time.monotonic() - began_s:5.1f} s  {name} is killed (SIGKILL to {self.processes[name].pid})")
             self.run(self.kill(name))
-            deaths = deaths + 1
+            kill_count = kill_count + 1
             died_s = time.monotonic()
             while time.monotonic() < died_s + RESTART_AFTER_S:
-                yield deaths
+                yield kill_count
             self.run(self.start(name))
             node = self.processes[name]
             started_s = time.monotonic()
-            while (reason := self.run(node.unready_because())) is not None:
-                if node.pid is None or time.monotonic() > started_s + BACK_S_MAX:
-                    raise ClusterFailed(f"{name} did not come back: {reason}{node.last_words()}")
-                yield deaths
-            say(f"{time.monotonic() - began_s:5.1f} s  {name} is back, {time.monotonic() - died_s:.1f} s later")
-            next_s = time.monotonic() + max(GAP_S_MIN, GAP_SHARE * seconds)
+            while (reason := self.run(node.unready_reason())) is not None:
+                if node.pid is None or time.monotonic() > started_s + RESTART_TIMEOUT_S:
+                    raise ClusterFailed(f"{name} did not come back: {reason}{node.log_tail()}")
+                yield kill_count
+            log(f"{time.monotonic() - began_s:5.1f} s  {name} is back, {time.monotonic() - died_s:.1f} s later")
+            next_s = time.monotonic() + max(KILL_GAP_S_MIN, KILL_GAP_FRACTION * seconds)
 
-    def save_logs(self, folder: Path) -> None:
+    def save_logs(self, directory: Path) -> None:
         """Copies what the nodes logged, for people who want to know why."""
-        folder.mkdir(exist_ok=True)
-        for log in self._folder.rglob("*.log"):
-            shutil.copyfile(log, folder / f"{log.parent.name}-{log.name}")
+        directory.mkdir(exist_ok=True)
+        for log in self._directory.rglob("*.log"):
+            shutil.copyfile(log, directory / f"{log.parent.name}-{log.name}")
 
 
 @contextmanager
 def fresh_cluster(
-    nodes: int = 3, base_port: int | None = None, offsets: Sequence[int] = (), settings: Settings = lambda name: {}
+    nodes: int = 3, base_port: int | None = None, offsets: Sequence[int] = (), settings: NodeSettings = lambda name: {}
 ) -> Iterator[LoadCluster]:
     """Nodes that are ready. Raises ClusterFailed.
 
     base_port: of the first one; any free one when not said. offsets: which ports above it must be free besides.
     """
     layout, claim = free_layout(nodes) if base_port is None else (Layout(nodes, base_port), nullcontext())
-    with claim, TemporaryDirectory(prefix="kvstore-loadtest-") as folder, asyncio.Runner() as runner:
+    with claim, TemporaryDirectory(prefix="kvstore-loadtest-") as directory, asyncio.Runner() as runner:
         for port in (*layout.ports(), *(layout.base_port + offset for offset in offsets)):
             if not is_free(HOST, port):
                 raise ClusterFailed(f"port {port} is taken: choose another --base-port")
-        cluster = LoadCluster(layout, Path(folder), runner, settings)
+        cluster = LoadCluster(layout, Path(directory), runner, settings)
         try:
             runner.run(cluster.start())
             runner.run(cluster.wait_ready())

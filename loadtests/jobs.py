@@ -20,10 +20,10 @@ from loadtests.fresh_cluster import RESTART_AFTER_S, LoadCluster, fresh_cluster
 TIMEOUT_S = 30.0
 STALLED_S = 120.0
 """Without another job: the rest counts as lost."""
-LOOK_S = 0.1
+POLL_S = 0.1
 
 
-class Run:
+class JobQueueRun:
     """One producer, a worker with a client of its own for each lane, and who kills the nodes."""
 
     def __init__(self, cluster: LoadCluster, jobs: int, workers: int, kills: int) -> None:
@@ -31,10 +31,10 @@ class Run:
         self._jobs = jobs
         self._workers = workers
         self._kills = kills
-        self._handed: Counter[tuple[int, kvstore.Fence]] = Counter()
+        self._deliveries: Counter[tuple[int, kvstore.Fence]] = Counter()
         self._began_s = self._last_job_s = time.monotonic()
 
-    async def is_sound(self) -> bool:
+    async def run(self) -> bool:
         """Runs it, and says what became of the jobs."""
         async with self._client() as client:
             async with asyncio.TaskGroup() as tasks:
@@ -42,22 +42,22 @@ class Run:
                 others.append(tasks.create_task(self._kill()))
                 await job_queue.submit(client, self._workers, list(range(self._jobs)))
                 while time.monotonic() < self._last_job_s + STALLED_S:
-                    if len(self._handed) >= self._jobs and not await client.count("queue/todo/"):
+                    if len(self._deliveries) >= self._jobs and not await client.count("queue/todo/"):
                         break
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_S)
                 for task in others:
                     task.cancel()
             effects = Counter([entry.text async for entry in client.list("effects/", values=True)])
         faults = {
             "lost": self._jobs - effects.total(),
             "applied twice": effects.total() - effects["1"],
-            "run twice under one fence": self._handed.total() - len(self._handed),
+            "run twice under one fence": self._deliveries.total() - len(self._deliveries),
         }
-        again = len(self._handed) - len({job for job, _ in self._handed})
-        self._say(
-            f"{effects.total():,} jobs done by {self._workers} workers, {again:,} begun anew under a higher fence"
+        retried = len(self._deliveries) - len({job for job, _ in self._deliveries})
+        self._log(
+            f"{effects.total():,} jobs done by {self._workers} workers, {retried:,} begun anew under a higher fence"
         )
-        self._say(", ".join(f"{count:,} {fault}" for fault, count in faults.items()))
+        self._log(", ".join(f"{count:,} {fault}" for fault, count in faults.items()))
         return not any(faults.values())
 
     async def _work(self, lane: int) -> None:
@@ -65,17 +65,17 @@ class Run:
             await job_queue.work(client, lane, self._handle)
 
     async def _handle(self, job: int, fence: kvstore.Fence) -> kvstore.Incr:
-        self._handed[job, fence] += 1
+        self._deliveries[job, fence] += 1
         self._last_job_s = time.monotonic()
         return kvstore.Incr(f"effects/{job}")
 
     async def _kill(self) -> None:
         """One after another, evenly over the jobs, each once the one before is back."""
         for number, name in zip(range(1, self._kills + 1), itertools.cycle(self._cluster.names)):
-            while len(self._handed) < self._jobs * number / (self._kills + 1):  # noqa: ASYNC110 - a count sets no event
-                await asyncio.sleep(LOOK_S)
+            while len(self._deliveries) < self._jobs * number / (self._kills + 1):  # noqa: ASYNC110 - a count sets no event
+                await asyncio.sleep(POLL_S)
             await self._cluster.kill(name)
-            self._say(f"{name} is killed, with {len(self._handed):,} jobs handed out")
+            self._log(f"{name} is killed, with {len(self._deliveries):,} jobs handed out")
             await asyncio.sleep(RESTART_AFTER_S)
             await self._cluster.start(name)
             await self._cluster.wait_ready()
@@ -83,7 +83,7 @@ class Run:
     def _client(self) -> kvstore.AsyncClient:
         return kvstore.connect_async(self._cluster.urls.values(), timeout=TIMEOUT_S)
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         click.echo(f"{time.monotonic() - self._began_s:6.1f} s  {text}")
 
 
@@ -95,11 +95,11 @@ def main(jobs: int, workers: int, kills: int) -> None:
     """Hand jobs to workers while nodes are killed. Exit code 1 if one is lost, or done twice under its fence."""
     try:
         with fresh_cluster() as cluster:
-            is_sound = cluster.run(Run(cluster, jobs, workers, kills).is_sound())
+            passed = cluster.run(JobQueueRun(cluster, jobs, workers, kills).run())
     except* (ClusterFailed, kvstore.KvstoreError) as failures:
         click.echo(f"The run broke off: {failures.exceptions[0]}", err=True)
-        is_sound = False
-    raise SystemExit(0 if is_sound else 1)
+        passed = False
+    raise SystemExit(0 if passed else 1)
 
 
 if __name__ == "__main__":

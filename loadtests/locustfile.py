@@ -10,9 +10,9 @@ docs/verification.md#load-tests says more.
 
 from locust import stats
 
-from loadtests.load_test import Profiled
+from loadtests.load_test import ProfileShape
 from loadtests.users import HotKeyUser, LockUser, ReadMostlyUser, WriteHeavyUser
 
 stats.CSV_STATS_FLUSH_INTERVAL_SEC = 1  # whoever follows the files sees them grow
 
-__all__ = ["HotKeyUser", "LockUser", "Profiled", "ReadMostlyUser", "WriteHeavyUser"]
+__all__ = ["HotKeyUser", "LockUser", "ProfileShape", "ReadMostlyUser", "WriteHeavyUser"]

@@ -30,13 +30,13 @@ BUSY_KEYS = 2_000
 QUIET_S = 10.0
 
 
-class Load:
+class FixedRateLoad:
     """Half puts and half gets, half strong and half eventual."""
 
     def __init__(self, session: aiohttp.ClientSession, urls: list[str]) -> None:
         self._session = session
         self.urls = urls
-        self._took_s: list[float] = []
+        self._latencies_s: list[float] = []
         self.errors: list[str] = []
 
     async def run(self, rate: int) -> None:
@@ -46,40 +46,40 @@ class Load:
             for number in itertools.count() if rate else ():
                 due_s = began_s + number / rate
                 await asyncio.sleep(due_s - time.monotonic())
-                requests.create_task(self._ask(due_s))
+                requests.create_task(self._send(due_s))
 
-    async def _ask(self, due_s: float) -> None:
+    async def _send(self, due_s: float) -> None:
         level = random.choice(("strong", "eventual"))
         body = random.choice((VALUE, None))
         url = f"{random.choice(self.urls)}/v1/kv/{level}/{random.randrange(BUSY_KEYS)}?consistency={level}"
-        async with self._session.request("PUT" if body else "GET", url, data=body) as answer:
-            said = await answer.text()
-        self._took_s.append(time.monotonic() - due_s)
-        if answer.status not in (200, 404):
-            self.errors.append(said)
+        async with self._session.request("PUT" if body else "GET", url, data=body) as response:
+            text = await response.text()
+        self._latencies_s.append(time.monotonic() - due_s)
+        if response.status not in (200, 404):
+            self.errors.append(text)
 
-    def p99_ms(self) -> float:
+    def take_p99_ms(self) -> float:
         """Since it was last asked."""
-        took_s = sorted(self._took_s)
-        self._took_s = []
+        took_s = sorted(self._latencies_s)
+        self._latencies_s = []
         return 1000 * took_s[len(took_s) * 99 // 100] if took_s else 0.0
 
     async def quiet_p99_ms(self) -> float:
         """Once what went before has settled."""
         await asyncio.sleep(QUIET_S)
-        self.p99_ms()
+        self.take_p99_ms()
         await asyncio.sleep(QUIET_S)
-        return self.p99_ms()
+        return self.take_p99_ms()
 
 
-async def kvstore(url: str, *words: str) -> Any:
+async def run_kvstore(url: str, *arguments: str) -> Any:
     """What that command shows; ends the program where it fails."""
-    command = (sys.executable, "-m", "kvstore", *words, "--endpoints", url, "-o", "json")
+    command = (sys.executable, "-m", "kvstore", *arguments, "--endpoints", url, "-o", "json")
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
     out, err = await process.communicate()
     if process.returncode:
-        raise click.ClickException(f"kvstore {' '.join(words)}: {err.decode()}")
+        raise click.ClickException(f"kvstore {' '.join(arguments)}: {err.decode()}")
     return json.loads(out)
 
 
@@ -88,17 +88,17 @@ async def fill(session: aiohttp.ClientSession, url: str, keys: int) -> None:
 
     async def put(first: int) -> None:
         puts = [{"op": "put", "key": f"kept/{one}", "value": VALUE} for one in range(first, min(first + BATCH, keys))]
-        async with session.post(f"{url}/v1/batch?timeout=1m", json={"operations": puts}) as answer:
-            assert {result["status"] for result in (await answer.json())["results"]} == {200}
+        async with session.post(f"{url}/v1/batch?timeout=1m", json={"operations": puts}) as response:
+            assert {result["status"] for result in (await response.json())["results"]} == {200}
 
     await for_each_concurrently(range(0, keys, BATCH), put, 2)
 
 
-async def judge(url: str, is_over: asyncio.Event) -> None:
+async def verify_until(url: str, is_over: asyncio.Event) -> None:
     """Rounds of `kvstore verify`, one after the other."""
     done = []
     while not is_over.is_set():
-        done += (await kvstore(url, "verify", "--rate", "60", "--time", "20s"))["done"]
+        done += (await run_kvstore(url, "verify", "--rate", "60", "--time", "20s"))["done"]
     print("kvstore verify: valid;", {end: sum(row[end] for row in done) for end in ("ok", "fail", "unknown")})
 
 
@@ -108,12 +108,12 @@ async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -
     is_over = asyncio.Event()
     await cluster.start()
     await cluster.wait_ready(["n1"])
-    async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as beside:
+    async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as tasks:
         await fill(session, first, keys)
-        load = Load(session, [first])
-        running = beside.create_task(load.run(rate))
+        load = FixedRateLoad(session, [first])
+        running = tasks.create_task(load.run(rate))
         if verifies:
-            beside.create_task(judge(first, is_over))
+            tasks.create_task(verify_until(first, is_over))
         print(
             "| change | keys copied | seconds | p99 ms before : while it moves : after | errors |",
             "|---" * 5 + "|",
@@ -124,13 +124,13 @@ async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -
             urls = [cluster.urls[name] for name in names]
             load.urls = [url for url in load.urls if url not in urls]
             for name in names:
-                await kvstore(first, "cluster", verb, name)
-            load.p99_ms()
+                await run_kvstore(first, "cluster", verb, name)
+            load.take_p99_ms()
             began_s = time.monotonic()
             errors = len(load.errors)
-            end = await kvstore(first, "cluster", "commit")
+            end = await run_kvstore(first, "cluster", "commit")
             took_s = time.monotonic() - began_s
-            moving_ms = load.p99_ms()
+            moving_ms = load.take_p99_ms()
             load.urls += urls if verb == "join" else []
             after_ms = await load.quiet_p99_ms()
             latencies = f"{before_ms:.0f} : {moving_ms:.0f} : {after_ms:.0f}"
@@ -141,7 +141,7 @@ async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -
         is_over.set()
     for name in ("n1", "n2", "n3"):
         await cluster.kill(name)
-    found = len((await kvstore(cluster.urls["n5"], "list", "kept/"))["keys"])
+    found = len((await run_kvstore(cluster.urls["n5"], "list", "kept/"))["keys"])
     print(f"{found:,} of {keys:,} keys are on the two nodes that came last", *load.errors[:5], sep="\n")
     return found == keys and not load.errors
 
@@ -159,8 +159,8 @@ def main(keys: int, rate: int, verify: bool) -> None:
 
     layout, claim = free_layout(5)
     environment = plain_environment()
-    with claim, tempfile.TemporaryDirectory() as folder:
-        sys.exit(not asyncio.run(run(LocalCluster(replace(layout, guests=4).plans(Path(folder), environment)))))
+    with claim, tempfile.TemporaryDirectory() as directory:
+        sys.exit(not asyncio.run(run(LocalCluster(replace(layout, joiners=4).plans(Path(directory), environment)))))
 
 
 if __name__ == "__main__":

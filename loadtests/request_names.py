@@ -27,7 +27,7 @@ MIXES: Mapping[str, Mapping[str, int]] = {
     },
 }
 """Of a hundred requests of such a user, how many are which."""
-MADE_BY: Mapping[str, Iterable[str]] = {
+REQUESTS_BY_USER: Mapping[str, Iterable[str]] = {
     **MIXES,
     "HotKeyUser": ("GET /v1/kv [strong]", "PUT /v1/kv [strong] if-match"),
     "LockUser": (
@@ -39,11 +39,11 @@ MADE_BY: Mapping[str, Iterable[str]] = {
 }
 
 
-def is_made(name: str, users: Iterable[str] = MADE_BY) -> bool:
+def is_sent_by(name: str, users: Iterable[str] = REQUESTS_BY_USER) -> bool:
     """Whether one of these users makes such a request, or has it refused for a conflict.
 
     Users that are not ours may make any.
     """
     for status in CONFLICTS:
         name = name.removesuffix(f": {status}")
-    return any(name in MADE_BY.get(user, (name,)) for user in users)
+    return any(name in REQUESTS_BY_USER.get(user, (name,)) for user in users)

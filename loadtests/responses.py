@@ -12,12 +12,12 @@ LEVELS = ("eventual", "weak", "strong")
 """Each promises what those before it promise, and more."""
 CONFLICTS = (409, 412)
 RETRY_LATER = (429, 503)
-MEANS = {"not-applied": "not applied", "unknown": "a write may be applied", "none": "nothing to apply"}
+OUTCOME_TEXTS = {"not-applied": "not applied", "unknown": "a write may be applied", "none": "nothing to apply"}
 """By outcome."""
 _LEVEL = re.compile(r"(?:^|[,\s])consistency=(\w+)")
 
 
-class Answer(Struct, frozen=True):
+class LoadResponse(Struct, frozen=True):
     """One answer, or the lack of it: status 0."""
 
     status: int
@@ -60,35 +60,35 @@ class Answer(Struct, frozen=True):
             return 0.0
 
 
-def failure_name(answer: Answer, method: str) -> str:
+def failure_name(response: LoadResponse, method: str) -> str:
     """Under which name a failed request is counted: what happened, and what it means for a write."""
-    if answer.was_not_sent:
+    if response.was_not_sent:
         return "node away: nothing was sent"
-    if answer.status == 0:
+    if response.status == 0:
         return "connection lost or silent" + ("" if method == "GET" else ": a write may be applied")
-    code = answer.problem.get("code", "")
-    outcome = MEANS.get(str(answer.problem.get("outcome")), "")
-    later = "try later" if answer.status in RETRY_LATER and "retry-after" in answer.headers else ""
-    said = ", ".join(filter(None, (outcome, later)))
-    return f"{answer.status} {code}".strip() + (f": {said}" if said else "")
+    code = response.problem.get("code", "")
+    outcome = OUTCOME_TEXTS.get(str(response.problem.get("outcome")), "")
+    later = "try later" if response.status in RETRY_LATER and "retry-after" in response.headers else ""
+    details = ", ".join(filter(None, (outcome, later)))
+    return f"{response.status} {code}".strip() + (f": {details}" if details else "")
 
 
-def level_asked(name: str) -> str:
+def requested_level(name: str) -> str:
     """The level in a request's name, as in `GET /v1/kv [strong]`."""
     return name.partition("[")[2].partition("]")[0]
 
 
-def lower_level(answer: Answer, asked: str) -> str | None:
+def receipt_level_error(response: LoadResponse, requested: str) -> str | None:
     """What is wrong with the level of the answer's receipt; None when it is the level asked for, or a higher one."""
-    receipt = answer.headers.get("kv-receipt", "")
-    told = _LEVEL.search(receipt)
-    if told is None:
+    receipt = response.headers.get("kv-receipt", "")
+    match = _LEVEL.search(receipt)
+    if match is None:
         return "no level in the answer: KV-Receipt is missing"
-    return wrong_level(told[1], asked)
+    return level_error(match[1], requested)
 
 
-def wrong_level(given: str, asked: str) -> str | None:
+def level_error(given: str, requested: str) -> str | None:
     """Describe the failure if the given consistency level is lower than the requested one."""
-    if given not in LEVELS or LEVELS.index(given) < LEVELS.index(asked):
-        return f"lower level than asked: {asked} was asked for, {given} was given"
+    if given not in LEVELS or LEVELS.index(given) < LEVELS.index(requested):
+        return f"lower level than asked: {requested} was asked for, {given} was given"
     return None

@@ -28,25 +28,25 @@ from kvstore.values import Delete, Get, LockLease, Put, Value
 from loadtests.load_test import LoadTest
 from loadtests.responses import (
     CONFLICTS,
-    MEANS,
+    OUTCOME_TEXTS,
     RETRY_LATER,
-    Answer,
+    LoadResponse,
     failure_name,
-    level_asked,
-    lower_level,
-    wrong_level,
+    level_error,
+    receipt_level_error,
+    requested_level,
 )
 
 BACK_OFF_S_MAX = 5.0
-Found = tuple[bytes, str | None]
+VersionedValue = tuple[bytes, str | None]
 """A value and its version."""
-NOTHING: Found = b"", None
+NOT_FOUND: VersionedValue = b"", None
 
 
-class Way(Protocol):
+class UserTransport(Protocol):
     """Of one user. name: METHOD ROUTE [LEVEL]. A request that fails is counted, and gives None."""
 
-    def get(self, name: str, key: str) -> Found | None: ...
+    def get(self, name: str, key: str) -> VersionedValue | None: ...
     def put(self, name: str, put: Put) -> None: ...
     def delete(self, name: str, key: str) -> None: ...
     def list(self, name: str, prefix: str, limit: int) -> None: ...
@@ -56,7 +56,7 @@ class Way(Protocol):
     def close(self) -> None: ...
 
 
-class OverHttp:
+class HttpTransport:
     """Each request is sent once. A lower level than was asked for is a failure."""
 
     def __init__(self, load_test: LoadTest, user: int, session: FastHttpSession) -> None:
@@ -64,81 +64,81 @@ class OverHttp:
         self._user = user
         self._session = session
 
-    def get(self, name: str, key: str) -> Found | None:
-        answer = self._ask_for_key(name, key, fine=(200, 404))
-        if answer.status == 200:
-            return answer.body, answer.version
-        return NOTHING if answer.status == 404 else None
+    def get(self, name: str, key: str) -> VersionedValue | None:
+        response = self._send_for_key(name, key, fine=(200, 404))
+        if response.status == 200:
+            return response.body, response.version
+        return NOT_FOUND if response.status == 404 else None
 
     def put(self, name: str, put: Put) -> None:
-        self._ask_for_key(name, put.key, data=put.value, headers=request_of(put, CallOptions()).headers)
+        self._send_for_key(name, put.key, data=put.value, headers=request_of(put, CallOptions()).headers)
 
     def delete(self, name: str, key: str) -> None:
-        self._ask_for_key(name, key)
+        self._send_for_key(name, key)
 
     def list(self, name: str, prefix: str, limit: int) -> None:
-        self._ask(name, f"/v1/kv?prefix={prefix}&limit={limit}&consistency={level_asked(name)}")
+        self._send(name, f"/v1/kv?prefix={prefix}&limit={limit}&consistency={requested_level(name)}")
 
     def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> LockLease | None:
-        wish = json.dumps({"owner": owner, "ttl": f"{ttl_s}s", "wait": f"{wait_s}s"}).encode()
-        answer = self._ask(name, f"/v1/locks/{lock}", data=wish, headers=JSON, fine=(201,), waits=True)
-        if answer.status != 201:
+        body = json.dumps({"owner": owner, "ttl": f"{ttl_s}s", "wait": f"{wait_s}s"}).encode()
+        response = self._send(name, f"/v1/locks/{lock}", data=body, headers=JSON, expected=(201,), waits=True)
+        if response.status != 201:
             return None
-        grant = json.loads(answer.body)
+        grant = json.loads(response.body)
         return LockLease(lock, owner, grant["token"], grant["fence"], ttl_s)
 
     def renew(self, name: str, lease: LockLease) -> None:
         body = json.dumps({"token": lease.token}).encode()
-        self._ask(name, f"/v1/locks/{lease.name}", data=body, headers=JSON, fine=(200, 410))
+        self._send(name, f"/v1/locks/{lease.name}", data=body, headers=JSON, expected=(200, 410))
 
     def release(self, name: str, lease: LockLease) -> None:
-        self._ask(name, f"/v1/locks/{lease.name}", headers={"KV-Lock-Token": lease.token}, fine=(200, 410))
+        self._send(name, f"/v1/locks/{lease.name}", headers={"KV-Lock-Token": lease.token}, expected=(200, 410))
 
     def close(self) -> None:
         """The session is Locust's."""
 
-    def _ask_for_key(self, name: str, key: str, **more: Any) -> Answer:
-        return self._ask(name, f"/v1/kv/{key}?consistency={level_asked(name)}", **more)
+    def _send_for_key(self, name: str, key: str, **more: Any) -> LoadResponse:
+        return self._send(name, f"/v1/kv/{key}?consistency={requested_level(name)}", **more)
 
-    def _ask(
+    def _send(
         self,
         name: str,
         target: str,
         *,
         data: bytes | None = None,
         headers: Mapping[str, str] | None = None,
-        fine: tuple[int, ...] = (200,),
+        expected: tuple[int, ...] = (200,),
         waits: bool = False,
-    ) -> Answer:
+    ) -> LoadResponse:
         """target: path and query. waits: for a lock that others hold."""
-        method, _, shown = name.partition(" ")
-        told = {**self._load_test.credentials.headers(), **(headers or {})}
-        node = self._load_test.nodes.best(self._user, method, target, told, waits)
+        method, _, report_name = name.partition(" ")
+        all_headers = {**self._load_test.credentials.headers(), **(headers or {})}
+        node = self._load_test.nodes.select(self._user, method, target, all_headers, waits)
         with self._session.request(
-            method, node + target, name=shown, data=data, headers=told, catch_response=True
+            method, node + target, name=report_name, data=data, headers=all_headers, catch_response=True
         ) as response:
-            answer = Answer(
+            result = LoadResponse(
                 response.status_code or 0,
                 {key.lower(): value for key, value in (response.headers or {}).items()},
                 response.content or b"",
                 getattr(response, "error", None) or response.request_meta["exception"],
             )
-            if answer.status in CONFLICTS:
-                response.request_meta["name"] = f"{shown}: {answer.status}"
+            if result.status in CONFLICTS:
+                response.request_meta["name"] = f"{report_name}: {result.status}"
                 response.success()
-            elif answer.status not in fine:
-                response.failure(failure_name(answer, method))
-            elif "/v1/kv" in name and (wrong := lower_level(answer, level_asked(name))):
-                response.failure(wrong)
+            elif result.status not in expected:
+                response.failure(failure_name(result, method))
+            elif "/v1/kv" in name and (problem := receipt_level_error(result, requested_level(name))):
+                response.failure(problem)
             else:
                 response.success()
-        if answer.status == 0 or answer.status in RETRY_LATER:
-            self._load_test.nodes.failed(node)
-            gevent.sleep(min(answer.retry_after_s, BACK_OFF_S_MAX))
-        return answer
+        if result.status == 0 or result.status in RETRY_LATER:
+            self._load_test.nodes.mark_failed(node)
+            gevent.sleep(min(result.retry_after_s, BACK_OFF_S_MAX))
+        return result
 
 
-class ThroughClient:
+class ClientTransport:
     """Begins at the user's own member, and goes on to others as an application's client does."""
 
     def __init__(self, load_test: LoadTest, user: int) -> None:
@@ -147,67 +147,72 @@ class ThroughClient:
         routing = not load_test.options.no_routing
         self._store = store_for_address(members[first:] + members[:first], load_test.credentials, routing=routing)
         self._loop = BackgroundLoop(self._store.close)
-        self._count = load_test.environment.events.request.fire
+        self._record_request = load_test.environment.events.request.fire
         self._is_open = False
 
-    def get(self, name: str, key: str) -> Found | None:
-        async def read() -> Value | Found:
-            found = await self._store.read(Get(key), _terms(name))
-            return NOTHING if found is None else found
+    def get(self, name: str, key: str) -> VersionedValue | None:
+        async def read() -> Value | VersionedValue:
+            found = await self._store.read(Get(key), _call_options(name))
+            return NOT_FOUND if found is None else found
 
-        found = self._ask(name, read)
+        found = self._call(name, read)
         return (found.value, found.version) if isinstance(found, Value) else found
 
     def put(self, name: str, put: Put) -> None:
-        self._ask(name, partial(self._store.write, normalize_operation(put), _terms(name)))
+        self._call(name, partial(self._store.write, normalize_operation(put), _call_options(name)))
 
     def delete(self, name: str, key: str) -> None:
-        self._ask(name, partial(self._store.write, Delete(key), _terms(name)))
+        self._call(name, partial(self._store.write, Delete(key), _call_options(name)))
 
     def list(self, name: str, prefix: str, limit: int) -> None:
-        self._ask(name, partial(self._store.page, prefix, None, limit, _terms(name), with_values=False))
+        self._call(name, partial(self._store.page, prefix, None, limit, _call_options(name), with_values=False))
 
     def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> LockLease | None:
-        wish = {"owner": owner, "ttl_s": ttl_s, "wait_s": wait_s, "permits": 1, "timeout_s": None}
-        return self._ask(name, partial(self._store.acquire, lock, **wish))
+        arguments = {"owner": owner, "ttl_s": ttl_s, "wait_s": wait_s, "permits": 1, "timeout_s": None}
+        return self._call(name, partial(self._store.acquire, lock, **arguments))
 
     def renew(self, name: str, lease: LockLease) -> None:
-        self._ask(name, partial(self._store.renew, lease.name, lease.token, timeout_s=None))
+        self._call(name, partial(self._store.renew, lease.name, lease.token, timeout_s=None))
 
     def release(self, name: str, lease: LockLease) -> None:
-        self._ask(name, partial(self._store.release, lease.name, lease.token, timeout_s=None))
+        self._call(name, partial(self._store.release, lease.name, lease.token, timeout_s=None))
 
     def close(self) -> None:
         self._loop.close()
 
-    def _ask(self, name: str, call: Callable[[], Awaitable[Any]]) -> Any:
-        method, _, shown = name.partition(" ")
+    def _call(self, name: str, call: Callable[[], Awaitable[Any]]) -> Any:
+        method, _, report_name = name.partition(" ")
         began_s = time.perf_counter()
         result = None
         failure = None
         try:
-            result = self._loop.run(partial(self._once_open, call))
+            result = self._loop.run(partial(self._open_and_call, call))
             level = getattr(getattr(result, "receipt", None), "level", None)
-            if level is not None and (wrong := wrong_level(level, level_asked(name))):
-                failure = CatchResponseError(wrong)
+            if level is not None and (problem := level_error(level, requested_level(name))):
+                failure = CatchResponseError(problem)
         except (LockHeld, ConditionFailed) as conflict:
-            shown += ": 409" if isinstance(conflict, LockHeld) else ": 412"
+            report_name += ": 409" if isinstance(conflict, LockHeld) else ": 412"
         except LockLost:
             pass
         except KvstoreError as error:
-            failure = CatchResponseError(f"{error.code}: {MEANS[error.outcome]}")
+            failure = CatchResponseError(f"{error.code}: {OUTCOME_TEXTS[error.outcome]}")
         took_ms = (time.perf_counter() - began_s) * 1000
-        self._count(
-            request_type=method, name=shown, response_time=took_ms, response_length=0, exception=failure, context={}
+        self._record_request(
+            request_type=method,
+            name=report_name,
+            response_time=took_ms,
+            response_length=0,
+            exception=failure,
+            context={},
         )
         return result
 
-    async def _once_open(self, call: Callable[[], Awaitable[Any]]) -> Any:
+    async def _open_and_call(self, call: Callable[[], Awaitable[Any]]) -> Any:
         if not self._is_open:
             await self._store.open()
             self._is_open = True
         return await call()
 
 
-def _terms(name: str) -> CallOptions:
-    return CallOptions(level_asked(name))
+def _call_options(name: str) -> CallOptions:
+    return CallOptions(requested_level(name))

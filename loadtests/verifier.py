@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 import gevent
 from gevent import subprocess
-from msgspec import Struct
+from msgspec import Struct, field
 
 from kvstore.backends.credentials import NOBODY, Credentials
 from kvstore.tools.local.cluster import plain_environment
@@ -23,24 +23,24 @@ ROUND_S = 10
 """Of load; final reads, tidying up and judging come on top."""
 RATE = 60
 """Steps a second at most: the load is Locust's."""
-END_S_MAX = 170.0
+LAST_ROUND_TIMEOUT_S = 170.0
 """For the round that is under way when the load ends."""
-PROMISES = "promises"
+CHECK_NAME = "promises"
 OUTCOMES = ("ok", "conflict", "fail", "unknown")
-Word = Literal["held", "violated", "undecided"]
-_VERDICTS: dict[int, Word] = {0: "held", 9: "violated"}
+CheckVerdict = Literal["held", "violated", "undecided"]
+_VERDICTS: dict[int, CheckVerdict] = {0: "held", 9: "violated"}
 """By exit code; any other is undecided."""
 
 
-class Finding(Struct, frozen=True):
+class CheckResult(Struct, frozen=True):
     """What came of one check."""
 
     check: str
-    verdict: Word
-    words: str
+    verdict: CheckVerdict
+    detail: str = field(name="words")
 
 
-class Judge:
+class BackgroundVerifier:
     """Of one test."""
 
     def __init__(self, nodes: Sequence[str], seconds: float | None, credentials: Credentials = NOBODY) -> None:
@@ -49,26 +49,30 @@ class Judge:
         self._command = [sys.executable, "-P", "-m", "kvstore", "verify", "-o", "json"]
         self._command += ["--rate", str(RATE), "--time", f"{round_s}s"]
         self._environment = {**plain_environment(), **credentials.variables(), "KVSTORE_ENDPOINTS": ",".join(nodes)}
-        self._is_over = False
+        self._is_stopping = False
         self._operations = self._rounds = 0
-        self._findings: list[Finding] = []
+        self._failed_rounds: list[CheckResult] = []
         """Of rounds that did not hold."""
         self._running = gevent.spawn(self._run)
 
-    def conclude(self) -> Finding:
+    def finish(self) -> CheckResult:
         """The load is over: waits for the round that is under way."""
-        self._is_over = True
-        self._running.join(END_S_MAX)
+        self._is_stopping = True
+        self._running.join(LAST_ROUND_TIMEOUT_S)
         if not self._running.dead:
             self._running.kill()
-            self._findings.append(Finding(PROMISES, "undecided", f"no verdict within {END_S_MAX:g} s"))
-        worst = sorted(self._findings, key=lambda one: one.verdict != "violated")
+            self._failed_rounds.append(
+                CheckResult(CHECK_NAME, "undecided", f"no verdict within {LAST_ROUND_TIMEOUT_S:g} s")
+            )
+        worst = sorted(self._failed_rounds, key=lambda result: result.verdict != "violated")
         if worst:
             return worst[0]
-        return Finding(PROMISES, "held", f"{self._operations:,} operations in {self._rounds} rounds of kvstore verify")
+        return CheckResult(
+            CHECK_NAME, "held", f"{self._operations:,} operations in {self._rounds} rounds of kvstore verify"
+        )
 
     def _run(self) -> None:
-        while not self._is_over:
+        while not self._is_stopping:
             with subprocess.Popen(
                 self._command, env=self._environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
             ) as process:
@@ -76,18 +80,20 @@ class Judge:
                     out, err = process.communicate()
                 finally:
                     process.kill()
-            self._take(process.returncode, out.decode(errors="replace"), err.decode(errors="replace"))
+            self._record_round(process.returncode, out.decode(errors="replace"), err.decode(errors="replace"))
 
-    def _take(self, code: int, out: str, err: str) -> None:
+    def _record_round(self, code: int, out: str, err: str) -> None:
         self._rounds += 1
         try:
-            told: dict[str, Any] = json.loads(out)
+            output: dict[str, Any] = json.loads(out)
         except ValueError:
-            told = {}
-        verdict = _VERDICTS.get(code, "undecided") if told else "undecided"
+            output = {}
+        verdict = _VERDICTS.get(code, "undecided") if output else "undecided"
         if verdict == "held":
-            self._operations += sum(sum(row[end] for end in OUTCOMES) for row in told["done"])
-            shutil.rmtree(Path(told["history"]).parent, ignore_errors=True)
+            self._operations += sum(sum(row[end] for end in OUTCOMES) for row in output["done"])
+            shutil.rmtree(Path(output["history"]).parent, ignore_errors=True)
         else:
-            said = err.strip().splitlines()
-            self._findings.append(Finding(PROMISES, verdict, said[-1] if said else f"exit code {code}"))
+            error_lines = err.strip().splitlines()
+            self._failed_rounds.append(
+                CheckResult(CHECK_NAME, verdict, error_lines[-1] if error_lines else f"exit code {code}")
+            )

@@ -21,28 +21,28 @@ from kvstore.server.http.file_limits import raise_open_file_limit
 from kvstore.tools.local.cluster import HOST
 from loadtests.fresh_cluster import LoadCluster, fresh_cluster
 
-AT_ONCE = 500
-LATE_S = 30.0
+CONNECT_BATCH = 500
+TIMEOUT_S = 30.0
 _SENT = re.compile(rb'"value":"([0-9.]+)"')
 
 
-class Watcher(asyncio.Protocol):
+class WatchConnection(asyncio.Protocol):
     """Does as little as it can: it shares the machine with the nodes."""
 
     def __init__(self, prefix: str, delays_s: list[float]) -> None:
         self._prefix = prefix
         self._delays_s = delays_s
-        self._rest = b""
-        self.head: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._partial_line = b""
+        self.first_response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         request = f"GET /v1/watch?prefix={self._prefix}&values=true HTTP/1.1\r\nHost: {HOST}\r\n\r\n"
         cast(asyncio.Transport, transport).write(request.encode())
 
     def data_received(self, data: bytes) -> None:
-        if not self.head.done():
-            self.head.set_result(data)
-        whole, _, self._rest = (self._rest + data).rpartition(b"\n")
+        if not self.first_response.done():
+            self.first_response.set_result(data)
+        whole, _, self._partial_line = (self._partial_line + data).rpartition(b"\n")
         self._delays_s += [time.monotonic() - float(sent) for sent in _SENT.findall(whole)]
 
 
@@ -53,15 +53,15 @@ async def measure(cluster: LoadCluster, watchers: int, prefixes: int, puts: int,
     gets_s: list[float] = []
 
     async def connect(number: int) -> None:
-        watcher = Watcher(f"load/{number % prefixes}/", delays_s)
+        watcher = WatchConnection(f"load/{number % prefixes}/", delays_s)
         await asyncio.get_running_loop().create_connection(lambda: watcher, HOST, cluster.base_port)
-        if not (head := await asyncio.wait_for(watcher.head, LATE_S)).startswith(b"HTTP/1.1 200"):
+        if not (head := await asyncio.wait_for(watcher.first_response, TIMEOUT_S)).startswith(b"HTTP/1.1 200"):
             raise click.ClickException(f"watcher {number:,} was refused: {head.decode()}")
 
     before = node.memory_info().rss
     began_s = time.monotonic()
-    for first in range(0, watchers, AT_ONCE):
-        await asyncio.gather(*map(connect, range(first, min(first + AT_ONCE, watchers))))
+    for first in range(0, watchers, CONNECT_BATCH):
+        await asyncio.gather(*map(connect, range(first, min(first + CONNECT_BATCH, watchers))))
     each_kib = (node.memory_info().rss - before) / watchers / 1024
     click.echo(f"{watchers:,} watchers in {time.monotonic() - began_s:.1f} s, {each_kib:.1f} KiB each")
     expected = 0
@@ -74,18 +74,18 @@ async def measure(cluster: LoadCluster, watchers: int, prefixes: int, puts: int,
         for number in range(puts):
             await writer.put(f"load/{number % prefixes}/key", f"{time.monotonic():.6f}")
             expected += len(range(number % prefixes, watchers, prefixes))
-            asked_s = time.monotonic()
+            sent_s = time.monotonic()
             await reader.get("beside")
-            gets_s.append(time.monotonic() - asked_s)
+            gets_s.append(time.monotonic() - sent_s)
             await asyncio.sleep(1 / rate)
-    await poll_until(lambda: len(delays_s) >= expected, LATE_S)
-    click.echo(f"{len(delays_s):,} events: {_spread(delays_s)}\ngets at n1 meanwhile: {_spread(gets_s)}")
+    await poll_until(lambda: len(delays_s) >= expected, TIMEOUT_S)
+    click.echo(f"{len(delays_s):,} events: {_percentiles(delays_s)}\ngets at n1 meanwhile: {_percentiles(gets_s)}")
     click.echo(f"n1: {sum(node.cpu_times()[:2]) - cpu_s:.1f} s of CPU in {time.monotonic() - began_s:.1f} s")
     if len(delays_s) != expected:
         raise click.ClickException(f"{expected:,} events were expected")
 
 
-def _spread(times_s: Sequence[float]) -> str:
+def _percentiles(times_s: Sequence[float]) -> str:
     cuts = statistics.quantiles(times_s, n=100, method="inclusive")
     return f"median {1000 * cuts[49]:.1f} ms, p99 {1000 * cuts[98]:.1f} ms"
 

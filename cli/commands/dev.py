@@ -32,13 +32,13 @@ from kvstore.cli.common.signals import install_signal_handlers, run
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.server.config.settings import SETTINGS
 from kvstore.tools.local.cluster import (
-    EXPLAIN_EVERY_S,
     HOST,
     READY_WITHIN_S,
+    REPORT_WAIT_EVERY_S,
     ClusterFailed,
     Layout,
     LocalCluster,
-    NodeEnded,
+    NodeExited,
 )
 from kvstore.tools.local.node_process import NodeProcess
 
@@ -202,15 +202,15 @@ async def _wait_until_ready(cluster: LocalCluster) -> list[str]:
         try:
             await cluster.wait_ready(within_s=READINESS_INTERVAL_S)
             return cluster.names
-        except NodeEnded:
+        except NodeExited:
             raise
         except ClusterFailed:
             reasons = {
-                name: reason for name, node in cluster.processes.items() if (reason := await node.unready_because())
+                name: reason for name, node in cluster.processes.items() if (reason := await node.unready_reason())
             }
         now_s = time.monotonic()
         overviews = {name: await _fetch_overview(cluster.processes[name]) for name in reasons}
-        is_late = now_s - started_s > EXPLAIN_EVERY_S
+        is_late = now_s - started_s > REPORT_WAIT_EVERY_S
         if all(_may_stay_unready(overview, is_late) for overview in overviews.values()):
             for name, overview in overviews.items():
                 state = "not ready" if overview is not None and overview.is_member else "not a member"
@@ -219,7 +219,7 @@ async def _wait_until_ready(cluster: LocalCluster) -> list[str]:
         name, reason = next(iter(reasons.items()))
         if now_s - started_s > READY_WITHIN_S:
             raise ClusterFailed(f"Timeout: {name} was not ready within {READY_WITHIN_S:g} s: {reason}")
-        if now_s - explained_s > EXPLAIN_EVERY_S:
+        if now_s - explained_s > REPORT_WAIT_EVERY_S:
             explained_s = now_s
             _log(f"waiting for {name}: {reason}")
 
@@ -237,7 +237,7 @@ def _may_stay_unready(overview: ClusterOverview | None, is_late: bool) -> bool:
 
 async def _fetch_overview(node: NodeProcess) -> ClusterOverview | None:
     """Return the node's view of its cluster, or None if the request fails."""
-    status, body = await node.page(CLUSTER)
+    status, body = await node.http_get(CLUSTER)
     return ClusterOverview.from_json(json.loads(body)) if status == 200 else None
 
 
@@ -248,8 +248,8 @@ async def _restart_after_exit(node: NodeProcess, delay_s: float | None) -> bool:
     """
     name = node.plan.name
     pid = node.pid
-    exit_status = await node.ended()
-    _log(f"{name} (pid {pid}) died: {exit_status}; its last log lines:{node.last_words() or ' none'}")
+    exit_status = await node.wait_for_exit()
+    _log(f"{name} (pid {pid}) died: {exit_status}; its last log lines:{node.log_tail() or ' none'}")
     if delay_s is None:
         _log(f"{name} will not be restarted, because --restart-after is never")
         return False
@@ -275,7 +275,7 @@ def _write_cluster_file(path: Path, layout: Layout, cluster: LocalCluster) -> No
             "http": cluster.urls[name],
             "peer": f"{HOST}:{layout.peer_port(index)}",
             "pid": node.pid,
-            "data": str(node.plan.folder),
+            "data": str(node.plan.directory),
         }
         for index, (name, node) in enumerate(cluster.processes.items())
     ]
@@ -296,7 +296,7 @@ def _startup_message(layout: Layout, ready_nodes: list[NodeProcess], data_dir: P
     urls = [f"{ready_nodes[index % len(ready_nodes)].url}/v1/kv/greeting" for index in range(3)]
     status_flags = "" if layout.base_port == Layout().base_port else f" --endpoints {','.join(addresses)}"
     curl = "curl -i"
-    if token_file := ready_nodes[0].own.setting("root_token_file"):
+    if token_file := ready_nodes[0].access.setting("root_token_file"):
         curl += f" -H @<(sed 's/^/Authorization: Bearer /' {shlex.quote(token_file)})"
         status_flags += f" --token-file {shlex.quote(token_file)}"
     subject = f"{len(ready_nodes)} nodes are" if len(ready_nodes) > 1 else "One node is"

@@ -19,7 +19,7 @@ from kvstore.cli.common.options import connection_options
 from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import run
 from kvstore.errors import NotAllowed
-from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, OwnNode, page_of, reason_in
+from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, LocalNodeAccess, http_get, parse_readiness
 
 DEFAULT_PORTS = {"http": 80, "https": 443}
 AUTH_DELAY_S = 1.0
@@ -47,7 +47,7 @@ def health_command(options: CliOptions) -> ExitCode:
             status, body = _fetch_readiness(endpoint, options)
         except ValueError as error:
             raise click.UsageError(f"Cannot use the local node's certificate or token files: {error}") from None
-        if (reason := reason_in(status, body)) is None:
+        if (reason := parse_readiness(status, body)) is None:
             continue
         if status in _AUTH_FAILURE_STATUSES:
             note(f"{endpoint} denied the readiness check: {reason.rstrip('.')}; {TOKEN_ADVICE}")
@@ -81,7 +81,7 @@ def _fetch_readiness(endpoint: str, options: CliOptions) -> tuple[int, bytes]:
     Raises ValueError if those files are unusable.
     """
     url = urlsplit(endpoint)
-    local_node = OwnNode(os.environ)
+    local_node = LocalNodeAccess(os.environ)
     credentials = options.credentials
     address = HostPort(url.hostname or "", url.port or DEFAULT_PORTS[url.scheme])
     tls = credentials.context() if url.scheme == "https" else None
@@ -92,4 +92,4 @@ def _fetch_readiness(endpoint: str, options: CliOptions) -> tuple[int, bytes]:
         if not headers and local_node.setting("health_access").lower() == "closed":
             headers = local_node.headers()
     timeout_s = PROBE_TIMEOUT_S + (AUTH_DELAY_S if headers else 0)
-    return page_of(address.host, address.port, "/readyz", timeout_s, tls, headers)
+    return http_get(address.host, address.port, "/readyz", timeout_s, tls, headers)

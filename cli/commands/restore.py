@@ -14,7 +14,7 @@ from kvstore.cli.common.output import note, show_fields
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.errors import KvstoreError
-from kvstore.tools.backup.chain import chain_of, entries_of
+from kvstore.tools.backup.chain import chain_entries, load_chain
 from kvstore.tools.backup.snapshot_client import accept_partial, restore
 
 UNFINISHED = (
@@ -40,10 +40,10 @@ def restore_from(choices: CliOptions, files: Sequence[Path]) -> None:
             await restore(nodes, chain, on_written)
 
     with failures_told(), ProgressDisplay() as progress:
-        chain = chain_of(files)
+        chain = load_chain(files)
         for backup in chain:
             backup.check(checking(progress, backup.path))
-        total = chain[0].tail.keys if len(chain) == 1 else sum(entry.is_user_value for entry in entries_of(chain))
+        total = chain[0].trailer.keys if len(chain) == 1 else sum(entry.is_user_value for entry in chain_entries(chain))
     try:
         with failures_told(), ProgressDisplay() as progress:  # a bar that was full once tells no time that is left
             signals.run(send())

@@ -11,8 +11,8 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.output import note, show_fields
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
-from kvstore.tools.backup.chain import chain_of
-from kvstore.tools.backup.file import Backup, BackupError, Damaged, OnProgress
+from kvstore.tools.backup.chain import load_chain
+from kvstore.tools.backup.file import Backup, BackupError, CorruptBackup, OnProgress
 
 
 @contextmanager
@@ -26,7 +26,9 @@ def failures_told() -> Iterator[None]:
         words = "the node that answered knows no backups: upgrade it, and use `kvstore export` until then"
         raise CommandFailed(words, ExitCode.CONDITION_FAILED) from None
     except BackupError as error:
-        raise CommandFailed(str(error), ExitCode.VIOLATION if isinstance(error, Damaged) else ExitCode.USAGE) from None
+        raise CommandFailed(
+            str(error), ExitCode.VIOLATION if isinstance(error, CorruptBackup) else ExitCode.USAGE
+        ) from None
     except OSError as error:
         raise CommandFailed(f"{error.filename or 'the backup'}: {error.strerror}; no file was replaced") from None
 
@@ -38,12 +40,12 @@ def checking(progress: ProgressDisplay, path: Path) -> OnProgress:
 
 def described(backup: Backup) -> dict[str, object]:
     """Of one that was read to its end; warns of what it lacks."""
-    head = backup.head
-    tail = backup.tail
-    for what in tail.lacks:
+    head = backup.header
+    tail = backup.trailer
+    for what in tail.omitted:
         note(f"kvstore: {backup.path.name} lacks {what}")
     changes = {"since": head.base_file.decode(errors="replace"), "deleted": tail.deleted} if head.base else {}
-    lacks = {"lacks": list(tail.lacks)} if tail.lacks else {}
+    lacks = {"lacks": list(tail.omitted)} if tail.omitted else {}
     moment = rfc3339(head.moment_ms)
     return {"file": str(backup.path), "moment": moment, "keys": tail.keys, **changes, "bytes": backup.size, **lacks}
 
@@ -51,13 +53,13 @@ def described(backup: Backup) -> dict[str, object]:
 def check(path: Path, output: str | None) -> None:
     """With those that it builds on, if they are found. Raises CommandFailed."""
     with failures_told(), ProgressDisplay() as progress:
-        backup = chain_of([path])[-1] if path.is_dir() else Backup(path)
+        backup = load_chain([path])[-1] if path.is_dir() else Backup(path)
         backup.check(checking(progress, backup.path))
         try:
-            bases = chain_of([backup.path])[:-1]
+            bases = load_chain([backup.path])[:-1]
         except BackupError as missing:
             bases = []
             progress.print_line(f"kvstore: it can't be restored alone: {missing}")
         for base in bases:
             base.check(checking(progress, base.path))
-    show_fields({**described(backup), "sound": True, "restorable": bool(bases) or not backup.head.base}, output)
+    show_fields({**described(backup), "sound": True, "restorable": bool(bases) or not backup.header.base}, output)

@@ -28,7 +28,7 @@ from pathlib import Path
 
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.common.process_trees import kill_windows_tree, running_trees
-from kvstore.tools.local.node_process import dying_with
+from kvstore.tools.local.node_process import die_with_parent_hook
 
 NOT_FOUND = 127
 NOT_EXECUTABLE = 126
@@ -209,7 +209,7 @@ def reap_orphans() -> None:
 
 def _in_the_child(blocked: Iterable[signal.Signals]) -> Callable[[], None]:
     """For preexec_fn: what the command must not inherit, and that it dies with us."""
-    bind_life = dying_with(os.getpid())
+    bind_life = die_with_parent_hook(os.getpid())
 
     def prepare() -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)

@@ -26,22 +26,22 @@ from rich.console import Console
 from rich.table import Table
 
 from loadtests.bench import scripts, security
-from loadtests.bench.cases import CASES, GROUPS, Case
-from loadtests.bench.load_generator import Impatient, Tally, patient
-from loadtests.bench.recovery import held_dead, quick_after_s
-from loadtests.bench.scripts import Work
-from loadtests.bench.systems import BARE, Side, cores_of_members, cpu_s, rss_mib, sides
+from loadtests.bench.cases import CASES, GROUPS, BenchCase
+from loadtests.bench.load_generator import LoadStats, OpenLoopLoad, run_closed_loop
+from loadtests.bench.recovery import count_suspected_members, recovery_time_s
+from loadtests.bench.scripts import BenchWorkload
+from loadtests.bench.systems import BARE, MeasuredSystem, cpu_s, rss_mib, server_cpu_affinity, start_systems
 
-PATIENCE_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 """Of clients at a fixed rate; with a member that dies, and under an overload, 1 s."""
-CONNECTIONS = 3_000
+OVERLOAD_CONNECTIONS = 3_000
 """Open before an overload begins; more are made when all of these wait for answers."""
 FILLING_CLIENTS = 16
 QUICK_KEYS = 3_000
 
 
 @dataclass(frozen=True)
-class Figures:
+class CaseResult:
     """Of one side in one case: medians over the rounds."""
 
     per_s: float
@@ -70,125 +70,136 @@ class Figures:
     """How late the clients themselves were (p99). Large, and the figures are theirs."""
 
 
-def measure(side: Side, case: Case, seconds: float) -> Figures:
+def measure(system: MeasuredSystem, case: BenchCase, seconds: float) -> CaseResult:
     """One round."""
-    work = _work(case, secrets.token_hex(4))
-    script = (scripts.ETCD if side.name == "etcd" else scripts.KVSTORE)[case.script]
+    workload = _workload(case, secrets.token_hex(4))
+    script = (scripts.ETCD if system.name == "etcd" else scripts.KVSTORE)[case.script]
 
-    def closed() -> Tally:
-        return patient(side.addresses, [script(work, number) for number in range(case.clients)], seconds)
+    def closed() -> LoadStats:
+        return run_closed_loop(system.addresses, [script(workload, number) for number in range(case.clients)], seconds)
 
-    before = closed().goodput if case.times else 0.0
-    pids = list(side.pids)
-    had_s = cpu_s(side.pids)
-    if rate := case.rate or before * case.times:
-        tally = _at_fixed_rate(side, case, scripts.numbered(script(work, 0)), rate, seconds)
+    before = closed().goodput if case.overload_factor else 0.0
+    pids = list(system.pids)
+    cpu_before_s = cpu_s(system.pids)
+    if rate := case.rate or before * case.overload_factor:
+        stats = _at_fixed_rate(system, case, scripts.request_factory(script(workload, 0)), rate, seconds)
     else:
-        tally = closed()
-    done = max(len(tally.in_time), 1)
-    figures = Figures(
-        per_s=tally.goodput * case.counts,
-        p50_ms=tally.in_time.percentile_ms(0.5),
-        p99_ms=tally.in_time.percentile_ms(0.99),
-        p999_ms=tally.in_time.percentile_ms(0.999),
-        failed=tally.failed,
-        silence_ms=1000 * tally.silence_s,
-        cpu_us=0.0 if case.dies else 1e6 * (cpu_s(pids) - had_s) / done,
-        rss_mib=rss_mib(side.pids),
+        stats = closed()
+    done = max(len(stats.succeeded), 1)
+    figures = CaseResult(
+        per_s=stats.goodput * case.units_per_request,
+        p50_ms=stats.succeeded.percentile_ms(0.5),
+        p99_ms=stats.succeeded.percentile_ms(0.99),
+        p999_ms=stats.succeeded.percentile_ms(0.999),
+        failed=stats.failed,
+        silence_ms=1000 * stats.longest_gap_s,
+        cpu_us=0.0 if case.kills_member else 1e6 * (cpu_s(pids) - cpu_before_s) / done,
+        rss_mib=rss_mib(system.pids),
     )
-    if not case.times:
+    if not case.overload_factor:
         return figures
     return replace(
         figures,
-        held_dead=held_dead(side.addresses),
-        quick_after_s=quick_after_s(side.addresses),
-        of_peak=2 * tally.goodput / (before + closed().goodput or 1.0),
-        refused_per_s=len(tally.refused) / tally.seconds,
-        refused_p99_ms=tally.refused.percentile_ms(0.99),
-        silent_per_s=(tally.silent + tally.unsent) / tally.seconds,
-        late_ms=tally.behind.percentile_ms(0.99),
+        held_dead=count_suspected_members(system.addresses),
+        quick_after_s=recovery_time_s(system.addresses),
+        of_peak=2 * stats.goodput / (before + closed().goodput or 1.0),
+        refused_per_s=len(stats.rejected) / stats.seconds,
+        refused_p99_ms=stats.rejected.percentile_ms(0.99),
+        silent_per_s=(stats.unanswered + stats.unsent) / stats.seconds,
+        late_ms=stats.send_lag.percentile_ms(0.99),
     )
 
 
-def _at_fixed_rate(side: Side, case: Case, make: Callable[[int], bytes], rate: float, seconds: float) -> Tally:
-    patience_s = 1.0 if case.dies or case.times else PATIENCE_S
-    load = Impatient(list(side.addresses), make, rate=rate, seconds=seconds, patience_s=patience_s)
+def _at_fixed_rate(
+    system: MeasuredSystem, case: BenchCase, make: Callable[[int], bytes], rate: float, seconds: float
+) -> LoadStats:
+    timeout_s = 1.0 if case.kills_member or case.overload_factor else REQUEST_TIMEOUT_S
+    load = OpenLoopLoad(list(system.addresses), make, rate=rate, seconds=seconds, timeout_s=timeout_s)
 
-    async def run() -> Tally:
-        await load.open(CONNECTIONS if case.times else case.clients)
-        if case.dies and len(side.pids) > 1:  # a bare route is alone
-            threading.Timer(seconds / 3, side.kill_one).start()
+    async def run() -> LoadStats:
+        await load.open(OVERLOAD_CONNECTIONS if case.overload_factor else case.clients)
+        if case.kills_member and len(system.pids) > 1:  # a bare route is alone
+            threading.Timer(seconds / 3, system.kill_leader).start()
         return await load.run()
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(run())
 
 
-def _work(case: Case, run: str = "") -> Work:
+def _workload(case: BenchCase, run: str = "") -> BenchWorkload:
     """Cases with the same kind of keys share them."""
-    return Work(case.keys, case.value_bytes, f"{case.level}-{case.value_bytes}-", case.level, run)
+    return BenchWorkload(case.keys, case.value_bytes, f"{case.level}-{case.value_bytes}-", case.level, run)
 
 
-def _fill(side: Side, cases: list[Case]) -> None:
+def _fill(system: MeasuredSystem, cases: list[BenchCase]) -> None:
     """Writes all keys that these cases ask for."""
-    most: dict[str, Work] = {}
+    largest: dict[str, BenchWorkload] = {}
     for case in cases:
-        work = _work(case)
-        if case.script != "lock" and work.keys > most.get(work.prefix, replace(work, keys=0)).keys:
-            most[work.prefix] = work
-    for work in most.values():
-        patient(side.addresses, scripts.fill(work, side.name == "etcd", FILLING_CLIENTS), None)
+        workload = _workload(case)
+        if case.script != "lock" and workload.keys > largest.get(workload.prefix, replace(workload, keys=0)).keys:
+            largest[workload.prefix] = workload
+    for workload in largest.values():
+        run_closed_loop(system.addresses, scripts.fill(workload, system.name == "etcd", FILLING_CLIENTS), None)
 
 
-def _median(rounds: list[Figures]) -> Figures:
-    return Figures(
+def _median(rounds: list[CaseResult]) -> CaseResult:
+    return CaseResult(
         *(statistics.median(values) for values in zip(*(asdict(one).values() for one in rounds), strict=True))
     )
 
 
 def measure_group(
-    cases: list[Case], beside: str, rounds: int, seconds: float, is_apart: bool, tell: Callable[[str], None]
-) -> dict[str, dict[str, Figures]]:
+    cases: list[BenchCase],
+    beside: str,
+    rounds: int,
+    seconds: float,
+    separate_cores: bool,
+    show_status: Callable[[str], None],
+) -> dict[str, dict[str, CaseResult]]:
     """By case and side. tell: called before each round with what comes."""
-    found: dict[str, dict[str, list[Figures]]] = {}
+    found: dict[str, dict[str, list[CaseResult]]] = {}
     with ExitStack() as stack:
-        with cores_of_members(is_apart):
-            ours, *others = stack.enter_context(sides(beside, cases[0].members))
-        for side in (ours, *others):
-            tell(f"{cases[0].group}: filling {side.name}")
-            if side.name != BARE:
-                _fill(side, cases)
+        with server_cpu_affinity(separate_cores):
+            ours, *others = stack.enter_context(start_systems(beside, cases[0].members))
+        for system in (ours, *others):
+            show_status(f"{cases[0].group}: filling {system.name}")
+            if system.name != BARE:
+                _fill(system, cases)
         for case in cases:
-            known = [side for side in others if case.is_beside and case.script in _KNOWN[side.name]]
-            for _ in range(1 if case.dies else rounds):
-                for side in (ours, *known):
-                    tell(f"{case.name}: {side.name}")
-                    figures = measure(side, case, 3 * seconds if case.dies else seconds)
-                    found.setdefault(case.name, {}).setdefault(side.name, []).append(figures)
-    return {name: {side: _median(of) for side, of in by_side.items()} for name, by_side in found.items()}
+            comparable = [
+                system for system in others if case.is_compared and case.script in _SUPPORTED_SCRIPTS[system.name]
+            ]
+            for _ in range(1 if case.kills_member else rounds):
+                for system in (ours, *comparable):
+                    show_status(f"{case.name}: {system.name}")
+                    figures = measure(system, case, 3 * seconds if case.kills_member else seconds)
+                    found.setdefault(case.name, {}).setdefault(system.name, []).append(figures)
+    return {name: {system: _median(of) for system, of in by_system.items()} for name, by_system in found.items()}
 
 
-_KNOWN = {"etcd": scripts.ETCD, BARE: ("get", "put")}
+_SUPPORTED_SCRIPTS = {"etcd": scripts.ETCD, BARE: ("get", "put")}
 
 
-def show(results: dict[str, dict[str, Figures]], beside: str) -> None:
+def print_table(results: dict[str, dict[str, CaseResult]], beside: str) -> None:
     """One table, which Markdown understands."""
     names = "kvstore" if beside == "none" else f"kvstore : {beside}"
     table = Table(box=box.MARKDOWN)
     table.add_column(f"case ({names})")
-    every = [figures for by_side in results.values() for figures in by_side.values()]
-    columns = [field.name for field in fields(Figures) if any(getattr(figures, field.name) for figures in every)]
+    every = [figures for by_system in results.values() for figures in by_system.values()]
+    columns = [field.name for field in fields(CaseResult) if any(getattr(figures, field.name) for figures in every)]
     for column in ("ratio", *columns):
         table.add_column(column.replace("_", " "), justify="right")
-    for name, by_side in results.items():
-        rates = [figures.per_s for figures in by_side.values()]
+    for name, by_system in results.items():
+        rates = [figures.per_s for figures in by_system.values()]
         ratio = f"{rates[0] / rates[1]:.2f}" if len(rates) > 1 and rates[1] else ""
-        cells = (" : ".join(_text(getattr(figures, field)) for figures in by_side.values()) for field in columns)
+        cells = (
+            " : ".join(_format_number(getattr(figures, field)) for figures in by_system.values()) for field in columns
+        )
         table.add_row(name, ratio, *cells)
     Console(width=240).print(table)
 
 
-def _text(value: float) -> str:
+def _format_number(value: float) -> str:
     if value >= 100 or value == round(value):
         return f"{value:,.0f}"
     return f"{value:.1f}" if value >= 1 else f"{value:.2f}"
@@ -223,22 +234,23 @@ def main(
         rounds = 1
         seconds = min(seconds, 1.0)
         cases = [replace(case, keys=min(case.keys, QUICK_KEYS)) for case in cases]
-    results: dict[str, dict[str, Figures]] = {}
+    results: dict[str, dict[str, CaseResult]] = {}
     with Console(stderr=True).status("") as status:
         for group in dict.fromkeys(case.group for case in cases):
-            of_group = [case for case in cases if case.group == group]
-            results |= measure_group(of_group, beside, rounds, seconds, apart, status.update)
-        prices = {}
+            group_cases = [case for case in cases if case.group == group]
+            results |= measure_group(group_cases, beside, rounds, seconds, apart, status.update)
+        security_costs = {}
         if security.GROUP in groups:
             generations = 1 if quick else rounds * security.GENERATIONS_A_ROUND
-            prices = security.measure(generations, seconds, apart, status.update)
+            security_costs = security.measure(generations, seconds, apart, status.update)
     if results:
-        show(results, beside)
-    if prices:
-        security.show(prices)
+        print_table(results, beside)
+    if security_costs:
+        security.print_table(security_costs)
     if file:
         plain = {
-            name: {side: asdict(figures) for side, figures in of.items()} for name, of in (results | prices).items()
+            name: {system: asdict(figures) for system, figures in of.items()}
+            for name, of in (results | security_costs).items()
         }
         file.write_text(json.dumps(plain, indent=2) + "\n")
 

@@ -25,7 +25,7 @@ import aiohttp
 import click
 
 import kvstore
-from loadtests.bench.systems import Side, sides
+from loadtests.bench.systems import MeasuredSystem, start_systems
 from loadtests.bench.tables import print_markdown
 
 CALLS = {
@@ -129,8 +129,8 @@ def _require(result: object, problem: str) -> None:
         raise click.ClickException(f"The measurement is invalid: {problem}.")
 
 
-def _urls(side: Side) -> list[str]:
-    return [f"http://{host}:{port}" for host, port in side.addresses]
+def _urls(system: MeasuredSystem) -> list[str]:
+    return [f"http://{host}:{port}" for host, port in system.addresses]
 
 
 async def _rate(call: Call, callers: int, seconds: float) -> float:
@@ -148,18 +148,18 @@ async def _rate(call: Call, callers: int, seconds: float) -> float:
 
 
 async def _compare(
-    running: Sequence[Side], names: Sequence[str], key_count: int, rounds: int, seconds: float
+    running: Sequence[MeasuredSystem], names: Sequence[str], key_count: int, rounds: int, seconds: float
 ) -> list[list[str]]:
     """Return one table row for each call and number of callers."""
     keys = [f"bench/{number:010}" for number in random.Random(0).sample(range(10**10), key_count)]
     async with AsyncExitStack() as stack:
         client = await stack.enter_async_context(kvstore.connect(_urls(running[0])))
         stores: list[KvstoreCalls | EtcdCalls] = [KvstoreCalls(client, keys)]
-        for side in running[1:]:
+        for system in running[1:]:
             import aetcd  # noqa: PLC0415 - it is optional
 
             stores.append(
-                EtcdCalls([await stack.enter_async_context(aetcd.Client(*at)) for at in side.addresses], keys)
+                EtcdCalls([await stack.enter_async_context(aetcd.Client(*at)) for at in system.addresses], keys)
             )
         for store, first in itertools.product(stores, range(0, key_count, FILL_BATCH)):
             await store.fill(keys[first : first + FILL_BATCH])
@@ -170,14 +170,18 @@ async def _compare(
             for call in calls:
                 await _rate(call, callers, min(seconds, WARM_UP_S))
             rates = [[await _rate(call, callers, seconds) for call in calls] for _ in range(rounds)]
-            row = [CALLS[name], str(callers), *(f"{statistics.median(one):,.0f}" for one in zip(*rates, strict=True))]
+            row = [
+                CALLS[name],
+                str(callers),
+                *(f"{statistics.median(column):,.0f}" for column in zip(*rates, strict=True)),
+            ]
             if len(stores) > 1:
                 row.append(f"{statistics.median(ours / theirs for ours, theirs in rates):.2f}")
             rows.append(row)
         return rows
 
 
-def _why_no_etcd() -> str | None:
+def _etcd_unavailable_reason() -> str | None:
     if shutil.which("etcd") is None:
         return "etcd is not installed (there is no `etcd` on PATH)"
     if importlib.util.find_spec("aetcd") is None:
@@ -233,12 +237,12 @@ def calls_command(names: tuple[str, ...], rounds: int, seconds: float, keys: int
     """Compare call rates with etcd's, for 1 and 64 callers. All calls are measured unless some are named."""
     headings = ["call", "callers", "kvstore/s"]
     caption = "Calls per second of the Python client with its defaults."
-    if missing := _why_no_etcd():
+    if missing := _etcd_unavailable_reason():
         caption += f" {missing}, so only kvstore was measured."
     else:
         headings += ["etcd/s", "ratio"]
         caption += " etcd is reached through gRPC. A ratio above 1 means that kvstore is faster."
-    with sides("none" if missing else "etcd", 3) as running:
+    with start_systems("none" if missing else "etcd", 3) as running:
         rows = asyncio.run(_compare(running, names or list(CALLS), keys, rounds, seconds))
     print_markdown(caption, headings, rows)
 
@@ -248,7 +252,7 @@ def calls_command(names: tuple[str, ...], rounds: int, seconds: float, keys: int
 @click.option("--gets", type=click.IntRange(1), default=3_000, help="The number of gets in a round.")
 def cpu_command(rounds: int, gets: int) -> None:
     """Compare the client's processor time per get with a bare aiohttp request's. One caller shares no requests."""
-    with sides("none", 3) as (nodes,):
+    with start_systems("none", 3) as (nodes,):
         urls = _urls(nodes)
         key = "bench"
         with kvstore.connect(urls) as client:
@@ -259,7 +263,7 @@ def cpu_command(rounds: int, gets: int) -> None:
             "`client.get(key)`": lambda: _sync_cpu_us(urls, key, gets),
         }
         times = [[measure() for measure in clients.values()] for _ in range(rounds)]
-    medians = [statistics.median(one) for one in zip(*times, strict=True)]
+    medians = [statistics.median(column) for column in zip(*times, strict=True)]
     rows = [(name, f"{us:.0f}", f"{us / medians[0]:.2f}") for name, us in zip(clients, medians, strict=True)]
     print_markdown("The client's processor time per strong get. Lower is better.", ("client", "µs", "ratio"), rows)
 

@@ -98,9 +98,9 @@ def table(comparisons: Sequence[Comparison]) -> Table:
     shown = Table("call", box=box.MARKDOWN, caption="Only kvstore syncs each put to disk before it returns.")
     for heading in ("threads", "kvstore/s", "diskcache/s", "ratio"):
         shown.add_column(heading, justify="right")
-    for one in comparisons:
-        rates = f"{one.kvstore_per_s:,.0f}", f"{one.diskcache_per_s:,.0f}"
-        shown.add_row(one.call, str(one.threads), *rates, f"{one.ratio:.2f}")
+    for comparison in comparisons:
+        rates = f"{comparison.kvstore_per_s:,.0f}", f"{comparison.diskcache_per_s:,.0f}"
+        shown.add_row(comparison.call, str(comparison.threads), *rates, f"{comparison.ratio:.2f}")
     return shown
 
 
@@ -117,7 +117,7 @@ def main(seconds: float, rounds: int, directory: Path | None, as_json: bool) -> 
     """Compare the get and put rates of kvstore.open() with those of diskcache, at 1 and 16 threads."""
     comparisons = measure(seconds, rounds, directory=directory)
     if as_json:
-        click.echo(json.dumps([{**asdict(one), "ratio": one.ratio} for one in comparisons]))
+        click.echo(json.dumps([{**asdict(comparison), "ratio": comparison.ratio} for comparison in comparisons]))
     else:
         Console().print(table(comparisons))
 

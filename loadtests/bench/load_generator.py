@@ -23,34 +23,34 @@ from typing import cast
 
 import uvloop
 
-PACE_S = 0.001
+SEND_INTERVAL_S = 0.001
 """How often the requests that have become due are sent."""
-SWEEP_S = 0.02
+TIMEOUT_CHECK_S = 0.02
 """How often the patience of those who wait is looked at."""
 CONNECTIONS_MAX = 12_000
 """Of impatient clients; a request that finds none free counts as one that nobody answered."""
-OPENED_TOGETHER = 100
-HEAD_END = b"\r\n\r\n"
+CONNECT_BATCH = 100
+HEADERS_END = b"\r\n\r\n"
 
 Addresses = list[tuple[str, int]]
 Script = Generator[bytes, bytes, None]
 """What one client does: yields a request, and is sent the whole answer. It may end."""
-Make = Callable[[int], bytes]
+RequestFactory = Callable[[int], bytes]
 """The bytes of the request of that number."""
 OnEnd = Callable[[int, int], None]
 """Of each request its number and the status that it was answered with; 0 where it was not answered in time."""
 
 
-def is_whole(buffer: bytes) -> bool:
+def is_complete_response(buffer: bytes) -> bool:
     """Whether the one answer that is under way has come to its end: by its length, or its last chunk."""
-    end = buffer.find(HEAD_END)
+    end = buffer.find(HEADERS_END)
     if end < 0:
         return False
-    head = buffer[:end].lower()
-    _, has_length, rest = head.partition(b"content-length: ")
+    headers = buffer[:end].lower()
+    _, has_length, rest = headers.partition(b"content-length: ")
     if has_length:
-        return len(buffer) >= end + len(HEAD_END) + int(rest.split(b"\r", 1)[0])
-    return b"transfer-encoding: chunked" not in head or buffer.endswith(b"0\r\n\r\n")
+        return len(buffer) >= end + len(HEADERS_END) + int(rest.split(b"\r", 1)[0])
+    return b"transfer-encoding: chunked" not in headers or buffer.endswith(b"0\r\n\r\n")
 
 
 class Latencies:
@@ -80,56 +80,56 @@ class Latencies:
 
 
 @dataclass
-class Tally:
+class LoadStats:
     """What became of the requests of one run."""
 
     seconds: float
     offered: int = 0
-    in_time: Latencies = field(default_factory=Latencies)
+    succeeded: Latencies = field(default_factory=Latencies)
     """Of those answered 2xx within the patience, how long they took."""
-    refused: Latencies = field(default_factory=Latencies)
+    rejected: Latencies = field(default_factory=Latencies)
     """The same of those answered 429 or 503 with Retry-After."""
-    silent: int = 0
+    unanswered: int = 0
     """Not answered within the patience, or cut off."""
     unsent: int = 0
     """Those that found no connection."""
     other: dict[int, int] = field(default_factory=dict)
     """Other answers by status."""
-    behind: Latencies = field(default_factory=Latencies)
+    send_lag: Latencies = field(default_factory=Latencies)
     """How late impatient clients themselves were, each time that they sent some."""
-    silence_s: float = 0.0
+    longest_gap_s: float = 0.0
     """The longest time in which nobody was answered 2xx."""
-    last_s: float = 0.0
+    last_success_s: float = 0.0
     """When the last 2xx came; 0 before the first."""
 
     @property
     def goodput(self) -> float:
         """Requests answered 2xx in time, per second."""
-        return len(self.in_time) / self.seconds
+        return len(self.succeeded) / self.seconds
 
     @property
     def failed(self) -> int:
         """All that were answered otherwise, or not at all."""
-        return len(self.refused) + self.silent + self.unsent + sum(self.other.values())
+        return len(self.rejected) + self.unanswered + self.unsent + sum(self.other.values())
 
-    def answered(self, took_s: float, now_s: float, status: int, may_retry: bool) -> None:
+    def record_response(self, latency_s: float, now_s: float, status: int, may_retry: bool) -> None:
         """An answer came in time."""
         if 200 <= status < 300:
-            self.in_time.add(took_s)
-            self.silence_s = max(self.silence_s, now_s - (self.last_s or now_s))
-            self.last_s = now_s
+            self.succeeded.add(latency_s)
+            self.longest_gap_s = max(self.longest_gap_s, now_s - (self.last_success_s or now_s))
+            self.last_success_s = now_s
         elif status in (429, 503) and may_retry:
-            self.refused.add(took_s)
+            self.rejected.add(latency_s)
         else:
             self.other[status] = self.other.get(status, 0) + 1
 
 
-class _Patient(asyncio.Protocol):
+class _ClosedLoopClient(asyncio.Protocol):
     """Goes through its script, until that ends or it is stopped."""
 
-    def __init__(self, script: Script, tally: Tally, is_over: asyncio.Future[None]) -> None:
+    def __init__(self, script: Script, stats: LoadStats, is_over: asyncio.Future[None]) -> None:
         self._script = script
-        self._tally = tally
+        self._stats = stats
         self._is_over = is_over
         self._buffer = b""
 
@@ -146,12 +146,12 @@ class _Patient(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         buffer = self._buffer + data if self._buffer else data
-        if not is_whole(buffer):
+        if not is_complete_response(buffer):
             self._buffer = buffer
             return
         self._buffer = b""
         now_s = time.perf_counter()
-        self._tally.answered(now_s - self._sent_s, now_s, int(buffer[9:12]), b"Retry-After" in buffer)
+        self._stats.record_response(now_s - self._sent_s, now_s, int(buffer[9:12]), b"Retry-After" in buffer)
         try:
             request = self._script.send(buffer)
         except StopIteration:
@@ -161,7 +161,7 @@ class _Patient(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if not self._is_over.done():  # the server went away
-            self._tally.silent += 1
+            self._stats.unanswered += 1
             self._is_over.set_result(None)
 
     def stop(self) -> None:
@@ -172,45 +172,47 @@ class _Patient(asyncio.Protocol):
 
     def _send(self, request: bytes) -> None:
         self._sent_s = time.perf_counter()
-        self._tally.offered += 1
+        self._stats.offered += 1
         self._transport.write(request)
 
 
-async def _patient(
+async def _run_closed_loop(
     addresses: Addresses, scripts: list[Script], seconds: float | None, tls: ssl.SSLContext | None
-) -> Tally:
+) -> LoadStats:
     loop = asyncio.get_running_loop()
-    tally = Tally(0.0)
+    stats = LoadStats(0.0)
     ends = [loop.create_future() for _ in scripts]
     clients = []
     for number, (script, end) in enumerate(zip(scripts, ends, strict=True)):
         host, port = addresses[number % len(addresses)]
-        _, client = await loop.create_connection(lambda s=script, e=end: _Patient(s, tally, e), host, port, ssl=tls)  # type: ignore[misc]
+        _, client = await loop.create_connection(
+            lambda s=script, e=end: _ClosedLoopClient(s, stats, e), host, port, ssl=tls
+        )  # type: ignore[misc]
         clients.append(client)
     began_s = time.perf_counter()
     for client in clients:
         client.begin()
     await asyncio.wait(ends, timeout=seconds)
-    tally.seconds = time.perf_counter() - began_s
+    stats.seconds = time.perf_counter() - began_s
     for client in clients:
         client.stop()
-    return tally
+    return stats
 
 
-def patient(
+def run_closed_loop(
     addresses: Addresses, scripts: list[Script], seconds: float | None, tls: ssl.SSLContext | None = None
-) -> Tally:
+) -> LoadStats:
     """A client for each script, spread over the addresses, for so long; None: until all scripts have ended."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(_patient(addresses, scripts, seconds, tls))
+        return runner.run(_run_closed_loop(addresses, scripts, seconds, tls))
 
 
-class _Connection(asyncio.Protocol):
+class _OpenLoopConnection(asyncio.Protocol):
     """Of impatient clients: one request at a time."""
 
     __slots__ = ("_buffer", "_load", "due_s", "host", "number", "transport")
 
-    def __init__(self, load: Impatient, host: int, number: int = -1, due_s: float = 0.0) -> None:
+    def __init__(self, load: OpenLoopLoad, host: int, number: int = -1, due_s: float = 0.0) -> None:
         """number: of the request that it is made for; -1: none yet."""
         self._load = load
         self.host = host
@@ -230,146 +232,150 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         buffer = self._buffer + data if self._buffer else data
-        if not is_whole(buffer):
+        if not is_complete_response(buffer):
             self._buffer = buffer
             return
         self._buffer = b""
-        head = buffer[: buffer.find(HEAD_END)]
-        self._load.answered(self, int(head[9:12]), b"Retry-After" in head, b"Connection: close" not in head)
+        headers = buffer[: buffer.find(HEADERS_END)]
+        self._load.on_response(self, int(headers[9:12]), b"Retry-After" in headers, b"Connection: close" not in headers)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._load.lost(self)
+        self._load.on_connection_lost(self)
 
 
-class Impatient:
+class OpenLoopLoad:
     """One run."""
 
     def __init__(
         self,
         addresses: Addresses,
-        make: Make,
+        make_request: RequestFactory,
         *,
         rate: float,
         seconds: float,
-        patience_s: float,
+        timeout_s: float,
         connections_max: int = CONNECTIONS_MAX,
         on_end: OnEnd = lambda number, status: None,
     ) -> None:
         """rate: requests per second over all addresses, which take turns."""
         self._addresses = addresses
-        self._make = make
+        self._make_request = make_request
         self._rate = rate
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._connections_max = connections_max
         self._on_end = on_end
-        self._idle: list[list[_Connection]] = [[] for _ in addresses]
-        self._turn = cycle(range(len(addresses)))
-        self._waiting: dict[int, _Connection] = {}
+        self._idle: list[list[_OpenLoopConnection]] = [[] for _ in addresses]
+        self._host_cycle = cycle(range(len(addresses)))
+        self._waiting: dict[int, _OpenLoopConnection] = {}
         """By number, in the order in which they were due."""
         self._opening: set[asyncio.Task[None]] = set()
-        self._gone: set[int] = set()
+        self._refusing_hosts: set[int] = set()
         """Hosts that refuse connections: clients go on with the others, where there are any."""
         self._connections = 0
-        self.tally = Tally(seconds)
+        self.stats = LoadStats(seconds)
 
     async def open(self, connections: int) -> None:
         """Opens so many connections before the clock runs: making them all at once would be a load of its own."""
-        for first in range(0, connections, OPENED_TOGETHER):
-            hosts = (next(self._turn) for _ in range(first, min(first + OPENED_TOGETHER, connections)))
-            opening = [self._open(_Connection(self, host)) for host in hosts]
+        for first in range(0, connections, CONNECT_BATCH):
+            hosts = (next(self._host_cycle) for _ in range(first, min(first + CONNECT_BATCH, connections)))
+            opening = [self._open(_OpenLoopConnection(self, host)) for host in hosts]
             self._connections += len(opening)
             await asyncio.gather(*opening)
 
-    async def run(self) -> Tally:
+    async def run(self) -> LoadStats:
         """Sends for so many seconds, and waits until each is answered or given up."""
         began_s = time.perf_counter()
         sent = 0
         next_sweep_s = began_s
-        total = int(self._rate * self.tally.seconds)
+        total = int(self._rate * self.stats.seconds)
         while sent < total or self._waiting:
             now_s = time.perf_counter()
             due = min(int((now_s - began_s) * self._rate), total)
             for number in range(sent, due):
-                self._begin(number, began_s + number / self._rate)
+                self._send(number, began_s + number / self._rate)
             if sent < due:
-                self.tally.behind.add(now_s - began_s - sent / self._rate)
+                self.stats.send_lag.add(now_s - began_s - sent / self._rate)
             sent = due
             if now_s >= next_sweep_s:
-                next_sweep_s = now_s + SWEEP_S
-                self._give_up_on(now_s - self._patience_s)
-            await asyncio.sleep(PACE_S)
+                next_sweep_s = now_s + TIMEOUT_CHECK_S
+                self._time_out_requests(now_s - self._timeout_s)
+            await asyncio.sleep(SEND_INTERVAL_S)
         for connection in (one for idle in self._idle for one in idle):
             if connection.transport is not None:
                 connection.transport.abort()
-        return self.tally
+        return self.stats
 
-    def _begin(self, number: int, due_s: float) -> None:
-        self.tally.offered += 1
-        host = next(host for host in self._turn if host not in self._gone or len(self._gone) == len(self._idle))
+    def _send(self, number: int, due_s: float) -> None:
+        self.stats.offered += 1
+        host = next(
+            host
+            for host in self._host_cycle
+            if host not in self._refusing_hosts or len(self._refusing_hosts) == len(self._idle)
+        )
         idle = self._idle[host]
         while idle:
             connection = idle.pop()
             if connection.transport is not None and not connection.transport.is_closing():
                 self._waiting[number] = connection
-                connection.send(number, due_s, self._make(number))
+                connection.send(number, due_s, self._make_request(number))
                 return
         if self._connections >= self._connections_max:
-            self.tally.unsent += 1
+            self.stats.unsent += 1
             self._on_end(number, 0)
             return
         self._connections += 1
-        self._waiting[number] = connection = _Connection(self, host, number, due_s)
+        self._waiting[number] = connection = _OpenLoopConnection(self, host, number, due_s)
         opening = asyncio.get_running_loop().create_task(self._open(connection))
         self._opening.add(opening)
         opening.add_done_callback(self._opening.discard)
 
-    async def _open(self, connection: _Connection) -> None:
+    async def _open(self, connection: _OpenLoopConnection) -> None:
         try:
             address = self._addresses[connection.host]
             await asyncio.get_running_loop().create_connection(lambda: connection, *address)
         except OSError as error:
             if isinstance(error, ConnectionRefusedError):
-                self._gone.add(connection.host)
-            self.lost(connection)
+                self._refusing_hosts.add(connection.host)
+            self.on_connection_lost(connection)
             return
         if connection.number < 0:  # for later, or given up meanwhile
             self._idle[connection.host].append(connection)
         else:
-            connection.send(connection.number, connection.due_s, self._make(connection.number))
+            connection.send(connection.number, connection.due_s, self._make_request(connection.number))
 
-    def answered(self, connection: _Connection, status: int, may_retry: bool, stays: bool) -> None:
+    def on_response(self, connection: _OpenLoopConnection, status: int, may_retry: bool, keep_alive: bool) -> None:
         """An answer came."""
         number = connection.number
         connection.number = -1
         if self._waiting.pop(number, None) is not None:
             now_s = time.perf_counter()
-            if (took_s := now_s - connection.due_s) > self._patience_s:
-                self._silent(number, status)
+            if (latency_s := now_s - connection.due_s) > self._timeout_s:
+                self._record_unanswered(number, status)
             else:
-                self.tally.answered(took_s, now_s, status, may_retry)
+                self.stats.record_response(latency_s, now_s, status, may_retry)
                 self._on_end(number, status)
-        if not stays and connection.transport is not None:
+        if not keep_alive and connection.transport is not None:
             connection.transport.close()
         else:
             self._idle[connection.host].append(connection)
 
-    def lost(self, connection: _Connection) -> None:
+    def on_connection_lost(self, connection: _OpenLoopConnection) -> None:
         """The connection has ended, under a request or without one."""
         self._connections -= 1
         if connection.number >= 0 and self._waiting.pop(connection.number, None) is not None:
-            self._silent(connection.number)
+            self._record_unanswered(connection.number)
 
-    def _give_up_on(self, due_before_s: float) -> None:
+    def _time_out_requests(self, due_before_s: float) -> None:
         while self._waiting:
             number, connection = next(iter(self._waiting.items()))
             if connection.due_s > due_before_s:
                 break
             del self._waiting[number]
-            self._silent(number)
+            self._record_unanswered(number)
             connection.number = -1
             if connection.transport is not None:
                 connection.transport.abort()
 
-    def _silent(self, number: int, status: int = 0) -> None:
-        self.tally.silent += 1
+    def _record_unanswered(self, number: int, status: int = 0) -> None:
+        self.stats.unanswered += 1
         self._on_end(number, status)

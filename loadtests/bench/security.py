@@ -28,22 +28,22 @@ from kvstore.backends.credentials import Credentials
 from kvstore.tls.authority import Authority
 from kvstore.tools.local.cluster import HOST
 from loadtests.bench import scripts
-from loadtests.bench.load_generator import Script, Tally, patient
-from loadtests.bench.scripts import Work
-from loadtests.bench.systems import cores_of_members
+from loadtests.bench.load_generator import LoadStats, Script, run_closed_loop
+from loadtests.bench.scripts import BenchWorkload
+from loadtests.bench.systems import server_cpu_affinity
 from loadtests.fresh_cluster import LoadCluster, fresh_cluster
 
 GROUP = "security"
 OPEN = "open"
 CLIENTS = 96
-WORK = Work(keys=3_000, value_bytes=255, prefix="bench/")
+WORKLOAD = BenchWorkload(keys=3_000, value_bytes=255, prefix="bench/")
 ORDERS = tuple(itertools.permutations((OPEN, "tokens", "TLS")))
 """Nobody is always first, or always behind the same other."""
 GENERATIONS_A_ROUND = 3
 
 
 @dataclass(frozen=True)
-class Price:
+class SecurityCost:
     """Of one kind of cluster in one case."""
 
     per_s: float
@@ -55,81 +55,85 @@ class Price:
 
 
 @dataclass(frozen=True)
-class _Side:
+class _ClusterVariant:
     cluster: LoadCluster
-    work: Work = WORK
+    workload: BenchWorkload = WORKLOAD
     tls: ssl.SSLContext | None = None
 
-    def run(self, clients: list[Script], seconds: float | None) -> Tally:
+    def run(self, clients: list[Script], seconds: float | None) -> LoadStats:
         addresses = [(HOST, node.plan.http_port) for node in self.cluster.processes.values()]
-        return patient(addresses, clients, seconds, self.tls)
+        return run_closed_loop(addresses, clients, seconds, self.tls)
 
 
-def _with_tokens(stack: ExitStack, folder: Path) -> _Side:
-    root = folder / "root.token"
+def _with_tokens(stack: ExitStack, directory: Path) -> _ClusterVariant:
+    root = directory / "root.token"
     root.write_text(secrets.token_hex(32))
     cluster = stack.enter_context(fresh_cluster(settings=lambda name: {"root_token_file": root}))
-    wish = json.dumps({"name": "bench", "allow": [f"read:{WORK.prefix}", f"write:{WORK.prefix}"], "expires": "1d"})
+    body = json.dumps(
+        {"name": "bench", "allow": [f"read:{WORKLOAD.prefix}", f"write:{WORKLOAD.prefix}"], "expires": "1d"}
+    )
     headers = {"Content-Type": "application/json", **Credentials(token_file=str(root)).headers()}
-    with urlopen(Request(cluster.urls["n1"] + TOKENS, wish.encode(), headers), timeout=10) as answer:
-        return _Side(cluster, replace(WORK, headers=f"Authorization: Bearer {json.load(answer)['token']}\r\n"))
+    with urlopen(Request(cluster.urls["n1"] + TOKENS, body.encode(), headers), timeout=10) as response:
+        return _ClusterVariant(
+            cluster, replace(WORKLOAD, headers=f"Authorization: Bearer {json.load(response)['token']}\r\n")
+        )
 
 
-def _with_tls(stack: ExitStack, folder: Path) -> _Side:
-    authority = Authority(folder)
+def _with_tls(stack: ExitStack, directory: Path) -> _ClusterVariant:
+    authority = Authority(directory)
 
     def settings(name: str) -> dict[str, Path]:
         own = authority.node(name)
         return {"tls_cert": own.cert, "tls_key": own.key, "peer_tls_ca": authority.cert}
 
     cluster = stack.enter_context(fresh_cluster(settings=settings))
-    return _Side(cluster, tls=Credentials(ca=str(authority.cert)).context())
+    return _ClusterVariant(cluster, tls=Credentials(ca=str(authority.cert)).context())
 
 
-def _generation(seconds: float, is_apart: bool) -> Iterator[tuple[str, str, Price]]:
+def _generation(seconds: float, separate_cores: bool) -> Iterator[tuple[str, str, SecurityCost]]:
     """By case and side, on fresh clusters, of which each has so many seconds of each case."""
-    with TemporaryDirectory(prefix="kvstore-bench-") as folder, ExitStack() as stack:
-        with cores_of_members(is_apart):
-            sides = {OPEN: _Side(stack.enter_context(fresh_cluster()))}
-            sides |= {"tokens": _with_tokens(stack, Path(folder)), "TLS": _with_tls(stack, Path(folder))}
-        for side in sides.values():
-            side.run(scripts.fill(side.work, False, 4), None)
+    with TemporaryDirectory(prefix="kvstore-bench-") as directory, ExitStack() as stack:
+        with server_cpu_affinity(separate_cores):
+            variants = {OPEN: _ClusterVariant(stack.enter_context(fresh_cluster()))}
+            variants |= {"tokens": _with_tokens(stack, Path(directory)), "TLS": _with_tls(stack, Path(directory))}
+        for variant in variants.values():
+            variant.run(scripts.fill(variant.workload, False, 4), None)
         for script in (scripts.put, scripts.get):
-            rounds: dict[str, list[Tally]] = defaultdict(list)
+            rounds: dict[str, list[LoadStats]] = defaultdict(list)
             for name in itertools.chain(*ORDERS):
-                clients = [script(sides[name].work, number) for number in range(CLIENTS)]
-                rounds[name].append(sides[name].run(clients, seconds / len(ORDERS)))
-            for name, tallies in rounds.items():
-                ratios = [one.goodput / (other.goodput or 1) for one, other in zip(tallies, rounds[OPEN], strict=True)]
-                per_s = statistics.median(one.goodput for one in tallies)
-                price = Price(per_s, statistics.median(ratios), sum(one.failed for one in tallies))
-                yield f"{GROUP}: strong {script.__name__}", name, price
+                clients = [script(variants[name].workload, number) for number in range(CLIENTS)]
+                rounds[name].append(variants[name].run(clients, seconds / len(ORDERS)))
+            for name, results in rounds.items():
+                ratios = [one.goodput / (other.goodput or 1) for one, other in zip(results, rounds[OPEN], strict=True)]
+                per_s = statistics.median(one.goodput for one in results)
+                cost = SecurityCost(per_s, statistics.median(ratios), sum(one.failed for one in results))
+                yield f"{GROUP}: strong {script.__name__}", name, cost
 
 
 def measure(
-    generations: int, seconds: float, is_apart: bool, tell: Callable[[str], None]
-) -> dict[str, dict[str, Price]]:
+    generations: int, seconds: float, separate_cores: bool, show_status: Callable[[str], None]
+) -> dict[str, dict[str, SecurityCost]]:
     """By case and side. tell: called before each generation."""
-    found: dict[str, dict[str, list[Price]]] = defaultdict(lambda: defaultdict(list))
+    found: dict[str, dict[str, list[SecurityCost]]] = defaultdict(lambda: defaultdict(list))
     for number in range(generations):
-        tell(f"{GROUP}: clusters {number + 1} of {generations}")
-        for case, side, price in _generation(seconds, is_apart):
-            found[case][side].append(price)
-    return {case: {side: _mean(prices) for side, prices in of.items()} for case, of in found.items()}
+        show_status(f"{GROUP}: clusters {number + 1} of {generations}")
+        for case, variant, cost in _generation(seconds, separate_cores):
+            found[case][variant].append(cost)
+    return {case: {variant: _mean(costs) for variant, costs in of.items()} for case, of in found.items()}
 
 
-def _mean(prices: list[Price]) -> Price:
-    ratios = [one.ratio for one in prices]
+def _mean(costs: list[SecurityCost]) -> SecurityCost:
+    ratios = [one.ratio for one in costs]
     error = statistics.stdev(ratios) / len(ratios) ** 0.5 if len(ratios) > 1 else 0.0
-    per_s = statistics.mean(one.per_s for one in prices)
-    return Price(per_s, statistics.mean(ratios), sum(one.failed for one in prices), error)
+    per_s = statistics.mean(one.per_s for one in costs)
+    return SecurityCost(per_s, statistics.mean(ratios), sum(one.failed for one in costs), error)
 
 
-def show(results: dict[str, dict[str, Price]]) -> None:
+def print_table(results: dict[str, dict[str, SecurityCost]]) -> None:
     """One table, which Markdown understands."""
     table = Table("case", "cluster", "per s", "ratio", "standard error", "failed", box=box.MARKDOWN)
-    for case, by_side in results.items():
-        for side, one in by_side.items():
+    for case, by_variant in results.items():
+        for variant, one in by_variant.items():
             error = f"{one.error:.3f}" if one.error else ""
-            table.add_row(case, side, f"{one.per_s:,.0f}", f"{one.ratio:.3f}", error, str(one.failed))
+            table.add_row(case, variant, f"{one.per_s:,.0f}", f"{one.ratio:.3f}", error, str(one.failed))
     Console(width=240).print(table)

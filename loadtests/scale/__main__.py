@@ -5,40 +5,54 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from loadtests.scale.cost_model import Figures, figures_of
 from matplotlib import pyplot
 
 from kvstore.api.limits import PARTITIONS_MAX
+from loadtests.scale.cost_model import ScaleFigures, compute_figures
 
 PAGE = Path(__file__).parents[2] / "docs" / "scale.md"
 SIZES = (3, 5, 12, 20, 30, 50, 100, 300, 1_000)
 PARTITIONS_DEFAULT = 64
 
 
-def row_of(one: Figures, by_default: Figures) -> str:
+def table_row(figures: ScaleFigures, by_default: ScaleFigures) -> str:
     """A line of the table."""
-    ratios = (one.founded, one.balanced, one.grown, by_default.founded, by_default.balanced, by_default.grown)
+    ratios = (
+        figures.founded,
+        figures.balanced,
+        figures.grown,
+        by_default.founded,
+        by_default.balanced,
+        by_default.grown,
+    )
     cells = (
-        f"{one.nodes:,}",
-        *("; ".join(f"{ratio:.2f}" for ratio in some) for some in (ratios[:3], ratios[3:], (one.join, one.leave))),
-        f"{one.plan_bytes:,}; {one.topology_bytes:,}",
-        f"{one.frames_per_s:,.0f}; {one.bytes_per_s:,.0f}",
-        f"{one.connections:,}",
+        f"{figures.nodes:,}",
+        *(
+            "; ".join(f"{ratio:.2f}" for ratio in some)
+            for some in (ratios[:3], ratios[3:], (figures.join, figures.leave))
+        ),
+        f"{figures.plan_bytes:,}; {figures.topology_bytes:,}",
+        f"{figures.frames_per_s:,.0f}; {figures.bytes_per_s:,.0f}",
+        f"{figures.connections:,}",
     )
     return f"| {' | '.join(cells)} |\n"
 
 
-def plot(most: list[Figures], default: list[Figures]) -> None:
+def plot(most: list[ScaleFigures], default: list[ScaleFigures]) -> None:
     """Evenness and heartbeats, side by side."""
     pyplot.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "scale"})
     figure, (even, beats) = pyplot.subplots(1, 2, figsize=(10, 4), layout="constrained")
     for rows, partitions, colour in ((default, PARTITIONS_DEFAULT, "C1"), (most, PARTITIONS_MAX, "C0")):
-        even.plot(SIZES, [one.founded for one in rows], f"{colour}--", label=f"{partitions:,} partitions, founded")
-        even.plot(SIZES, [one.balanced for one in rows], f"{colour}.-", label=f"{partitions:,} partitions, balanced")
+        even.plot(
+            SIZES, [figures.founded for figures in rows], f"{colour}--", label=f"{partitions:,} partitions, founded"
+        )
+        even.plot(
+            SIZES, [figures.balanced for figures in rows], f"{colour}.-", label=f"{partitions:,} partitions, balanced"
+        )
     even.axhline(1.1, color="grey", linestyle=":", label="10 % above the mean")
     even.set(title="Fullest node over the mean", ylim=(0.95, 2.5))
-    beats.plot(SIZES, [one.bytes_per_s for one in most], "C2.-", label="bytes")
-    beats.plot(SIZES, [one.frames_per_s for one in most], "C4.-", label="messages")
+    beats.plot(SIZES, [figures.bytes_per_s for figures in most], "C2.-", label="bytes")
+    beats.plot(SIZES, [figures.frames_per_s for figures in most], "C4.-", label="messages")
     beats.set(title="Heartbeats that one node sends a second", yscale="log")
     beats.yaxis.set_major_formatter("{x:,.0f}")
     for axes in (even, beats):
@@ -52,8 +66,8 @@ def plot(most: list[Figures], default: list[Figures]) -> None:
 
 def main() -> None:
     """The rows that begin with a number are replaced; the words around them stay."""
-    most, default = (list(figures_of(SIZES, partitions)) for partitions in (PARTITIONS_MAX, PARTITIONS_DEFAULT))
-    rows = "".join(map(row_of, most, default))
+    most, default = (list(compute_figures(SIZES, partitions)) for partitions in (PARTITIONS_MAX, PARTITIONS_DEFAULT))
+    rows = "".join(map(table_row, most, default))
     PAGE.write_text(re.sub(r"(?m)(^\| \d.*\n)+", rows, PAGE.read_text("utf-8"), count=1), "utf-8")
     plot(most, default)
     print(f"wrote {PAGE} and its plot")

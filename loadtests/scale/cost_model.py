@@ -30,11 +30,11 @@ LARGE = 1 << 30
 """What counters stand at in a cluster that has run for long: small numbers take fewer bytes."""
 ID = "0" * 32
 
-Sets = list[tuple[str, ...]]
+ReplicaSets = list[tuple[str, ...]]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Figures:
+class ScaleFigures:
     """Of a cluster of so many nodes in one zone."""
 
     nodes: int
@@ -71,19 +71,19 @@ class Figures:
         return self.frames_per_s * sum(LENGTH_BYTES + len(encode(frame)) for frame in frames) / len(frames)
 
 
-def figures_of(sizes: Iterable[int], partitions: int) -> Iterator[Figures]:
+def compute_figures(sizes: Iterable[int], partitions: int) -> Iterator[ScaleFigures]:
     """Of a cluster that begins as one node and grows from each of these sizes to the next."""
-    grown: Sets = [("n1",)] * partitions
+    grown: ReplicaSets = [("n1",)] * partitions
     for nodes in sizes:
         zones = _zones(nodes)
         more = _zones(nodes + 1)
         founded = [replica_set(partition, zones, REPLICAS) for partition in range(partitions)]
         grown = rebalance_replica_sets(grown, zones, REPLICAS, joining=zones.keys() - chain(*grown))
         joined = rebalance_replica_sets(grown, more, REPLICAS, joining=more.keys() - zones)
-        [(fullest, _)] = _held(joined).most_common(1)
+        [(fullest, _)] = _replica_counts(joined).most_common(1)
         left = rebalance_replica_sets(joined, {name: "" for name in more if name != fullest}, REPLICAS)
         share = REPLICAS * partitions / len(more)
-        yield Figures(
+        yield ScaleFigures(
             nodes=nodes,
             founded=_fullest_over_mean(founded, nodes),
             balanced=_fullest_over_mean(rebalance_replica_sets(founded, zones, REPLICAS, balance=True), nodes),
@@ -99,27 +99,27 @@ def _zones(nodes: int) -> dict[str, str]:
     return {f"n{number}": "" for number in range(1, nodes + 1)}
 
 
-def _held(sets: Sets) -> Counter[str]:
+def _replica_counts(sets: ReplicaSets) -> Counter[str]:
     return Counter(chain(*sets))
 
 
-def _fullest_over_mean(sets: Sets, nodes: int) -> float:
-    held = _held(sets)
+def _fullest_over_mean(sets: ReplicaSets, nodes: int) -> float:
+    held = _replica_counts(sets)
     return max(held.values()) * nodes / held.total()
 
 
-def _moved(before: Sets, after: Sets) -> int:
+def _moved(before: ReplicaSets, after: ReplicaSets) -> int:
     return sum(len(set(new) - set(old)) for old, new in zip(before, after, strict=True))
 
 
-def _plan(names: list[str], before: Sets, after: Sets) -> ChangePlan:
+def _plan(names: list[str], before: ReplicaSets, after: ReplicaSets) -> ChangePlan:
     """Of the last one's join."""
     given: dict[str, list[int]] = defaultdict(list)
     for partition, (old, new) in enumerate(zip(before, after, strict=True)):
         for source in set(old) - set(new):
             given[source].append(partition)
-    had = _held(before)
-    has = _held(after)
+    had = _replica_counts(before)
+    has = _replica_counts(after)
     shares = tuple(MemberShare(name, "", "stays", True, had[name], has[name]) for name in names)
     transfers = tuple(Transfer(source, names[-1], tuple(some), LARGE, LARGE) for source, some in given.items())
     return ChangePlan(
@@ -127,17 +127,17 @@ def _plan(names: list[str], before: Sets, after: Sets) -> ChangePlan:
     )
 
 
-def _topology(names: list[str], before: Sets, after: Sets) -> Topology:
+def _topology(names: list[str], before: ReplicaSets, after: ReplicaSets) -> Topology:
     """At its largest: while the last one joins, it has both placements."""
     node_ids = {name: node_id for node_id, name in enumerate(names)}
     members = tuple(Member(name, node_id, "10.100.100.100", 7400) for name, node_id in node_ids.items())
-    *electorate, joining = node_ids.values()
+    *voters, joining = node_ids.values()
 
-    def placement(sets: Sets) -> Placement:
+    def placement(sets: ReplicaSets) -> Placement:
         return tuple(tuple(node_ids[name] for name in one) for one in sets)
 
     steps = (f"join {names[-1]}",)
-    move = MembershipChange(
-        EPOCH, steps, ChangePhase.STREAMING, tuple(electorate), members, REPLICAS, placement(after), (joining,)
+    change = MembershipChange(
+        EPOCH, steps, ChangePhase.STREAMING, tuple(voters), members, REPLICAS, placement(after), (joining,)
     )
-    return Topology(ID, EPOCH, members, REPLICAS, len(before), placement(before), move)
+    return Topology(ID, EPOCH, members, REPLICAS, len(before), placement(before), change)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 
-from kvstore.tools.local.readiness import unready_because
+from kvstore.tools.local.readiness import unready_reason
 from tests.support.forked import Forked
 from tests.support.ports import BLOCK, PortBlock
 
@@ -182,7 +182,7 @@ class ClusterHarness:
         code = self._processes[name].poll()
         assert code is None, f"{name} ended with {code} instead of becoming ready\n{self.logs()}"
         host, _, port = self.http_address(name).partition(":")
-        return unready_because(host, int(port), tls=self.tls)
+        return unready_reason(host, int(port), tls=self.tls)
 
     def wait_ready(self, *names: str) -> None:
         """Waits until these nodes, or all, are ready. Fails at once when one of them has ended."""

@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 import kvstore.cli
 import kvstore.cli.main
 import kvstore.server.node.node
-from kvstore.tools.local.node_process import dying_with
+from kvstore.tools.local.node_process import die_with_parent_hook
 
 REQUEST_BYTES_MAX = 1 << 18
 OF_TERMINALS = (signal.SIGINT, signal.SIGHUP)
@@ -34,7 +34,7 @@ def main() -> None:
         importlib.import_module(module.name)
     gc.freeze()  # a collection would write to all memory that the forks share
     before = {number: signal.signal(number, signal.SIG_IGN) for number in OF_TERMINALS}
-    die_with_us = dying_with(os.getpid())
+    die_with_us = die_with_parent_hook(os.getpid())
     requests = socket.socket(fileno=os.dup(0))
     while True:
         request, files, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 4, socket.MSG_CMSG_CLOEXEC)

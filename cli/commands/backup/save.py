@@ -19,9 +19,9 @@ from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup import rotation
-from kvstore.tools.backup.chain import LENGTH_MAX, backups_among, chain_of, differences, entries_of
-from kvstore.tools.backup.file import Backup, BackupError, Head, Writer, all_but
-from kvstore.tools.backup.snapshot_client import Reading
+from kvstore.tools.backup.chain import LENGTH_MAX, chain_entries, differences, find_backups, load_chain
+from kvstore.tools.backup.file import Backup, BackupError, BackupHeader, BackupWriter, omitted_by_prefix
+from kvstore.tools.backup.snapshot_client import SnapshotDownload
 
 ATTEMPTS = 12
 """One change of members goes through five epochs, and each may end a snapshot."""
@@ -41,8 +41,8 @@ def into_file(choices: CliOptions, path: Path, since: Path | None) -> None:
 
 def into_folder(choices: CliOptions, folder: Path, keep: int, since: Path | None) -> None:
     """Raises the same, and has removed nothing then."""
-    with failures_told(), rotation.alone_in(folder):
-        save = partial(_save, choices, lambda moment_ms: folder / rotation.name_of(moment_ms))
+    with failures_told(), rotation.lock_directory(folder):
+        save = partial(_save, choices, lambda moment_ms: folder / rotation.file_name(moment_ms))
         if since is None or not since.samefile(folder):
             backup = save(since)
         else:
@@ -57,8 +57,8 @@ def into_folder(choices: CliOptions, folder: Path, keep: int, since: Path | None
 def repeat(make: Callable[[], None], folder: Path, every_s: float) -> None:
     """Counts from the folder's newest, or restarts would push all older ones out."""
     while True:
-        for newest in backups_among(folder.glob(rotation.PATTERN))[-1:]:
-            age_s = max(0, SystemClock().wall_ms() - newest.head.moment_ms) / 1000
+        for newest in find_backups(folder.glob(rotation.PATTERN))[-1:]:
+            age_s = max(0, SystemClock().wall_ms() - newest.header.moment_ms) / 1000
             time.sleep(max(0, every_s - age_s))
         try:
             make()
@@ -74,7 +74,7 @@ def _save(choices: CliOptions, path_at: PathAt, since: Path | None) -> Backup:
             return await save_snapshot(nodes, path_at, chain, progress)
 
     with failures_told(), ProgressDisplay() as progress:
-        return signals.run(save(chain_of([since]) if since else []))
+        return signals.run(save(load_chain([since]) if since else []))
 
 
 async def save_snapshot(
@@ -95,31 +95,31 @@ async def _write(
     nodes: Nodes, path_at: PathAt, chain: Sequence[Backup], progress: ProgressDisplay, prefix: str
 ) -> Backup:
     def show(share: float) -> None:
-        progress.show(f"backup: {share:.0%}, {writer.tail.keys:,} keys", share, 1)
+        progress.show(f"backup: {share:.0%}, {writer.trailer.keys:,} keys", share, 1)
 
-    async with Reading(nodes) as reading:
+    async with SnapshotDownload(nodes) as reading:
         snapshot = reading.snapshot
         path = path_at(reading.snapshot.moment_ms)
         base = _base(chain, path, snapshot.cluster_id)
-        with Writer(path, Head(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)) as writer:
-            async for entry in differences(entries_of(chain), reading.entries(show)):
+        with BackupWriter(path, BackupHeader(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)) as writer:
+            async for entry in differences(chain_entries(chain), reading.entries(show)):
                 if entry.key.startswith(prefix.encode()):
                     writer.add(entry)
-            writer.tail.lacks = (*sorted(reading.lacks), *all_but(prefix))
+            writer.trailer.omitted = (*sorted(reading.omitted), *omitted_by_prefix(prefix))
             backup = writer.finish(checking(progress, path))
         reading.is_saved = not prefix
     return backup
 
 
 def _base(chain: Sequence[Backup], path: Path, cluster_id: str) -> tuple[str, bytes]:
-    """See Head."""
+    """See BackupHeader."""
     if not chain:
         return "", b""
     if path.exists() and any(path.samefile(one.path) for one in chain):
         raise BackupError(f"{path} would replace what it builds on, and nothing was written; take another name")
-    if chain[-1].head.cluster_id != cluster_id:
+    if chain[-1].header.cluster_id != cluster_id:
         words = f"{chain[-1].path} is of another cluster, and nothing was written; leave --since out"
         raise _OfAnotherCluster(words, ExitCode.USAGE)
     if len(chain) >= LENGTH_MAX:
         raise BackupError(f"{LENGTH_MAX} backups build on each other, and nothing was written; leave --since out")
-    return chain[-1].head.name, os.fsencode(chain[-1].path.resolve())
+    return chain[-1].header.name, os.fsencode(chain[-1].path.resolve())

@@ -21,7 +21,7 @@ from kvstore.cli.common.connect import no_response_as_unreachable
 from kvstore.cli.common.errors import CommandFailed, describe_error, exit_code_of
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.errors import KvstoreError, NotAllowed
-from kvstore.tools.backup.chain import chain_of
+from kvstore.tools.backup.chain import load_chain
 from kvstore.tools.copy.backup_source import Saved, merge, save
 from kvstore.tools.copy.checkpoint import Ledger, UnknownCheckpointVersion
 from kvstore.tools.copy.copier import Copier, check
@@ -76,7 +76,7 @@ class Job:
     async def _opened(self, place: Place, stack: AsyncExitStack) -> Side | Saved:
         if place.kind != "backup":
             return await self._reached(place, stack)
-        chain = chain_of([Path(place.address)])
+        chain = load_chain([Path(place.address)])
         for backup in chain:
             backup.check(checking(self._progress, backup.path))
         described(chain[-1])
@@ -116,7 +116,7 @@ class Job:
             await check(source, Saved([backup], self.prefix), report)
         signals.set_change_status(COMPLETE)
         described(backup)
-        report.keys = report.written = report.checked = backup.tail.keys
+        report.keys = report.written = report.checked = backup.trailer.keys
 
     async def _into_store(self, source: Side | Saved, target: Side) -> None:
         if isinstance(source, Side) and self.source.kind == self.target.kind != "file":

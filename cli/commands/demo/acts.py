@@ -360,8 +360,8 @@ async def fencing(stage: Stage, story: Story) -> None:
     try:
         await _succeeded(stage, story, holder)
     finally:
-        holder.send(signal.SIGKILL)
-        await holder.ended()
+        holder.send_signal(signal.SIGKILL)
+        await holder.wait_for_exit()
 
 
 async def _succeeded(stage: Stage, story: Story, holder: NodeProcess) -> None:
@@ -382,7 +382,7 @@ async def _succeeded(stage: Stage, story: Story, holder: NodeProcess) -> None:
             f"B has it after {story.seconds - asked:.1f} s, under the higher fence {lock.fence}, and writes",
         )
         story.tell("A goes on (SIGCONT). By its own account it still holds the lock, and it writes.")
-        holder.send(signal.SIGCONT)
+        holder.send_signal(signal.SIGCONT)
         last = await story.until(lambda: told("wrote", stopped=False), "process A to write")
         story.see(
             "fenced",
@@ -400,11 +400,11 @@ async def _succeeded(stage: Stage, story: Story, holder: NodeProcess) -> None:
 def _told(holder: NodeProcess, event: str) -> dict[str, Any] | None:
     """What it has said of that event, if it has. Raises NotSeen when it has ended without a word of it."""
     told: dict[str, Any]
-    for line in holder.last_words().splitlines():
+    for line in holder.log_tail().splitlines():
         if line.strip().startswith("{") and (told := json.loads(line))["event"] == event:
             return told
     if holder.pid is None:
-        raise NotSeen(f"process A ended early; it wrote last:{holder.last_words()}")
+        raise NotSeen(f"process A ended early; it wrote last:{holder.log_tail()}")
     return None
 
 

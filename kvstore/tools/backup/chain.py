@@ -15,36 +15,36 @@ from operator import attrgetter
 from pathlib import Path
 
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
-from kvstore.tools.backup.file import PARTIAL, SUFFIX, Backup, BackupError
+from kvstore.tools.backup.file import PARTIAL_SUFFIX, SUFFIX, Backup, BackupError
 
 LENGTH_MAX = 100
 """All files of a chain are read side by side."""
 _KEY = attrgetter("key")
 
 
-def chain_of(paths: Sequence[Path]) -> list[Backup]:
+def load_chain(paths: Sequence[Path]) -> list[Backup]:
     """The newest of these and all that it builds on, the whole one first. A folder stands for its newest backup.
 
     Bases are looked for among these, beside them, and where they once were. Raises BackupError, OSError.
     """
     named = [_newest_in(path) if path.is_dir() else Backup(path) for path in paths]
-    bases = {one.head.base for one in named}
-    chain = [max(named, key=lambda one: (one.head.name not in bases, one.head.moment_ms))]
-    while chain[0].head.base and len(chain) < LENGTH_MAX:
-        chain.insert(0, _base_of(chain[0], named))
-    for one in named:
-        if one.head not in [link.head for link in chain]:
-            raise BackupError(f"{chain[-1].path} does not build on {one.path}; name only one of them")
+    bases = {backup.header.base for backup in named}
+    chain = [max(named, key=lambda backup: (backup.header.name not in bases, backup.header.moment_ms))]
+    while chain[0].header.base and len(chain) < LENGTH_MAX:
+        chain.insert(0, _find_base(chain[0], named))
+    for backup in named:
+        if backup.header not in [link.header for link in chain]:
+            raise BackupError(f"{chain[-1].path} does not build on {backup.path}; name only one of them")
     return chain
 
 
-def _newest_in(folder: Path) -> Backup:
-    found = backups_among(folder.iterdir())
-    for path in folder.glob(f"[!.]*{SUFFIX}"):
+def _newest_in(directory: Path) -> Backup:
+    found = find_backups(directory.iterdir())
+    for path in directory.glob(f"[!.]*{SUFFIX}"):
         if not found or _may_be_newer(path, found[-1].path):
             Backup(path)  # raises for one that can't be read: an older one must not take its place unnoticed
     if not found:
-        raise BackupError(f"there is no backup in {folder}")
+        raise BackupError(f"there is no backup in {directory}")
     return found[-1]
 
 
@@ -52,33 +52,38 @@ def _may_be_newer(path: Path, other: Path) -> bool:
     return path.name > other.name or path.stat().st_mtime > other.stat().st_mtime
 
 
-def _base_of(backup: Backup, named: Sequence[Backup]) -> Backup:
-    once = Path(os.fsdecode(backup.head.base_file))
-    nearby = (path for folder in {one.path.parent for one in named} for path in folder.iterdir())
-    for paths in ([one.path for one in named], [backup.path.with_name(once.name)], nearby, [once]):
-        for one in backups_among(paths):
-            if one.head.name == backup.head.base:
-                return one
+def _find_base(backup: Backup, named: Sequence[Backup]) -> Backup:
+    recorded_path = Path(os.fsdecode(backup.header.base_file))
+    nearby = (path for directory in {candidate.path.parent for candidate in named} for path in directory.iterdir())
+    for paths in (
+        [candidate.path for candidate in named],
+        [backup.path.with_name(recorded_path.name)],
+        nearby,
+        [recorded_path],
+    ):
+        for candidate in find_backups(paths):
+            if candidate.header.name == backup.header.base:
+                return candidate
     raise BackupError(
-        f"{backup.path} holds only what changed since {once}, which is missing, damaged or replaced by another backup; "
-        "put it beside this one, or name both"
+        f"Base backup not found: {backup.path} holds only the changes since {recorded_path}, which is missing, "
+        "corrupt or replaced by another backup. Put the base in the same directory, or name both files"
     )
 
 
-def backups_among(paths: Iterable[Path]) -> list[Backup]:
+def find_backups(paths: Iterable[Path]) -> list[Backup]:
     """Those that begin as one, the oldest first."""
     found = []
     for path in paths:
         with suppress(BackupError, OSError):
-            if path.suffix != PARTIAL:
+            if path.suffix != PARTIAL_SUFFIX:
                 found.append(Backup(path))
-    return sorted(found, key=lambda one: one.head.moment_ms)
+    return sorted(found, key=lambda backup: backup.header.moment_ms)
 
 
-def entries_of(chain: Sequence[Backup]) -> Iterator[SnapshotEntry]:
+def chain_entries(chain: Sequence[Backup]) -> Iterator[SnapshotEntry]:
     """All that was there at the moment of its last, in the order of keys. Raises BackupError, OSError."""
-    for _, same in groupby(heapq.merge(*(one.entries() for one in reversed(chain)), key=_KEY), _KEY):
-        if not (newest := next(same)).is_empty:
+    for _, versions in groupby(heapq.merge(*(backup.entries() for backup in reversed(chain)), key=_KEY), _KEY):
+        if not (newest := next(versions)).is_empty:
             yield newest
 
 

@@ -17,7 +17,7 @@ from hashlib import sha256
 from pathlib import Path
 from tempfile import mkstemp
 
-from msgspec import DecodeError, Struct, msgpack
+from msgspec import DecodeError, Struct, field, msgpack
 
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cluster.model.locks import state
@@ -25,10 +25,10 @@ from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, S
 from kvstore.storage.fsync import sync_parent_directories
 from kvstore.tools.backup import file_locks
 
-KIND = b"kvstore backup "
-MAGIC = KIND + b"1\n"
+MAGIC_PREFIX = b"kvstore backup "
+MAGIC = MAGIC_PREFIX + b"1\n"
 SUFFIX = ".kvbackup"
-PARTIAL = ".partial"
+PARTIAL_SUFFIX = ".partial"
 FRAME_BYTES = 1 << 20
 FRAME_BYTES_MAX = 64 << 20
 ENTRY_BYTES = 64
@@ -43,11 +43,11 @@ class BackupError(Exception):
     """Files can't be used as they were named; says why, and what to do."""
 
 
-class Damaged(BackupError):
+class CorruptBackup(BackupError):
     """A file is not as it was written, or no backup at all."""
 
 
-class Head(Struct, frozen=True, tag="head"):
+class BackupHeader(Struct, frozen=True, tag="head"):
     """Which backup it is."""
 
     name: str
@@ -60,7 +60,7 @@ class Head(Struct, frozen=True, tag="head"):
     """Name and path of the backup to which it holds only the differences."""
 
 
-class Tail(Struct, tag="tail"):
+class BackupTrailer(Struct, tag="tail"):
     """What is in it."""
 
     keys: int = 0
@@ -69,7 +69,7 @@ class Tail(Struct, tag="tail"):
     fence: int = 0
     value_bytes: int = 0
     """These three are the highest."""
-    lacks: tuple[str, ...] = ()
+    omitted: tuple[str, ...] = field(default=(), name="lacks")
     """What was left out, in words."""
 
     def count(self, entry: SnapshotEntry) -> None:
@@ -88,16 +88,16 @@ class Tail(Struct, tag="tail"):
             self.deleted += entry.value is None
 
 
-Frame = Head | list[SnapshotEntry] | Tail
+Frame = BackupHeader | list[SnapshotEntry] | BackupTrailer
 _decode = msgpack.Decoder(Frame).decode
 
 
-def size_of(entry: SnapshotEntry) -> int:
+def entry_size(entry: SnapshotEntry) -> int:
     """About how many bytes it takes."""
     return ENTRY_BYTES + len(entry.key) + len(entry.value or b"") + sum(map(len, entry.fences or ()))
 
 
-def all_but(prefix: str) -> tuple[str, ...]:
+def omitted_by_prefix(prefix: str) -> tuple[str, ...]:
     """Tail.lacks of one that is limited to a prefix."""
     return (f"all but the keys that begin with {prefix!r}",) if prefix else ()
 
@@ -107,43 +107,43 @@ def is_backup(path: Path) -> bool:
     if not path.is_file():
         return False
     with path.open("rb") as file:
-        return file.read(len(KIND)) == KIND
+        return file.read(len(MAGIC_PREFIX)) == MAGIC_PREFIX
 
 
-def _partial_for(path: Path) -> tuple[int, str]:
+def _create_partial_file(path: Path) -> tuple[int, str]:
     """A new file beside it, locked while it is open. Clears away those of writers that were killed."""
     prefix = f".{path.name:.50}."
-    for left in path.parent.glob(f"{glob.escape(prefix)}*{PARTIAL}"):
+    for leftover in path.parent.glob(f"{glob.escape(prefix)}*{PARTIAL_SUFFIX}"):
         with suppress(OSError):
-            if is_backup(left):  # an empty one may be about to be locked
-                with left.open("rb") as file:
+            if is_backup(leftover):  # an empty one may be about to be locked
+                with leftover.open("rb") as file:
                     if file_locks.is_abandoned(file.fileno()):
-                        left.unlink()
-    descriptor, name = mkstemp(PARTIAL, prefix, path.parent)
+                        leftover.unlink()
+    descriptor, name = mkstemp(PARTIAL_SUFFIX, prefix, path.parent)
     file_locks.lock(descriptor)  # where there are no locks, nothing is cleared away
     return descriptor, name
 
 
-class Writer:
+class BackupWriter:
     """A context manager. The file gets its name in finish(), or never; only its owner may read it. Raises OSError."""
 
-    def __init__(self, path: Path, head: Head) -> None:
+    def __init__(self, path: Path, header: BackupHeader) -> None:
         """Raises BackupError where something else than a backup would be replaced."""
         if path.exists() and not is_backup(path) and (not path.is_file() or path.stat().st_size):
             raise BackupError(f"{path} is there already and is no backup; it was left alone: take another name")
         self._path = path.resolve()
-        descriptor, name = _partial_for(self._path)
+        descriptor, name = _create_partial_file(self._path)
         self._partial = Path(name)
         self._file = os.fdopen(descriptor, "wb")
         self._digest = sha256()
         self._bytes = 0
-        self.tail = Tail()
+        self.trailer = BackupTrailer()
         self._entries: list[SnapshotEntry] = []
         self._file.write(MAGIC)
-        self._write(head)
+        self._write(header)
         self._file.flush()  # an empty one would never be cleared away
 
-    def __enter__(self) -> Writer:
+    def __enter__(self) -> BackupWriter:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -154,8 +154,8 @@ class Writer:
     def add(self, entry: SnapshotEntry) -> None:
         """Its key comes behind all others, in byte order."""
         self._entries.append(entry)
-        self.tail.count(entry)
-        self._bytes += size_of(entry)
+        self.trailer.count(entry)
+        self._bytes += entry_size(entry)
         if self._bytes > FRAME_BYTES:
             self._write(self._entries)
             self._entries = []
@@ -164,7 +164,7 @@ class Writer:
     def finish(self, on_checked: OnProgress = lambda share: None) -> Backup:
         """Makes it durable, and reads it back first. Raises Damaged."""
         self._write(self._entries)
-        self._write(self.tail)
+        self._write(self.trailer)
         self._file.flush()
         os.fsync(self._file.fileno())
         if not IS_POSIX:  # Windows cannot rename an open file; elsewhere it stays open to keep its lock
@@ -188,11 +188,11 @@ class Backup:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.size = path.stat().st_size
-        head, _ = next(self._frames(), (None, 0))
-        if not isinstance(head, Head):
-            raise self._damaged("it is cut short")
-        self.head = head
-        self.tail = Tail()
+        header, _ = next(self._frames(), (None, 0))
+        if not isinstance(header, BackupHeader):
+            raise self._corrupt("it is cut short")
+        self.header = header
+        self.trailer = BackupTrailer()
         """The second is known once all entries were read."""
 
     def check(self, on_progress: OnProgress) -> None:
@@ -205,41 +205,43 @@ class Backup:
         last = b""
         for frame, end in self._frames():
             on_progress(end / self.size)
-            if isinstance(frame, Tail):
+            if isinstance(frame, BackupTrailer):
                 if end < self.size:
-                    raise self._damaged(f"something follows its end, at byte {end:,}")
-                self.tail = frame
+                    raise self._corrupt(f"something follows its end, at byte {end:,}")
+                self.trailer = frame
                 return
-            if isinstance(frame, Head) and frame != self.head:
+            if isinstance(frame, BackupHeader) and frame != self.header:
                 raise BackupError(f"{self.path} was replaced while it was read; try again")
             for entry in frame if isinstance(frame, list) else ():
                 if entry.key <= last:
-                    raise self._damaged("its keys are out of order")
+                    raise self._corrupt("its keys are out of order")
                 last = entry.key
                 yield entry
-        raise self._damaged("it is cut short")
+        raise self._corrupt("it is cut short")
 
     def _frames(self) -> Iterator[tuple[Frame, int]]:
         if not is_backup(self.path):
-            raise Damaged(
+            raise CorruptBackup(
                 f"{self.path} is no backup of kvstore, or its beginning is damaged; unpack one that is packed"
             )
         digest = sha256()
         with self.path.open("rb") as file:
             if file.read(len(MAGIC)) != MAGIC:
-                raise Damaged(f"{self.path} is damaged, was copied as text, or needs a newer version of kvstore")
+                raise CorruptBackup(f"{self.path} is damaged, was copied as text, or needs a newer version of kvstore")
             while (begin := file.tell()) < self.size:
                 length = file.read(4)
                 content = file.read(min(int.from_bytes(length), FRAME_BYTES_MAX))
                 digest.update(length + content)
-                if len(told := file.read(digest.digest_size)) < digest.digest_size:
+                if len(checksum := file.read(digest.digest_size)) < digest.digest_size:
                     return
-                if told != digest.digest():
-                    raise self._damaged(f"bytes {begin:,} to {file.tell():,} don't match their checksum")
+                if checksum != digest.digest():
+                    raise self._corrupt(f"bytes {begin:,} to {file.tell():,} don't match their checksum")
                 try:
                     yield _decode(zlib.decompressobj().decompress(content, FRAME_BYTES_MAX)), file.tell()
                 except (zlib.error, DecodeError) as error:
-                    raise self._damaged(f"at byte {begin:,}: {error}") from None
+                    raise self._corrupt(f"at byte {begin:,}: {error}") from None
 
-    def _damaged(self, how: str) -> Damaged:
-        return Damaged(f"{self.path} is damaged: {how}. It can't be restored; take another copy, or another backup")
+    def _corrupt(self, reason: str) -> CorruptBackup:
+        return CorruptBackup(
+            f"{self.path} is damaged: {reason}. It can't be restored; take another copy, or another backup"
+        )

@@ -14,8 +14,8 @@ from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import BadRequest
 from kvstore.storage.ballot import ballot_of
-from kvstore.tools.backup.chain import entries_of
-from kvstore.tools.backup.file import FRAME_BYTES, Backup, Head, Writer, all_but, size_of
+from kvstore.tools.backup.chain import chain_entries
+from kvstore.tools.backup.file import FRAME_BYTES, Backup, BackupHeader, BackupWriter, entry_size, omitted_by_prefix
 from kvstore.tools.copy.endpoint import Side
 from kvstore.tools.copy.pairs import Item, Pages
 from kvstore.tools.copy.report import Report
@@ -37,7 +37,7 @@ class Saved:
             expires_s = entry.expires_at_ms / 1000 - zero_s if entry.expires_at_ms else inf
             if entry.is_user_value and expires_s > monotonic():
                 page.append(Item(entry.key.decode(), entry.value or b"", entry.content_type, expires_s))
-                size += size_of(entry)
+                size += entry_size(entry)
             if size > FRAME_BYTES:
                 yield page
                 page = []
@@ -56,16 +56,18 @@ class Saved:
     def entries(self) -> Iterator[SnapshotEntry]:
         """Without a prefix, votes and tokens are among them."""
         prefix = self.prefix.encode()
-        return (entry for entry in entries_of(self.chain) if entry.key.startswith(prefix))
+        return (entry for entry in chain_entries(self.chain) if entry.key.startswith(prefix))
 
 
 def merge(source: Saved, path: Path) -> Backup:
     """One whole backup of a chain that was checked."""
     last = source.chain[-1]
-    with Writer(path, Head(secrets.token_hex(16), last.head.moment_ms, last.head.cluster_id)) as writer:
+    with BackupWriter(
+        path, BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id)
+    ) as writer:
         for entry in source.entries():
             writer.add(entry)
-        writer.tail.lacks = (*last.tail.lacks, *all_but(source.prefix))
+        writer.trailer.omitted = (*last.trailer.omitted, *omitted_by_prefix(source.prefix))
         return writer.finish()
 
 
@@ -74,7 +76,7 @@ async def save(source: Side, path: Path, report: Report) -> Backup:
     now_ms = SystemClock().wall_ms()
     zero_s = _zero_s()
     version = ballot_of(now_ms, 0, 0)
-    with Writer(path, Head(secrets.token_hex(16), now_ms)) as writer:
+    with BackupWriter(path, BackupHeader(secrets.token_hex(16), now_ms)) as writer:
         async for page in source.pages():
             for item in page:
                 expires_at_ms = 0 if item.expires_s == inf else int((zero_s + item.expires_s) * 1000)
@@ -86,9 +88,9 @@ async def save(source: Side, path: Path, report: Report) -> Backup:
                     )
                 except BadRequest as refusal:
                     report.refuse(item.key, refusal)
-            report.written = writer.tail.keys
+            report.written = writer.trailer.keys
             report.advance("copying", report.written)
-        writer.tail.lacks = all_but(source.prefix)
+        writer.trailer.omitted = omitted_by_prefix(source.prefix)
         return writer.finish()
 
 

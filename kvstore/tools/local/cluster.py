@@ -36,7 +36,7 @@ READY_WITHIN_S = 120.0
 """An empty node is ready in a second or two; one with millions of records to check may need much longer."""
 POLL_EVERY_S = 0.03
 """A node that became ready is noticed at once; a probe of one that has not is a refused connection."""
-EXPLAIN_EVERY_S = 10.0
+REPORT_WAIT_EVERY_S = 10.0
 """A person who waits is told for whom."""
 
 
@@ -44,7 +44,7 @@ class ClusterFailed(Exception):
     """The cluster does not come about, or does not come back; says who and why."""
 
 
-class NodeEnded(ClusterFailed):
+class NodeExited(ClusterFailed):
     """A node that should become ready has ended by itself."""
 
 
@@ -62,7 +62,7 @@ class Layout:
     replicas: int = 3
     zones: tuple[str, ...] = ()
     """Dealt out to the nodes in turn; none when empty."""
-    guests: int = 0
+    joiners: int = 0
     """So many of the nodes, the last ones, are no members until they are admitted."""
 
     def names(self) -> list[str]:
@@ -81,7 +81,7 @@ class Layout:
         """All ports that the cluster listens on."""
         return [port(index) for port in (self.http_port, self.peer_port) for index in range(self.nodes)]
 
-    def plans(self, folder: Path, environment: Mapping[str, str], *flags: str) -> list[NodePlan]:
+    def plans(self, directory: Path, environment: Mapping[str, str], *flags: str) -> list[NodePlan]:
         """How to start each node, with its data and its log below `folder` and with these flags besides."""
         zones = [self.zones[index % len(self.zones)] if self.zones else "" for index in range(self.nodes)]
         peers = [f"{HOST}:{self.peer_port(index)}" for index in range(self.nodes)]
@@ -89,24 +89,24 @@ class Layout:
             f"{name}={peer}{zone and f'@{zone}'}" for name, peer, zone in zip(self.names(), peers, zones, strict=True)
         ]
         plans = []
-        founders = self.nodes - self.guests
+        founders = self.nodes - self.joiners
         for index, name in enumerate(self.names()):
-            is_guest = index >= founders
+            is_joiner = index >= founders
             options = {
                 "--name": name,
-                "--data": str(folder / name),
+                "--data": str(directory / name),
                 "--http": f"{HOST}:{self.http_port(index)}",
                 "--peer": peers[index],
-                "--members": "" if is_guest else ",".join(members[:founders]),
-                "--join": peers[0] if is_guest else "",
+                "--members": "" if is_joiner else ",".join(members[:founders]),
+                "--join": peers[0] if is_joiner else "",
                 "--replicas": str(self.replicas),
                 "--zone": zones[index],
                 "--drain-timeout-s": str(DRAIN_TIMEOUT_S),
             }
-            told = [part for option, value in options.items() if value for part in (option, value)]
+            arguments = [part for option, value in options.items() if value for part in (option, value)]
             # -P: a folder called `cli` where the person stands must not be taken for ours.
-            command = [sys.executable, "-P", "-m", "kvstore", "serve", *told, *flags]
-            plans.append(NodePlan(name, HOST, self.http_port(index), folder / name, command, environment))
+            command = [sys.executable, "-P", "-m", "kvstore", "serve", *arguments, *flags]
+            plans.append(NodePlan(name, HOST, self.http_port(index), directory / name, command, environment))
         return plans
 
 
@@ -139,10 +139,10 @@ def free_layout(nodes: int = 3) -> tuple[Layout, socket.socket]:
 class LocalCluster:
     """Nodes that live and end together."""
 
-    def __init__(self, plans: Iterable[NodePlan], say: Callable[[str], None] = lambda text: None) -> None:
+    def __init__(self, plans: Iterable[NodePlan], on_waiting: Callable[[str], None] = lambda text: None) -> None:
         """say: told whom it waits for, where that takes long."""
         self.processes = {plan.name: NodeProcess(plan) for plan in plans}
-        self._say = say
+        self._on_waiting = on_waiting
 
     @property
     def names(self) -> list[str]:
@@ -171,45 +171,45 @@ class LocalCluster:
                     raise ClusterFailed(f"{name} can't be started: {error}") from error
 
     async def wait_ready(self, names: Sequence[str] = (), within_s: float = READY_WITHIN_S) -> None:
-        """Waits until these, or all, are ready. Raises ClusterFailed, saying who is not, and why; NodeEnded."""
+        """Waits until these, or all, are ready. Raises ClusterFailed, saying who is not, and why; NodeExited."""
         waiting = list(names or self.names)
         end_s = time.monotonic() + within_s
-        told_s = time.monotonic()
+        reported_s = time.monotonic()
         while waiting:
             for node in map(self.processes.__getitem__, waiting):
                 if node.pid is None:
-                    how = f"{await node.ended()}{node.last_words()}"
-                    raise NodeEnded(f"{node.plan.name} ended before it was ready: {how}")
+                    details = f"{await node.wait_for_exit()}{node.log_tail()}"
+                    raise NodeExited(f"{node.plan.name} ended before it was ready: {details}")
             name = waiting[0]
             now_s = time.monotonic()
-            if (reason := await self.processes[name].unready_because()) is None:
+            if (reason := await self.processes[name].unready_reason()) is None:
                 waiting.remove(name)
                 continue
             if now_s > end_s:
                 raise ClusterFailed(f"{name} was not ready within {within_s:g} s: {reason}")
-            if now_s - told_s > EXPLAIN_EVERY_S:
-                told_s = now_s
-                self._say(f"waiting for {name}: {reason}")
+            if now_s - reported_s > REPORT_WAIT_EVERY_S:
+                reported_s = now_s
+                self._on_waiting(f"waiting for {name}: {reason}")
             await asyncio.sleep(POLL_EVERY_S)
 
     async def kill(self, name: str) -> None:
         """SIGKILL, if it runs: what a power cut is to a process."""
         node = self.processes[name]
         if node.pid is not None:
-            node.send(signal.SIGKILL)
-            await node.ended()
+            node.send_signal(signal.SIGKILL)
+            await node.wait_for_exit()
 
     async def stop(self) -> None:
         """Ends all nodes: asks, waits GRACE_S, then kills. Cancelling it kills at once."""
         running = [node for node in self.processes.values() if node.pid is not None]
         for node in running:
-            node.send(signal.SIGTERM)
+            node.send_signal(signal.SIGTERM)
         try:
             async with asyncio.timeout(GRACE_S):
                 for node in running:
-                    await node.ended()
+                    await node.wait_for_exit()
         except (TimeoutError, asyncio.CancelledError):
             for node in running:
-                node.send(signal.SIGKILL)
+                node.send_signal(signal.SIGKILL)
             for node in running:
-                await node.ended()
+                await node.wait_for_exit()

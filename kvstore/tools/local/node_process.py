@@ -15,12 +15,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, OwnNode, page_of, reason_in
+from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, LocalNodeAccess, http_get, parse_readiness
 
 LOG_BYTES_MAX = 16 << 20
 """A longer log is put aside, as node.log.1, when its node starts."""
-LAST_WORDS_BYTES = 4096
-LAST_WORDS_LINES = 5
+LOG_TAIL_BYTES = 4096
+LOG_TAIL_LINES = 5
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
 
@@ -31,7 +31,7 @@ class NodePlan:
     name: str
     http_host: str
     http_port: int
-    folder: Path
+    directory: Path
     """Where its log goes; made when it is not there."""
     command: Sequence[str]
     environment: Mapping[str, str]
@@ -42,9 +42,9 @@ class NodeProcess:
 
     def __init__(self, plan: NodePlan) -> None:
         self.plan = plan
-        self.own = OwnNode(plan.environment)
-        self.url = f"{'https' if self.own.setting('tls_cert') else 'http'}://{plan.http_host}:{plan.http_port}"
-        self._log = plan.folder / "node.log"
+        self.access = LocalNodeAccess(plan.environment)
+        self.url = f"{'https' if self.access.setting('tls_cert') else 'http'}://{plan.http_host}:{plan.http_port}"
+        self._log = plan.directory / "node.log"
         self._log_begins_at = 0
         self._process: asyncio.subprocess.Process | None = None
 
@@ -55,7 +55,7 @@ class NodeProcess:
 
     async def start(self) -> None:
         """Starts the process. Raises OSError, also when the folder around its own has gone."""
-        self.plan.folder.mkdir(exist_ok=True)
+        self.plan.directory.mkdir(exist_ok=True)
         if self._log.exists() and self._log.stat().st_size > LOG_BYTES_MAX:
             self._log.replace(self._log.with_name("node.log.1"))
         with self._log.open("ab") as log:
@@ -67,7 +67,7 @@ class NodeProcess:
                 stderr=log,
                 env=self.plan.environment,
                 process_group=0,
-                preexec_fn=dying_with(os.getpid()),
+                preexec_fn=die_with_parent_hook(os.getpid()),
             )
 
     @property
@@ -75,44 +75,44 @@ class NodeProcess:
         """Return the process's exit code, which is negative after a signal, or None if the process has not exited."""
         return None if self._process is None else self._process.returncode
 
-    async def ended(self) -> str:
+    async def wait_for_exit(self) -> str:
         """Waits for the end and says in words how it ended."""
         assert self._process is not None, "start() comes first"
         code = await self._process.wait()
         return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
 
-    def send(self, number: signal.Signals) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         """Sends a signal, if there is still somebody to get it."""
         if self.pid is not None and self._process is not None:
             self._process.send_signal(number)
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """The last lines that this life wrote to its log, indented; empty when it wrote none or the log is gone."""
         try:
             with self._log.open("rb") as log:
                 end = log.seek(0, os.SEEK_END)
-                log.seek(max(self._log_begins_at, end - LAST_WORDS_BYTES))
-                lines = log.read().decode(errors="replace").splitlines()[-LAST_WORDS_LINES:]
+                log.seek(max(self._log_begins_at, end - LOG_TAIL_BYTES))
+                lines = log.read().decode(errors="replace").splitlines()[-LOG_TAIL_LINES:]
         except OSError:
             return ""
         return "".join(f"\n    {line}" for line in lines)
 
-    async def unready_because(self) -> str | None:
+    async def unready_reason(self) -> str | None:
         """None when the node is ready, else why not."""
-        return reason_in(*await self.page("/readyz"))
+        return parse_readiness(*await self.http_get("/readyz"))
 
-    async def page(self, path: str) -> tuple[int, bytes]:
+    async def http_get(self, path: str) -> tuple[int, bytes]:
         """The status and the body of what it shows there; 0 and why, where there is no answer."""
         try:
-            tls, headers = self.own.tls(), self.own.headers()
+            tls, headers = self.access.tls(), self.access.headers()
         except ValueError as fault:
             return 0, str(fault).encode()
         host = self.plan.http_host
         port = self.plan.http_port
-        return await asyncio.to_thread(page_of, host, port, path, PROBE_TIMEOUT_S, tls, headers)
+        return await asyncio.to_thread(http_get, host, port, path, PROBE_TIMEOUT_S, tls, headers)
 
 
-def dying_with(parent: int) -> Callable[[], None] | None:
+def die_with_parent_hook(parent: int) -> Callable[[], None] | None:
     """For preexec_fn: lets the kernel kill the child when its parent dies. None where that is not known, off Linux."""
     if sys.platform != "linux":
         return None

@@ -18,7 +18,7 @@ PROBE_TIMEOUT_S = 1.0
 """A node on this machine answers a health check within milliseconds, even when it is busy."""
 
 
-def page_of(
+def http_get(
     host: str, port: int, path: str, timeout_s: float, tls: ssl.SSLContext | None, headers: Mapping[str, str]
 ) -> tuple[int, bytes]:
     """The status and the body; 0 and why, where there is no answer."""
@@ -30,15 +30,15 @@ def page_of(
     try:
         with closing(connection):
             connection.request("GET", path, headers=headers)
-            answer = connection.getresponse()
-            return answer.status, answer.read()
+            response = connection.getresponse()
+            return response.status, response.read()
     except ssl.SSLError as error:
         return 0, handshake_fault(error).encode()
     except (OSError, http.client.HTTPException) as error:
         return 0, f"does not answer yet ({error or type(error).__name__})".encode()
 
 
-def unready_because(
+def unready_reason(
     host: str,
     port: int,
     timeout_s: float = PROBE_TIMEOUT_S,
@@ -47,10 +47,10 @@ def unready_because(
     headers: Mapping[str, str] | None = None,
 ) -> str | None:
     """None when the node at that HTTP address is ready, else its reason in words."""
-    return reason_in(*page_of(host, port, "/readyz", timeout_s, tls, headers or {}))
+    return parse_readiness(*http_get(host, port, "/readyz", timeout_s, tls, headers or {}))
 
 
-def reason_in(status: int, body: bytes) -> str | None:
+def parse_readiness(status: int, body: bytes) -> str | None:
     """The same of the page /readyz."""
     if status in {0, 200}:
         return None if status else body.decode()
@@ -64,7 +64,7 @@ def reason_in(status: int, body: bytes) -> str | None:
     return str(reasons or f"answers {status}")
 
 
-class OwnNode:
+class LocalNodeAccess:
     """A node of this machine, by the variables that it is started with: its own files let in who may read them."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
@@ -85,9 +85,9 @@ class OwnNode:
         """
         if not (cert := self.setting("tls_cert")):
             return None
-        whose = "tls_" if self.setting("tls_client_ca") and not self.setting("cert") else ""
-        shown = {name: self.setting(whose + name) for name in ("cert", "key")}
-        context = Credentials.of({}, ca=cert, **shown).context()
+        setting_prefix = "tls_" if self.setting("tls_client_ca") and not self.setting("cert") else ""
+        client_files = {name: self.setting(setting_prefix + name) for name in ("cert", "key")}
+        context = Credentials.of({}, ca=cert, **client_files).context()
         context.check_hostname = False
         return context
 

@@ -17,10 +17,10 @@ from kvstore.cluster.protocol.snapshot_messages import (
     SnapshotAck,
 )
 from kvstore.storage.record import Record
-from kvstore.tools.backup.file import Backup, Damaged, Head, Tail
+from kvstore.tools.backup.file import Backup, BackupHeader, BackupTrailer, CorruptBackup
 
 SAMPLE = Path(__file__).with_name("format-1.kvbackup")
-HEAD = Head("name", 1, "cluster", "base", b"base.kvbackup")
+HEAD = BackupHeader("name", 1, "cluster", "base", b"base.kvbackup")
 ENTRIES = [SnapshotEntry(b"gone"), SnapshotEntry(b"key", 2, b"value", "text/plain", 3, {"lock": 4})]
 REQUESTS = RequestFrame(
     7,
@@ -34,7 +34,7 @@ REPLIES = ReplyFrame(7, [*enumerate([SnapshotAck(1), ReadSnapshotReply({b"k": Re
 def test_a_backup_is_read_as_it_was_written() -> None:
     backup = Backup(SAMPLE)
     mark, *entries = backup.entries()
-    assert (backup.head, entries, backup.tail) == (HEAD, ENTRIES, Tail(1, 1, 2, 5, 5))
+    assert (backup.header, entries, backup.trailer) == (HEAD, ENTRIES, BackupTrailer(1, 1, 2, 5, 5))
     assert (mark.key, RestoreMarker.decode(mark.value)) == (RESTORE_KEY, RestoreMarker("older", 5, 6, False))
 
 
@@ -44,7 +44,7 @@ def test_no_byte_can_change_or_be_lost_or_added_unnoticed(tmp_path: Path) -> Non
     flipped = [whole[:at] + bytes([byte ^ 1 << at % 8]) + whole[at + 1 :] for at, byte in enumerate(whole)]
     for damaged in (*flipped, *(whole[:end] for end in range(len(whole))), whole + b"\n"):
         file.write_bytes(damaged)
-        with pytest.raises(Damaged):
+        with pytest.raises(CorruptBackup):
             list(Backup(file).entries())
         file.unlink()
 

@@ -18,9 +18,9 @@ from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.cluster.model.locks.state import RECENT_MAX
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.ballot import ballot_of, unix_ms_of, version_text
-from kvstore.tools.backup.chain import chain_of, entries_of
-from kvstore.tools.backup.file import Backup, Head, Writer
-from kvstore.tools.backup.snapshot_client import Reading, restore
+from kvstore.tools.backup.chain import chain_entries, load_chain
+from kvstore.tools.backup.file import Backup, BackupHeader, BackupWriter
+from kvstore.tools.backup.snapshot_client import SnapshotDownload, restore
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 
@@ -33,7 +33,7 @@ def lone(tmp_path: Path) -> Iterator[ClusterHarness]:
         yield cluster
 
 
-async def values_of(reading: Reading) -> dict[str, bytes]:
+async def values_of(reading: SnapshotDownload) -> dict[str, bytes]:
     return {one.key.decode(): one.value async for one in reading.entries(lambda _: None) if one.is_user_value}
 
 
@@ -61,7 +61,7 @@ async def test_a_snapshot_has_all_that_was_acknowledged_nothing_later_and_no_hal
             group.create_task(work())
         for _ in range(10):
             before = written
-            async with Reading(nodes) as reading:
+            async with SnapshotDownload(nodes) as reading:
                 after = written
                 values = await values_of(reading)
             assert sum(int(value) for key, value in values.items() if key.startswith("bank/")) == 0
@@ -76,13 +76,13 @@ async def test_a_snapshot_outlasts_changes_and_a_node_but_not_a_majority(tmp_pat
         async with kvstore.connect(cluster.endpoints, timeout=60) as client, Nodes(cluster.endpoints) as nodes:
             for key, value in held.items():
                 await client.batch([Put(key, value)])
-            async with Reading(nodes) as reading:
+            async with SnapshotDownload(nodes) as reading:
                 await client.batch([*(Put(key, "later") for key in (*held, "new")), kvstore.Delete("gone")])
                 await values_of(reading)
-                first = next((name for name in cluster.names if name in str(reading.lacks)), "n1")
+                first = next((name for name in cluster.names if name in str(reading.omitted)), "n1")
                 cluster.kill(first)
                 assert await values_of(reading) == held
-                assert f"only {first} had" in str(reading.lacks)
+                assert f"only {first} had" in str(reading.omitted)
 
                 cluster.restart(first)
                 cluster.kill(second := cluster.others(first)[0])
@@ -144,7 +144,7 @@ async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahea
     path = tmp_path / "backup"
     parts = count()
     ahead_ms = unix_ms_of(int(cli("delete", "k").json()["version"], 16)) + 3_600_000
-    with Writer(path, Head("ahead", ahead_ms)) as writer:
+    with BackupWriter(path, BackupHeader("ahead", ahead_ms)) as writer:
         for number in range(4_500):
             writer.add(
                 SnapshotEntry(b"%05d" % number, ballot_of(ahead_ms, 0, 0), b"v", "text/plain", 0, {"job": ahead_ms})
@@ -172,7 +172,7 @@ async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahea
         assert "unfinished restore" in half.err
         assert 0 < half.json()["keys"] < 4_500
         assert cli("restore", str(path)).json()["keys"] == await client.count("") == 4_500
-        assert (await client.get("04499")).version > version_text(backup.tail.version)
+        assert (await client.get("04499")).version > version_text(backup.trailer.version)
         async with client.lock("job") as lock:
             await client.put("04499", "mine", fence=lock)
 
@@ -189,7 +189,7 @@ def test_a_restore_refuses_a_cluster_whose_locks_were_used(lone: ClusterHarness,
 
 
 def test_a_restore_that_fails_midway_never_says_that_nothing_was_written(lone: ClusterHarness, tmp_path: Path) -> None:
-    with Writer(tmp_path / "backup", Head("odd", 1)) as writer:
+    with BackupWriter(tmp_path / "backup", BackupHeader("odd", 1)) as writer:
         writer.add(SnapshotEntry(b"large", 1, bytes(1 << 20), "text/plain"))
         writer.add(SnapshotEntry(b"no key \xff", 1, b"", "text/plain"))
         writer.finish()
@@ -213,7 +213,7 @@ def test_a_folder_rotates_on_a_schedule_and_loses_nothing_else(lone: ClusterHarn
     newest = cli("backup", "--to", str(folder), "--keep", "2").json()
 
     assert len(set(folder.iterdir()) - {base, folder / "mine", folder / "notes"}) == 2
-    assert chain_of([folder / "mine"])[0].path == base
+    assert load_chain([folder / "mine"])[0].path == base
     assert Cli([])("backup", "check", str(folder)).json()["moment"] == newest["moment"]
 
 
@@ -224,7 +224,7 @@ def test_a_folder_ends_its_chains_outlasts_an_emptied_cluster_and_hides_no_damag
     folder = tmp_path / "backups"
     cli("put", "k", "v")
     folder.mkdir()
-    with Writer(folder / "before the restore", Head("old", 1, "another cluster")) as writer:
+    with BackupWriter(folder / "before the restore", BackupHeader("old", 1, "another cluster")) as writer:
         writer.finish()
     assert cli("backup", str(tmp_path / "mixed"), "--since", str(folder)).code == 2
     made = [cli("backup", "--to", str(folder), "--since", str(folder), "--keep", "2").json() for _ in range(4)]
@@ -243,11 +243,11 @@ def test_a_folder_ends_its_chains_outlasts_an_emptied_cluster_and_hides_no_damag
 
 def test_a_writer_clears_away_what_a_killed_one_left_but_not_what_another_writes(tmp_path: Path) -> None:
     path = tmp_path / "backup[1]"
-    with Writer(path, Head("first", 1)) as first:
+    with BackupWriter(path, BackupHeader("first", 1)) as first:
         first.add(SnapshotEntry(b"k", 1, os.urandom(1 << 20)))
         (partial,) = tmp_path.iterdir()
         partial.with_suffix(".killed.partial").write_bytes(partial.read_bytes())
-        with Writer(path, Head("second", 2)):
+        with BackupWriter(path, BackupHeader("second", 2)):
             first.finish()
     assert list(tmp_path.iterdir()) == [path]
 
@@ -262,5 +262,5 @@ def test_a_backup_has_only_what_its_token_may_see_and_says_so(tmp_path: Path) ->
         cli("token", "create", "reader", "--allow", "read", "--out", reader)
         cli("put", "k", "v")
         assert "lacks tokens" in cli("backup", str(file), "--token-file", reader).err
-    assert [one.key for one in entries_of([Backup(file)])] == [b"k"]
+    assert [one.key for one in chain_entries([Backup(file)])] == [b"k"]
     assert file.stat().st_mode & 0o777 == 0o600

@@ -154,8 +154,8 @@ async def test_a_paused_process_is_recognised_without_waitid(tmp_path: Path, mon
         with monkeypatch.context() as patch:
             patch.delattr(os, "waitid")
             assert not _is_stopped(process)
-            process.send(signal.SIGSTOP)
+            process.send_signal(signal.SIGSTOP)
             wait_until(lambda: _is_stopped(process), "the process to be stopped")
     finally:
-        process.send(signal.SIGKILL)
-        await process.ended()
+        process.send_signal(signal.SIGKILL)
+        await process.wait_for_exit()

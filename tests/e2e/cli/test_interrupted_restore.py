@@ -9,7 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
-from kvstore.tools.backup.file import Head, Writer
+from kvstore.tools.backup.file import BackupHeader, BackupWriter
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Answer, Client
@@ -29,7 +29,7 @@ def call(cluster: ClusterHarness, name: str, method: str, path: str, **body: obj
 
 
 def backup_of_two_keys(path: Path) -> str:
-    with Writer(path, Head(path.name, 1)) as writer:
+    with BackupWriter(path, BackupHeader(path.name, 1)) as writer:
         for key in (b"a", b"b"):
             writer.add(SnapshotEntry(key, 1, b"saved", "text/plain"))
         writer.finish()

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.tools.local.readiness import unready_because
+from kvstore.tools.local.readiness import unready_reason
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Answer, Client, see_all
@@ -106,8 +106,7 @@ def test_a_copy_that_calls_the_others_is_turned_away(original: ClusterHarness, l
         host, _, port = copies.http_address("n1").partition(":")
         wait_until(
             lambda: (
-                "refused by n2, n3: Identity check failed: n1 is the node at"
-                in (unready_because(host, int(port)) or "")
+                "refused by n2, n3: Identity check failed: n1 is the node at" in (unready_reason(host, int(port)) or "")
             ),
             "the copy to say that it was turned away",
         )

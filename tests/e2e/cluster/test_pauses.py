@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvstore.tools.local.readiness import unready_because
+from kvstore.tools.local.readiness import unready_reason
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client, if_match, kv_path, led_by, see_all, until_ok
 from tests.support.write_stream import Stream, check_strong
@@ -47,7 +47,7 @@ def test_a_majority_lost_is_told_at_once(cluster3: ClusterHarness, n1_alone: Cli
     page = n1_alone.page(prefix="alone/")
     assert (page.status, page.code) == (503, "quorum-unavailable")
     host, _, port = cluster3.http_address("n1").partition(":")
-    assert "majority" in (unready_because(host, int(port)) or "")
+    assert "majority" in (unready_reason(host, int(port)) or "")
 
 
 @pytest.mark.parametrize("level", ["weak", "eventual"])

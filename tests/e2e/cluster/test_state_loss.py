@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.tools.local.readiness import unready_because
+from kvstore.tools.local.readiness import unready_reason
 from tests.e2e.cluster.convergence import JSON, are_equal, dump, write_all
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client, NoAnswer, until_ok
@@ -78,12 +78,12 @@ def ledger(cluster: ClusterHarness) -> Ledger:
 
 def is_well(cluster: ClusterHarness, name: str) -> bool:
     host, _, port = cluster.http_address(name).partition(":")
-    return unready_because(host, int(port)) is None
+    return unready_reason(host, int(port)) is None
 
 
 def why_unready(cluster: ClusterHarness, name: str) -> str:
     host, _, port = cluster.http_address(name).partition(":")
-    return unready_because(host, int(port)) or ""
+    return unready_reason(host, int(port)) or ""
 
 
 def metric(cluster: ClusterHarness, node: str, name: str) -> float:

@@ -14,7 +14,7 @@ from typing import cast
 import pytest
 
 import kvstore
-from kvstore.tools.local.node_process import dying_with
+from kvstore.tools.local.node_process import die_with_parent_hook
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.forked import Forked
@@ -46,7 +46,7 @@ class MixedCluster(ClusterHarness):
                 env=clean_environment(PYTHONPATH=str(self._source)),
                 stdout=log,
                 stderr=log,
-                preexec_fn=dying_with(os.getpid()),  # noqa: PLW1509 - it takes no lock
+                preexec_fn=die_with_parent_hook(os.getpid()),  # noqa: PLW1509 - it takes no lock
             )
         self._processes[name] = cast(Forked, process)
 

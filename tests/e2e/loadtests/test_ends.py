@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from loadtests.verdict import ExitCode, read_verdict
+from loadtests.verdict import LoadTestExitCode, read_verdict
 from tests.e2e.loadtests.locust_process import ENDS_S_MAX, ROOT, locust_command, run_locust
 from tests.support.cluster_harness import clean_environment, is_running, wait_until
 from tests.support.ports import PortBlock
@@ -80,8 +80,8 @@ def test_an_interrupted_run_still_reports_and_leaves_nobody(tmp_path: Path) -> N
 
     print(out)
     verdict = read_verdict(tmp_path / "verdict.json")
-    assert process.returncode == ExitCode.BREACHED
-    assert verdict.troubles == ["it was interrupted before its time was over"]
+    assert process.returncode == LoadTestExitCode.FAILED
+    assert verdict.problems == ["it was interrupted before its time was over"]
     assert [finding.verdict for finding in verdict.findings] == ["held"]
     assert (tmp_path / "report.html").exists()
     assert str(tmp_path / "report.html") in out

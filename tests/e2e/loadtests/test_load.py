@@ -9,7 +9,7 @@ from concurrent.futures import Future
 
 import pytest
 
-from loadtests.bench.load_generator import Addresses, Impatient, Script, patient
+from loadtests.bench.load_generator import Addresses, OpenLoopLoad, Script, run_closed_loop
 
 ANSWERS = {
     b"/ok": b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok",
@@ -64,15 +64,15 @@ def addresses_in_thread() -> Iterator[Addresses]:
 
 async def run(
     addresses: Addresses, *paths: str, patience_s: float = 30.0, **limits: int
-) -> tuple[Impatient, list[int]]:
+) -> tuple[OpenLoopLoad, list[int]]:
     """A hundred requests for these paths in turn, and what each came to."""
     told: dict[int, int] = {}
 
     def make(number: int) -> bytes:
         return f"GET {paths[number % len(paths)]} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
 
-    load = Impatient(
-        addresses, make, rate=2_000, seconds=0.05, patience_s=patience_s, on_end=told.__setitem__, **limits
+    load = OpenLoopLoad(
+        addresses, make, rate=2_000, seconds=0.05, timeout_s=patience_s, on_end=told.__setitem__, **limits
     )
     await load.open(4)
     await load.run()
@@ -81,28 +81,28 @@ async def run(
 
 async def test_each_request_is_counted_once_for_what_it_came_to(addresses: Addresses) -> None:
     load, told = await run(addresses, "/ok", "/later", "/never", "/close", "/cut")
-    tally = load.tally
+    tally = load.stats
     assert told == [200, 503, 503, 200, 0] * 20
-    assert (tally.offered, len(tally.in_time), len(tally.refused), tally.other) == (100, 40, 20, {503: 20})
-    assert (tally.silent, tally.unsent) == (20, 0)
+    assert (tally.offered, len(tally.succeeded), len(tally.rejected), tally.other) == (100, 40, 20, {503: 20})
+    assert (tally.unanswered, tally.unsent) == (20, 0)
     assert tally.goodput == 800
 
 
 async def test_who_is_not_answered_hangs_up(addresses: Addresses) -> None:
     load, told = await run(addresses, "/ok", "/silent", patience_s=1.0)
     assert told == [200, 0] * 50
-    assert (len(load.tally.in_time), load.tally.silent) == (50, 50)
+    assert (len(load.stats.succeeded), load.stats.unanswered) == (50, 50)
 
 
 async def test_what_finds_no_connection_is_not_sent(addresses: Addresses) -> None:
     load, told = await run(addresses, "/silent", patience_s=1.0, connections_max=10)
-    assert (load.tally.unsent, load.tally.silent) == (90, 10)
+    assert (load.stats.unsent, load.stats.unanswered) == (90, 10)
     assert told == [0] * 100
 
 
 async def test_a_server_that_is_not_there_is_silent(unused_tcp_port: int) -> None:
     load, told = await run([("127.0.0.1", unused_tcp_port)], "/ok")
-    assert (load.tally.silent, told) == (100, [0] * 100)
+    assert (load.stats.unanswered, told) == (100, [0] * 100)
 
 
 def test_patient_clients_are_told_each_answer_and_may_end(addresses_in_thread: Addresses) -> None:
@@ -113,11 +113,11 @@ def test_patient_clients_are_told_each_answer_and_may_end(addresses_in_thread: A
             answer = yield f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
             told.append(answer)
 
-    tally = patient(
+    tally = run_closed_loop(
         addresses_in_thread, [script(("/ok", "/later", "/never")), script(("/ok", "/ok")), script(())], None
     )
     assert sorted(told) == sorted([ANSWERS[b"/ok"]] * 3 + [ANSWERS[b"/later"], ANSWERS[b"/never"]])
-    assert (tally.offered, len(tally.in_time), len(tally.refused), tally.other) == (5, 3, 1, {503: 1})
+    assert (tally.offered, len(tally.succeeded), len(tally.rejected), tally.other) == (5, 3, 1, {503: 1})
 
 
 def test_patient_clients_are_stopped_when_their_time_is_over(addresses_in_thread: Addresses) -> None:
@@ -125,6 +125,6 @@ def test_patient_clients_are_stopped_when_their_time_is_over(addresses_in_thread
         while True:
             yield f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
 
-    tally = patient(addresses_in_thread, [script("/ok"), script("/silent")], 0.2)
-    assert tally.offered - 2 <= len(tally.in_time) < tally.offered
+    tally = run_closed_loop(addresses_in_thread, [script("/ok"), script("/silent")], 0.2)
+    assert tally.offered - 2 <= len(tally.succeeded) < tally.offered
     assert tally.goodput > 0

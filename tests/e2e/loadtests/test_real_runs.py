@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.request_names import is_made
-from loadtests.verdict import ExitCode
+from loadtests.request_names import is_sent_by
+from loadtests.verdict import LoadTestExitCode
 from tests.e2e.loadtests.locust_process import ended
 from tests.support.ports import PortBlock
 
@@ -35,7 +35,7 @@ def test_nodes_are_killed_promises_hold_and_the_report_is_by_level(tmp_path: Pat
     assert "is killed (SIGKILL" in done.out
     assert "is back" in done.out
     assert [finding["verdict"] for finding in done.verdict["findings"]] == ["held"]
-    assert done.code == ExitCode.KEPT
+    assert done.code == LoadTestExitCode.PASSED
     assert str(tmp_path / "report.html") in done.out
     html = (tmp_path / "report.html").read_text()
     rows = {(row["Type"], row["Name"]) for row in csv.DictReader((tmp_path / "stats_stats.csv").open())}
@@ -43,4 +43,4 @@ def test_nodes_are_killed_promises_hold_and_the_report_is_by_level(tmp_path: Pat
         assert ("GET", f"/v1/kv [{level}]") in rows
         assert f"/v1/kv [{level}]" in html
     assert ("CHECK", "promises") in rows
-    assert [row for row in rows if row[0] not in ("CHECK", "") and not is_made(" ".join(row))] == []
+    assert [row for row in rows if row[0] not in ("CHECK", "") and not is_sent_by(" ".join(row))] == []

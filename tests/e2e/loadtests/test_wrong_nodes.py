@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.verdict import ExitCode
+from loadtests.verdict import LoadTestExitCode
 from tests.e2e.loadtests.locust_process import run_locust
 from tests.e2e.verify.wrong_node import WrongNode
 from tests.support.cluster_harness import ClusterHarness
@@ -24,6 +24,6 @@ def test_a_lie_outweighs_a_broken_threshold_and_both_are_told(tmp_path: Path) ->
     ):
         ended = run_locust(wrong.url, tmp_path, *users)
 
-    assert ended.code == ExitCode.VIOLATED
+    assert ended.code == LoadTestExitCode.VIOLATED
     assert [finding["verdict"] for finding in ended.verdict["findings"]] == ["violated"]
     assert "broken: p95_ms" in ended.out

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.bench.load_generator import Impatient, Tally
+from loadtests.bench.load_generator import LoadStats, OpenLoopLoad
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client
 
@@ -27,7 +27,7 @@ def small(tmp_path: Path) -> Iterator[ClusterHarness]:
         yield cluster
 
 
-def storm(cluster: ClusterHarness, told: dict[int, int], pages: dict[str, list[int]]) -> Tally:
+def storm(cluster: ClusterHarness, told: dict[int, int], pages: dict[str, list[int]]) -> LoadStats:
     """All writes within half a second, each of a key of its own; and pages about the nodes meanwhile."""
 
     def put(number: int) -> bytes:
@@ -42,14 +42,14 @@ def storm(cluster: ClusterHarness, told: dict[int, int], pages: dict[str, list[i
                 seen.append(client.call("GET", path).status)
             client.close()
 
-    async def run() -> Tally:
+    async def run() -> LoadStats:
         hosts = [cluster.http_address(name).rpartition(":") for name in cluster.names]
-        load = Impatient(
+        load = OpenLoopLoad(
             [(host, int(port)) for host, _, port in hosts],
             put,
             rate=2 * WRITES,
             seconds=0.5,
-            patience_s=PATIENCE_S,
+            timeout_s=PATIENCE_S,
             connections_max=600,
             on_end=told.__setitem__,
         )
@@ -84,8 +84,8 @@ def test_what_was_refused_is_absent_what_was_acknowledged_is_there_and_the_clust
     tally = storm(small, told, pages)
 
     assert tally.offered == len(told) == WRITES
-    assert len(tally.refused) > 0, "nobody was told to come back"
-    assert len(tally.in_time) > 0, "nothing was done meanwhile"
+    assert len(tally.rejected) > 0, "nobody was told to come back"
+    assert len(tally.succeeded) > 0, "nothing was done meanwhile"
     assert all(status == 200 for seen in pages.values() for status in seen), pages
     client = Client(small.http_address("n1"))
     wait_until(lambda: client.call("PUT", "/v1/kv/after", b"x").status == 200, "a write to be taken again")

@@ -8,12 +8,12 @@ import pytest
 
 from kvstore.backends.cluster.routing.route import Destination
 from kvstore.backends.cluster.routing.table import RoutingTable, decode_overview
-from loadtests.node_selector import AWAY_S, Nodes
-from loadtests.responses import Answer, failure_name, lower_level
+from loadtests.node_selector import AVOID_S, NodeSelector
+from loadtests.responses import LoadResponse, failure_name, receipt_level_error
 
 
-def refused(status: int, code: str, outcome: str, **headers: str) -> Answer:
-    return Answer(status, headers, json.dumps({"code": code, "outcome": outcome}).encode())
+def refused(status: int, code: str, outcome: str, **headers: str) -> LoadResponse:
+    return LoadResponse(status, headers, json.dumps({"code": code, "outcome": outcome}).encode())
 
 
 @pytest.mark.parametrize(
@@ -37,18 +37,18 @@ def refused(status: int, code: str, outcome: str, **headers: str) -> Answer:
         (refused(504, "outcome-unknown", "unknown"), "PUT", "504 outcome-unknown: a write may be applied"),
         (refused(504, "timeout", "none"), "GET", "504 timeout: nothing to apply"),
         (refused(500, "internal", "unknown"), "PUT", "500 internal: a write may be applied"),
-        (Answer(502, {}, b"<html>"), "PUT", "502"),
-        (Answer(0, {}, b"", ConnectionRefusedError()), "PUT", "node away: nothing was sent"),
+        (LoadResponse(502, {}, b"<html>"), "PUT", "502"),
+        (LoadResponse(0, {}, b"", ConnectionRefusedError()), "PUT", "node away: nothing was sent"),
         (
-            Answer(0, {}, b"", ConnectionResetError()),
+            LoadResponse(0, {}, b"", ConnectionResetError()),
             "PUT",
             "connection lost or silent: a write may be applied",
         ),
-        (Answer(0, {}, b"", TimeoutError()), "GET", "connection lost or silent"),
+        (LoadResponse(0, {}, b"", TimeoutError()), "GET", "connection lost or silent"),
         (refused(412, "version-mismatch", "not-applied"), "PUT", "412 version-mismatch: not applied"),
     ],
 )
-def test_a_failure_says_what_it_means_for_a_write(answer: Answer, method: str, name: str) -> None:
+def test_a_failure_says_what_it_means_for_a_write(answer: LoadResponse, method: str, name: str) -> None:
     assert failure_name(answer, method) == name
 
 
@@ -68,17 +68,17 @@ def test_a_failure_says_what_it_means_for_a_write(answer: Answer, method: str, n
 def test_a_lower_level_than_asked_is_noticed(asked: str, told: str, is_lower: bool) -> None:
     receipt = f'consistency={told}, n=3, needed=2, acks=2, replicas="n1 n3", coordinator="n1", epoch=4'
 
-    assert (lower_level(Answer(200, {"kv-receipt": receipt}, b""), asked) is not None) == is_lower
+    assert (receipt_level_error(LoadResponse(200, {"kv-receipt": receipt}, b""), asked) is not None) == is_lower
 
 
 def test_an_answer_without_a_receipt_is_noticed() -> None:
-    assert "missing" in (lower_level(Answer(200, {}, b""), "eventual") or "")
+    assert "missing" in (receipt_level_error(LoadResponse(200, {}, b""), "eventual") or "")
 
 
 def test_a_version_is_the_etag_or_what_the_write_receipt_says() -> None:
-    assert Answer(200, {"etag": '"0a"'}, b"").version == "0a"
-    assert Answer(200, {}, b'{"version": "0b"}').version == "0b"
-    assert Answer(200, {}, b"17").version == ""
+    assert LoadResponse(200, {"etag": '"0a"'}, b"").version == "0a"
+    assert LoadResponse(200, {}, b'{"version": "0b"}').version == "0b"
+    assert LoadResponse(200, {}, b"17").version == ""
 
 
 GET = ("GET", "/v1/kv/k", {})
@@ -86,24 +86,24 @@ GET = ("GET", "/v1/kv/k", {})
 
 def test_a_user_asks_its_own_node_while_that_answers_and_comes_back_to_it() -> None:
     now_s = 100.0
-    nodes = Nodes(["a", "b", "c"], is_routing=False, now_s=lambda: now_s)
+    nodes = NodeSelector(["a", "b", "c"], is_routing=False, now_s=lambda: now_s)
 
-    assert nodes.own(4) == nodes.best(4, *GET) == "b"
-    nodes.failed("b")
-    assert nodes.best(4, *GET) == "c"
-    now_s += AWAY_S / 2
-    nodes.failed("c")
-    assert nodes.best(4, *GET) == "a"
-    nodes.failed("a")
-    assert nodes.best(4, *GET) == "b", "all are away, it has been for longest"
-    now_s += AWAY_S / 2
-    assert nodes.best(4, *GET) == "b"
+    assert nodes.default_node(4) == nodes.select(4, *GET) == "b"
+    nodes.mark_failed("b")
+    assert nodes.select(4, *GET) == "c"
+    now_s += AVOID_S / 2
+    nodes.mark_failed("c")
+    assert nodes.select(4, *GET) == "a"
+    nodes.mark_failed("a")
+    assert nodes.select(4, *GET) == "b", "all are away, it has been for longest"
+    now_s += AVOID_S / 2
+    assert nodes.select(4, *GET) == "b"
 
 
 def test_users_are_spread_over_the_nodes() -> None:
-    nodes = Nodes(["a", "b", "c"], is_routing=False)
+    nodes = NodeSelector(["a", "b", "c"], is_routing=False)
 
-    assert [nodes.best(number, *GET) for number in range(6)] == ["a", "b", "c"] * 2
+    assert [nodes.select(number, *GET) for number in range(6)] == ["a", "b", "c"] * 2
 
 
 def test_a_strong_write_goes_to_its_keys_primary_until_that_fails() -> None:
@@ -112,17 +112,17 @@ def test_a_strong_write_goes_to_its_keys_primary_until_that_fails() -> None:
     members = [{"name": name, "zone": "", "state": "alive", "unfit": []} for name in ("n1", "n2", "n3")]
     shared = {"cluster_id": "c", "epoch": 1, "n": 3, "partitions": 64, "members": members}
     told = {node: json.dumps(shared | {"node": node[7:9]}).encode() for node in addresses}
-    nodes = Nodes(addresses, ask=told.__getitem__, now_s=lambda: now_s)
+    nodes = NodeSelector(addresses, fetch_overview=told.__getitem__, now_s=lambda: now_s)
     table = RoutingTable.of({node: decode_overview(page) for node, page in told.items()}, 0)
     assert table is not None
 
     def asked() -> list[str]:
-        return [nodes.best(1, "PUT", f"/v1/kv/k{number}?consistency=strong", {}) for number in range(20)]
+        return [nodes.select(1, "PUT", f"/v1/kv/k{number}?consistency=strong", {}) for number in range(20)]
 
     primaries = [table.endpoint_for(Destination(b"k%d" % number, to_primary=True)) for number in range(20)]
     assert asked() == primaries
     assert set(primaries) == set(addresses)
-    nodes.failed(addresses[0])
+    nodes.mark_failed(addresses[0])
     assert addresses[0] not in asked()
-    now_s += AWAY_S
+    now_s += AVOID_S
     assert asked() == primaries

@@ -6,9 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.thresholds import DEFAULT_FILE, Limits, Measured, Row, Thresholds, judge, load_thresholds
-from loadtests.verdict import ExitCode, Verdict, read_verdict, show
-from loadtests.verifier import Finding
+from loadtests.thresholds import (
+    DEFAULT_FILE,
+    RequestLimits,
+    RequestStats,
+    ThresholdResult,
+    Thresholds,
+    check_thresholds,
+    load_thresholds,
+)
+from loadtests.verdict import LoadTestExitCode, LoadTestVerdict, print_verdict, read_verdict
+from loadtests.verifier import CheckResult
 
 STRONG = "GET /v1/kv [strong]"
 
@@ -37,39 +45,41 @@ def test_the_nearer_word_goes_first(tmp_path: Path) -> None:
         """,
     )
 
-    assert told.of("other", "steps") == Limits(1, 2, 0.1)
-    assert told.of(STRONG, "steps") == Limits(3, 2, 0.1, 7)
-    assert told.of("other", "chaos") == Limits(1, 4, 0.1)
-    assert told.of(STRONG, "chaos") == Limits(3, 4, 0.5, 7)
+    assert told.limits_for("other", "steps") == RequestLimits(1, 2, 0.1)
+    assert told.limits_for(STRONG, "steps") == RequestLimits(3, 2, 0.1, 7)
+    assert told.limits_for("other", "chaos") == RequestLimits(1, 4, 0.1)
+    assert told.limits_for(STRONG, "chaos") == RequestLimits(3, 4, 0.5, 7)
 
 
 @pytest.mark.parametrize(
     ("measured", "broken"),
     [
-        (Measured(STRONG, 10, 1, 5.0, 9.0), []),
-        (Measured(STRONG, 9, 0, 5.0, 9.0), ["requests_min"]),
-        (Measured(STRONG, 10, 2, 5.0, 9.0), ["failures_max"]),
-        (Measured(STRONG, 10, 0, 5.1, 9.0), ["p95_ms"]),
-        (Measured(STRONG, 10, 0, 5.1, 9.1), ["p95_ms", "p99_ms"]),
+        (RequestStats(STRONG, 10, 1, 5.0, 9.0), []),
+        (RequestStats(STRONG, 9, 0, 5.0, 9.0), ["requests_min"]),
+        (RequestStats(STRONG, 10, 2, 5.0, 9.0), ["failures_max"]),
+        (RequestStats(STRONG, 10, 0, 5.1, 9.0), ["p95_ms"]),
+        (RequestStats(STRONG, 10, 0, 5.1, 9.1), ["p95_ms", "p99_ms"]),
     ],
 )
-def test_at_the_limit_is_kept_and_beyond_it_is_broken(measured: Measured, broken: list[str]) -> None:
-    told = Thresholds(any=Limits(5, 9, 0.1, 10))
+def test_at_the_limit_is_kept_and_beyond_it_is_broken(measured: RequestStats, broken: list[str]) -> None:
+    told = Thresholds(any=RequestLimits(5, 9, 0.1, 10))
 
-    assert [row.broken for row in judge(told, "", [measured])] == [broken]
+    assert [row.broken for row in check_thresholds(told, "", [measured])] == [broken]
 
 
 def test_a_request_that_nobody_made_is_missed() -> None:
-    told = Thresholds(requests={STRONG: Limits(requests_min=1), "optional": Limits(p95_ms=1)})
+    told = Thresholds(requests={STRONG: RequestLimits(requests_min=1), "optional": RequestLimits(p95_ms=1)})
 
-    assert [(row.measured.name, row.broken) for row in judge(told, "", [])] == [(STRONG, ["requests_min"])]
+    assert [(row.measured.name, row.broken) for row in check_thresholds(told, "", [])] == [(STRONG, ["requests_min"])]
 
 
 def test_a_request_that_the_chosen_users_do_not_make_is_not_missed() -> None:
-    told = Thresholds(requests={STRONG: Limits(requests_min=1), "POST /v1/locks [strong]": Limits(requests_min=1)})
+    told = Thresholds(
+        requests={STRONG: RequestLimits(requests_min=1), "POST /v1/locks [strong]": RequestLimits(requests_min=1)}
+    )
 
-    assert [row.measured.name for row in judge(told, "", [], ["HotKeyUser"])] == [STRONG]
-    assert [row.measured.name for row in judge(told, "", [], ["LockUser"])] == ["POST /v1/locks [strong]"]
+    assert [row.measured.name for row in check_thresholds(told, "", [], ["HotKeyUser"])] == [STRONG]
+    assert [row.measured.name for row in check_thresholds(told, "", [], ["LockUser"])] == ["POST /v1/locks [strong]"]
 
 
 @pytest.mark.parametrize("section", ["requests", "profiles.chaos.requests"])
@@ -82,7 +92,7 @@ def test_users_of_somebody_elses_may_make_any_request(tmp_path: Path) -> None:
     path = tmp_path / "thresholds.toml"
     path.write_text('[requests."GET /mine"]\np95_ms = 1')
 
-    assert load_thresholds(path, users=["LockUser", "MyUser"]).of("GET /mine", "") == Limits(1)
+    assert load_thresholds(path, users=["LockUser", "MyUser"]).limits_for("GET /mine", "") == RequestLimits(1)
 
 
 def test_a_profile_that_is_not_there_is_refused(tmp_path: Path) -> None:
@@ -111,44 +121,44 @@ def test_a_file_that_means_nothing_is_refused(tmp_path: Path, text: str) -> None
 def test_a_file_of_windows_is_read(tmp_path: Path) -> None:
     (tmp_path / "thresholds.toml").write_text("[any]\r\np95_ms = 1\r\n", "utf-16")
 
-    assert load_thresholds(tmp_path / "thresholds.toml").any == Limits(1)
+    assert load_thresholds(tmp_path / "thresholds.toml").any == RequestLimits(1)
 
 
 def test_ours_can_be_read_and_names_every_profile_that_needs_more_room() -> None:
     told = load_thresholds(DEFAULT_FILE)
 
     assert set(told.profiles) <= {"steps", "spike", "soak", "chaos"}
-    assert STRONG in told.named("steps")
+    assert STRONG in told.required_requests("steps")
 
 
-KEPT = Row(Measured("r", 1, 0, 1, 1), Limits(), [])
-BROKEN = Row(Measured("r", 1, 0, 9, 9), Limits(5), ["p95_ms"])
+KEPT = ThresholdResult(RequestStats("r", 1, 0, 1, 1), RequestLimits(), [])
+BROKEN = ThresholdResult(RequestStats("r", 1, 0, 9, 9), RequestLimits(5), ["p95_ms"])
 
 
 @pytest.mark.parametrize(
     ("rows", "verdicts", "troubles", "code"),
     [
-        ([KEPT], ["held"], [], ExitCode.KEPT),
-        ([KEPT, BROKEN], ["held"], [], ExitCode.BREACHED),
-        ([KEPT], ["held", "undecided"], [], ExitCode.BREACHED),
-        ([KEPT], ["held"], ["no node came back"], ExitCode.BREACHED),
-        ([KEPT], ["undecided", "violated"], [], ExitCode.VIOLATED),
-        ([BROKEN], ["violated"], ["no node came back"], ExitCode.VIOLATED),
+        ([KEPT], ["held"], [], LoadTestExitCode.PASSED),
+        ([KEPT, BROKEN], ["held"], [], LoadTestExitCode.FAILED),
+        ([KEPT], ["held", "undecided"], [], LoadTestExitCode.FAILED),
+        ([KEPT], ["held"], ["no node came back"], LoadTestExitCode.FAILED),
+        ([KEPT], ["undecided", "violated"], [], LoadTestExitCode.VIOLATED),
+        ([BROKEN], ["violated"], ["no node came back"], LoadTestExitCode.VIOLATED),
     ],
 )
 def test_the_exit_code(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
-    rows: list[Row],
+    rows: list[ThresholdResult],
     verdicts: list[str],
     troubles: list[str],
-    code: ExitCode,
+    code: LoadTestExitCode,
 ) -> None:
-    verdict = Verdict(
+    verdict = LoadTestVerdict(
         "steps",
         rows,
         [
-            Finding("promises", one, "[seen]")  # type: ignore[arg-type]
+            CheckResult("promises", one, "[seen]")  # type: ignore[arg-type]
             for one in verdicts
         ],
         troubles,
@@ -157,7 +167,7 @@ def test_the_exit_code(
 
     assert verdict.exit_code == code
     assert read_verdict(tmp_path / "verdict.json") == verdict
-    show(verdict)
+    print_verdict(verdict)
     said = capsys.readouterr().out
     assert "[seen]" in said
     assert ("broken: p95_ms" in said) == (BROKEN in rows)

@@ -30,7 +30,7 @@ from kvstore.tools.local.cluster import (
     free_layout,
     plain_environment,
 )
-from kvstore.tools.local.node_process import NodePlan, dying_with
+from kvstore.tools.local.node_process import NodePlan, die_with_parent_hook
 from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses
 
 DISK_BYTES_MIN = 48 << 20
@@ -68,7 +68,7 @@ class SmallDisk:
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             process_group=0,
-            preexec_fn=dying_with(os.getpid()),
+            preexec_fn=die_with_parent_hook(os.getpid()),
         )
         assert self._holder.stdout is not None
         assert self._holder.stderr is not None
@@ -129,7 +129,7 @@ class FaultyCluster(LocalCluster):
     def __init__(self, directory: Path, nodes: int, *, rng: random.Random, small_disk: SmallDisk | None = None) -> None:
         """dice: for what happens on the links. small_disk: of the last node. Raises ClusterFailed."""
         layout, self._claim = free_layout(nodes + SPARE_NODES)
-        layout = replace(layout, guests=SPARE_NODES)
+        layout = replace(layout, joiners=SPARE_NODES)
         self.spares = layout.names()[nodes:]
         """Nodes that come and go (members.py); they are started when they are needed."""
         self.joined: set[str] = set()
@@ -161,7 +161,7 @@ class FaultyCluster(LocalCluster):
     def _instrument(self, plan: NodePlan, addresses: Mapping[str, ProxyAddresses]) -> NodePlan:
         """The node behind its proxy, with the clock and the disk that we give it."""
         command = [*plan.command, "--peer-listen", str(addresses[plan.name].listen)]
-        if self.small_disk is not None and self.small_disk.directory == plan.folder:
+        if self.small_disk is not None and self.small_disk.directory == plan.directory:
             command = self.small_disk.wrap_command(command)
         clock = {TEST_CLOCK: str(self._clock_file(plan.name))}
         return replace(plan, command=command, environment={**plan.environment, **clock})
@@ -189,10 +189,10 @@ class FaultyCluster(LocalCluster):
     async def terminate(self, name: str) -> str:
         """SIGTERM, and how it ended. Raises ClusterFailed when it does not."""
         process = self.processes[name]
-        process.send(signal.SIGTERM)
+        process.send_signal(signal.SIGTERM)
         try:
             async with asyncio.timeout(STOP_WITHIN_S):
-                return await process.ended()
+                return await process.wait_for_exit()
         except TimeoutError:
             raise ClusterFailed(f"{name} did not stop within {STOP_WITHIN_S:.0f} s of SIGTERM") from None
 
@@ -204,7 +204,7 @@ class FaultyCluster(LocalCluster):
 
     def wipe_data_directory(self, name: str) -> None:
         """All that the node had on disk is gone, but for its log. It must not run."""
-        directory = self.processes[name].plan.folder
+        directory = self.processes[name].plan.directory
         for entry in directory.iterdir():
             if entry.is_dir():
                 shutil.rmtree(entry)
@@ -213,7 +213,7 @@ class FaultyCluster(LocalCluster):
 
     def is_on_small_disk(self, name: str) -> bool:
         """Whether its folder is a disk of its own."""
-        return self.small_disk is not None and self.small_disk.directory == self.processes[name].plan.folder
+        return self.small_disk is not None and self.small_disk.directory == self.processes[name].plan.directory
 
     async def heal(self) -> None:
         """Everything as it should be: links, clocks, disks, and every process running. Does not wait."""
@@ -222,7 +222,7 @@ class FaultyCluster(LocalCluster):
             self.small_disk.empty()
         for name in self.names:
             self.set_clock_offset(name, 0)
-            self.processes[name].send(signal.SIGCONT)
+            self.processes[name].send_signal(signal.SIGCONT)
         await self.start()
 
     async def admin_request(self, name: str, path: str, body: Mapping[str, str] | None = None) -> Any:

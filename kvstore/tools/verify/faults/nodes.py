@@ -51,10 +51,10 @@ class PauseFault(Fault):
         return f"SIGSTOP {self._pick_victim()}"
 
     async def begin(self) -> None:
-        self._cluster.processes[self._victim].send(signal.SIGSTOP)
+        self._cluster.processes[self._victim].send_signal(signal.SIGSTOP)
 
     async def end(self) -> None:
-        self._cluster.processes[self._victim].send(signal.SIGCONT)
+        self._cluster.processes[self._victim].send_signal(signal.SIGCONT)
 
 
 class RollingRestartFault(Fault):
@@ -158,7 +158,7 @@ class DiskErrorFault(Fault):
 
     async def observe(self) -> str | None:
         process = self._cluster.processes[self._victim]
-        return None if process.pid is not None else f"{self._victim} ended: {await process.ended()}"
+        return None if process.pid is not None else f"{self._victim} ended: {await process.wait_for_exit()}"
 
     async def end(self) -> None:
         """It is started again, on a disk that works; if it did not end, its limit goes."""

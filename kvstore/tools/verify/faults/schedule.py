@@ -14,7 +14,7 @@ import random
 import time
 from collections.abc import Callable, Collection, Sequence
 
-from kvstore.tools.local.cluster import ClusterFailed, NodeEnded
+from kvstore.tools.local.cluster import ClusterFailed, NodeExited
 from kvstore.tools.verify.faults import members, network, nodes
 from kvstore.tools.verify.faults.cluster import FaultyCluster
 from kvstore.tools.verify.faults.fault import Fault, FaultUnavailable
@@ -171,7 +171,7 @@ class FaultSchedule:
         """Who was hurt is ready before the next is hurt, unless links and clocks keep it from that."""
         try:
             await self._cluster.wait_ready(fault.victims, RECOVERY_TIMEOUT_S)
-        except NodeEnded:
+        except NodeExited:
             raise
         except ClusterFailed:
             pass  # the liveness phase is what judges
