@@ -2,6 +2,8 @@
 
 Partitions and hash tree leaves are both equal-sized ranges of this hash. Each partition or leaf is therefore one
 contiguous range in the database's hash index.
+
+The module also has end_of_prefix(), which turns a key prefix into a key range.
 """
 
 from __future__ import annotations
@@ -52,3 +54,12 @@ def key_in_partition(prefix: bytes, partition: int, partitions: int) -> bytes:
 def hash_range_of(number: int, slices: int) -> tuple[int, int]:
     """Return the start and the exclusive end of range `number` when the hash space is split into `slices` ranges."""
     return -(-(number << HASH_BITS) // slices), -(-((number + 1) << HASH_BITS) // slices)
+
+
+def end_of_prefix(prefix: bytes) -> bytes | None:
+    """Return the smallest key that sorts after all keys with this prefix.
+
+    Return None if there is no such key, because the prefix is empty or consists only of 0xFF bytes.
+    """
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None

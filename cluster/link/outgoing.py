@@ -32,6 +32,7 @@ from kvstore.cluster.link.span_recorder import RecordedWait
 from kvstore.cluster.link.tls import TlsConnectionError, TlsLayer, connect
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.protocol.messages import NoReply, PeerRequest, PeerResult, WrongEpoch, has_more
+from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.cluster.runtime.tasks import call_safely
 
 IN_FLIGHT_MAX = 20_000
@@ -148,10 +149,14 @@ class PeerDialler:
                 log.warning("no connection to peer", peer=self.peer.name, reason=reason)
             self._wake.clear()
             try:
-                async with asyncio.timeout(delay_s * (0.5 + self._local.random.random())):
+                async with asyncio.timeout(self._backoff.with_jitter(delay_s, self._local.random.uniform)):
                     await self._wake.wait()
             except TimeoutError:
-                delay_s = min(2 * delay_s, self._retry_s_max)
+                delay_s = self._backoff.next_delay_s(delay_s)
+
+    @property
+    def _backoff(self) -> BackoffSchedule:
+        return BackoffSchedule(RETRY_S_MIN, self._retry_s_max, jitter=(0.5, 1.5))
 
     @property
     def _retry_s_max(self) -> float:

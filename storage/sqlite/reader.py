@@ -22,7 +22,7 @@ from kvstore.storage.engine import (
     ScanPage,
     StorageError,
 )
-from kvstore.storage.keyspace import hash_of
+from kvstore.storage.keyspace import end_of_prefix, hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_malformed
@@ -274,12 +274,3 @@ def _has_correct_hash(row: SqlRow) -> bool:
 def successor(key: bytes) -> bytes:
     """Return the smallest key that sorts after `key` in byte order."""
     return key + b"\0"
-
-
-def end_of_prefix(prefix: bytes) -> bytes | None:
-    """Return the smallest key that sorts after all keys with this prefix.
-
-    Return None if there is no such key, because the prefix is empty or consists only of 0xFF bytes.
-    """
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None

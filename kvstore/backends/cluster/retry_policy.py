@@ -9,8 +9,6 @@
 
 A write with an idempotency key is applied once however often it is sent, so it is retried too. Once an attempt may have
 been applied, only a success or a failed condition makes the outcome known again.
-
-"Timeouts, retries, and backoff with jitter" (M. Brooker, Amazon Builders' Library, 2019) says why pauses are random.
 """
 
 from __future__ import annotations
@@ -23,6 +21,7 @@ from kvstore.api.paths import APPEND, BATCH, GENERATED_KEY_PREFIX, LISTING, TXN
 from kvstore.backends.cluster.node_pool import NodePool
 from kvstore.backends.cluster.node_request import AppliedBefore, Request
 from kvstore.backends.store import TIMEOUT_S
+from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import (
     ConditionFailed,
     KvstoreError,
@@ -36,11 +35,8 @@ from kvstore.errors import (
     VersionLost,
 )
 
-FIRST_PAUSE_S = 0.05
-LONGEST_PAUSE_S = 1.0
+BACKOFF = BackoffSchedule(first_s=0.05, max_s=1.0, jitter=(0.5, 1.0))
 """The pauses before a node that failed is tried again. A cluster routes around a lost node in about a second."""
-DOUBLINGS_MAX = 16
-"""The pause is at its longest well before this many failures. Without a limit, the power would overflow a float."""
 LEFT_S_MIN = 0.005
 """No attempt starts with less time than this, because its response could not arrive in time."""
 KEYED_TRY_S_MIN = 1.0
@@ -67,7 +63,8 @@ class RetryPolicy:
         self.end_s = self.began_s + request.wait_s + timeout_s
         self.not_before_s: dict[str, float] = {}
         """When each endpoint that failed may be tried again."""
-        self._failures: dict[str, int] = {}
+        self._delays_s: dict[str, float] = {}
+        """The current back-off delay of each endpoint that failed, before jitter."""
         self.unanswered: dict[str, KvstoreError] = {}
         """Why each endpoint gave no response."""
         self.error: KvstoreError | None = None
@@ -126,9 +123,9 @@ class RetryPolicy:
         # A node's response tells the caller more than a failure to reach another node.
         if self.error is None or not isinstance(error, NoNodeReachable) or isinstance(self.error, NoNodeReachable):
             self.error = error
-        self._failures[endpoint] = self._failures.get(endpoint, 0) + 1
-        pause_s = min(FIRST_PAUSE_S * 2.0 ** min(self._failures[endpoint], DOUBLINGS_MAX), LONGEST_PAUSE_S)
-        pause_s = max(pause_s * self._pool.random.uniform(0.5, 1.0), error.fields.get("retry_after", 0.0))
+        self._delays_s[endpoint] = BACKOFF.next_delay_s(self._delays_s.get(endpoint, BACKOFF.first_s))
+        pause_s = BACKOFF.with_jitter(self._delays_s[endpoint], self._pool.random.uniform)
+        pause_s = max(pause_s, error.fields.get("retry_after", 0.0))
         is_hopeless = not (self._pool.is_patient or self._is_in_doubt) or "is_lasting" in error.fields
         self.not_before_s[endpoint] = math.inf if is_hopeless else self._now_s() + pause_s
 

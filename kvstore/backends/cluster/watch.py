@@ -17,7 +17,7 @@ from kvstore.api.paths import EVENT_STREAM, WATCH
 from kvstore.backends.cluster.connections import NodeAnswer
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.responses import error_of_fields, fields_of
-from kvstore.backends.cluster.retry_policy import FIRST_PAUSE_S, LONGEST_PAUSE_S
+from kvstore.backends.cluster.retry_policy import BACKOFF
 from kvstore.backends.events import Event, EventBatch
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable
 
@@ -37,7 +37,7 @@ async def changes(
     now_s = asyncio.get_running_loop().time
     has_begun = False
     deadline_s = now_s() + timeout_s
-    pause_s = FIRST_PAUSE_S
+    pause_s = BACKOFF.first_s
     while True:
         errors: dict[str, KvstoreError] = {}
         for endpoint in list(nodes.in_order(None)):
@@ -45,7 +45,7 @@ async def changes(
                 async with aclosing(_stream(nodes, endpoint, query, reader)) as stream:
                     async for news in stream:
                         has_begun = True
-                        pause_s = FIRST_PAUSE_S
+                        pause_s = BACKOFF.first_s
                         yield news
             except NotAllowed:
                 raise
@@ -62,8 +62,8 @@ async def changes(
             said = (error for error in errors.values() if error.status is not None)
             detail = f"No node could be reached, so nothing is watched: {tried}."
             raise next(said, NoNodeReachable(detail, **combined_problem_fields(errors.values())))
-        await asyncio.sleep(pause_s * nodes.random.uniform(0.5, 1.0))
-        pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+        await asyncio.sleep(BACKOFF.with_jitter(pause_s, nodes.random.uniform))
+        pause_s = BACKOFF.next_delay_s(pause_s)
 
 
 async def _stream(nodes: Nodes, endpoint: str, query: dict[str, str], reader: _Reader) -> AsyncGenerator[EventBatch]:

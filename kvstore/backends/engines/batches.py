@@ -14,6 +14,7 @@ from kvstore.backends.engines.calls import EngineCall, map_concurrently
 from kvstore.backends.engines.idempotency import IdempotencyRecord
 from kvstore.backends.engines.leases import LeaseCache
 from kvstore.backends.engines.transactions import OptimisticTransaction
+from kvstore.backends.halving import send_halving_if_too_large
 from kvstore.backends.local_ops import ValidatedOp
 from kvstore.backends.store import BatchResults
 from kvstore.cluster.model.consistency import Level
@@ -82,10 +83,11 @@ class EngineBatch:
         yield tuple(indexes[start:])
 
     async def _run_chunk(self, chunk: Chunk) -> None:
-        for index, result in zip(chunk, await self._commit_chunk(chunk), strict=True):
+        results = await send_halving_if_too_large(self._commit_chunk, chunk)
+        for index, result in zip(chunk, results, strict=True):
             self._results[index] = result
 
-    async def _commit_chunk(self, chunk: Chunk) -> BatchResults:
+    async def _commit_chunk(self, chunk: Sequence[int]) -> BatchResults:
         if self._failures:  # This chunk could overtake an earlier commit whose outcome is unknown.
             unsent = Unavailable(
                 "Operation not sent, because an earlier part of the batch failed. Retry the operation."
@@ -99,9 +101,8 @@ class EngineBatch:
         groups = [[self._steps[index]] for index in chunk]
         try:
             results = await OptimisticTransaction(copy(self._call), self._leases, groups, self._level, record).run()
-        except TooLarge as error:  # The engine is configured with lower limits than usual.
-            half = len(chunk) // 2
-            return await self._commit_chunk(chunk[:half]) + await self._commit_chunk(chunk[half:]) if half else [error]
+        except TooLarge:  # The engine is configured with lower limits than usual, so the caller splits the chunk.
+            raise
         except KvstoreError as error:
             if isinstance(error, OutcomeUnknown):
                 error.fields = {"idempotency_key": self._idempotency_key}

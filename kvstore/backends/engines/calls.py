@@ -14,6 +14,7 @@ from kvstore.backends.engines.engine import Cell, Engine, Write
 from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import (
     DiskFull,
     KvstoreError,
@@ -36,10 +37,8 @@ It grows by half after each timeout, because all members may be slow.
 SLOW_BYTES_PER_S = 1 << 20
 """The transfer rate assumed for a slow network. The timeout of a commit is extended by its size divided by this rate.
 """
-PAUSE_S_MIN = 0.004
-"""The upper bound of the first random pause between attempts. The bound doubles after each attempt."""
-PAUSE_S_MAX = 0.1
-"""The longest pause between attempts, which limits how late a call notices that the engine is back."""
+BACKOFF = BackoffSchedule(first_s=0.004, max_s=0.1, jitter=(0.0, 1.0))
+"""The pauses between attempts. The longest pause limits how late a call notices that the engine is back."""
 GIVE_UP_FRACTION = 0.15
 """A call gives up after a conflict if less than this fraction of its timeout remains.
 
@@ -75,7 +74,7 @@ class EngineCall:
         """Start the call's timeout from now, and reset the backoff."""
         self._deadline_s = time.monotonic() + self.timeout_s
         self._attempt_timeout_s = min(ATTEMPT_TIMEOUT_S, self.timeout_s / 2)
-        self._pause_s = PAUSE_S_MIN
+        self._pause_s = BACKOFF.first_s
 
     @property
     def remaining_s(self) -> float:
@@ -186,8 +185,8 @@ class EngineCall:
         ):
             raise error
         if self.remaining_s > 2 * self._pause_s:
-            await asyncio.sleep(random.uniform(0, self._pause_s))
-            self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
+            await asyncio.sleep(BACKOFF.with_jitter(self._pause_s, random.uniform))
+            self._pause_s = BACKOFF.next_delay_s(self._pause_s)
         elif isinstance(error, OutcomeUnknown):
             detail = (
                 f"Timeout: the request to {self.name} did not succeed within {self.timeout_s:g} s ({error}). "

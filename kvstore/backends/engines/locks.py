@@ -18,7 +18,7 @@ import msgspec
 
 from kvstore.api.error_mapping import lock_held_error
 from kvstore.backends.engines import layout
-from kvstore.backends.engines.calls import PAUSE_S_MAX, RETRYABLE_ERRORS, EngineCall, map_concurrently
+from kvstore.backends.engines.calls import BACKOFF, RETRYABLE_ERRORS, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, Write
 from kvstore.backends.engines.reads import scan_all
 from kvstore.backends.engines.server_clock import wall_ms
@@ -110,7 +110,7 @@ class EngineLockWaiter:
                         self.was_reached |= not isinstance(error, NoNodeReachable)
                         if not self.was_reached or self._remaining_s <= 0:
                             raise
-                        await asyncio.sleep(PAUSE_S_MAX)
+                        await asyncio.sleep(BACKOFF.max_s)
                         self._call.reset_deadline()
         finally:
             if self._watch_task is not None:

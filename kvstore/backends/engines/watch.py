@@ -15,7 +15,7 @@ from dataclasses import replace
 from itertools import groupby
 
 from kvstore.backends.engines import layout
-from kvstore.backends.engines.calls import PAUSE_S_MAX, RETRYABLE_ERRORS, EngineCall, map_concurrently
+from kvstore.backends.engines.calls import BACKOFF, RETRYABLE_ERRORS, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Change, Compacted
 from kvstore.backends.engines.expiry import ExpiryTracker
 from kvstore.backends.engines.restore_detection import PrefixFingerprint, read_fingerprint
@@ -68,7 +68,7 @@ async def changes(call: EngineCall, prefix: bytes, after: str | None, with_value
         except (*RETRYABLE_ERRORS, ReadFailed) as error:
             has_failed = True
             yield EventBatch((), error=error)
-            await asyncio.sleep(PAUSE_S_MAX)
+            await asyncio.sleep(BACKOFF.max_s)
 
 
 class _Cursor:

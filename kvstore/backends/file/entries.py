@@ -25,6 +25,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import LockState, decode, lock_key
 from kvstore.errors import KvstoreError, TooLarge
 from kvstore.storage.ballot import NONE, unix_ms_of, version_text
+from kvstore.storage.keyspace import end_of_prefix
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryCorrupt
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
@@ -180,7 +181,7 @@ def page(
     Raise NeedsWriteTransaction if `file` is a read transaction and a value on the page has expired.
     """
     first = prefix if after is None else max(prefix, after + b"\0")
-    found, is_last_page = file.scan(first, local_ops.prefix_end(prefix), limit, with_values, PAGE_VALUE_BYTES_MAX)
+    found, is_last_page = file.scan(first, end_of_prefix(prefix), limit, with_values, PAGE_VALUE_BYTES_MAX)
     for key in [listed.key for listed in found if listed.record.is_expired(now_ms)]:
         if not isinstance(file, WriteTransaction):
             raise NeedsWriteTransaction

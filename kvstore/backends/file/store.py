@@ -45,6 +45,7 @@ from kvstore.cluster.model.locks.vote import Vote, vote_key
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.errors import KvstoreError, LockHeld, Unavailable
 from kvstore.storage.engine import StorageError
+from kvstore.storage.keyspace import end_of_prefix
 from kvstore.storage.shared_file.direct import DirectReadDeclined
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import RegisterRow
@@ -284,7 +285,7 @@ class FileStore(LocalStore):
         """Return all held locks whose names start with `prefix`."""
         local_ops.validate_page_bounds(prefix, None)
         first = lock_key(prefix)
-        bound = local_ops.prefix_end(first)
+        bound = end_of_prefix(first)
         assert bound is not None
         held: list[values.LockInfo] = []
         while True:

@@ -14,7 +14,7 @@ from math import inf
 from kvstore.backends.events import EventBatch
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.errors import ReadTimedOut
-from kvstore.tools.copy.endpoint import MAY_PASS, NO_PROBE, PAUSE_S, Side, is_probe
+from kvstore.tools.copy.endpoint import BACKOFF, MAY_PASS, NO_PROBE, Side, is_probe
 
 BYTES_MAX = 128 << 20
 KEY_BYTES = 100
@@ -68,7 +68,7 @@ class Changed:
             with suppress(*MAY_PASS):
                 await self._watch()
                 break
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(BACKOFF.first_s)
         await self._until(lambda: self._is_current)
 
     async def _send_probe(self) -> None:

@@ -18,13 +18,16 @@ from typing import TypeVar
 
 from kvstore import errors
 from kvstore.api.limits import LIST_LIMIT_MAX, TTL_S_MIN
+from kvstore.backends.halving import send_halving_if_too_large
 from kvstore.backends.store import BatchResults, CallOptions, Store
+from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import KvstoreError
 from kvstore.tools.copy.pairs import Item, Pages, Pair
 from kvstore.values import Delete, Entry, Get, Put, Value
 
 TRY_S = 20.0
-PAUSE_S = 0.2
+BACKOFF = BackoffSchedule(first_s=0.2, max_s=0.2)
+"""The pause between attempts is constant and has no jitter."""
 MAY_PASS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUnknown, errors.ReadFailed)
 REFUSALS = (errors.BadRequest, errors.NotAllowed)
 NO_PROBE = (*REFUSALS, errors.DiskFull)
@@ -130,7 +133,7 @@ class Side:
         async def attempt() -> None:
             some = [*_next_batch(left.values())]
             ttl_s_min = self._ttl_s_min
-            results = await self._sent([_operation(pair, ttl_s_min) for pair in some])
+            results = await send_halving_if_too_large(self._send, [_operation(pair, ttl_s_min) for pair in some])
             failed: list[KvstoreError] = []
             overtaken = []
             for pair, result in zip(some, results, strict=True):
@@ -160,22 +163,18 @@ class Side:
             if pair.wanted and pair.difference:
                 left[key] = pair
 
-    async def _sent(self, operations: list[Put | Delete]) -> BatchResults:
-        """What is too large together goes in halves; alone a value needs no room for JSON."""
-        half = len(operations) // 2
-        try:
-            if not half:
-                return [await self.store.write(operations[0], self._terms)]
+    async def _send(self, operations: Sequence[Put | Delete]) -> BatchResults:
+        """Send the operations as a batch. Send a single operation as a plain write, which has no JSON overhead."""
+        if len(operations) > 1:
             return await self.store.batch(operations, self._terms)
+        try:
+            return [await self.store.write(operations[0], self._terms)]
         except KvstoreError as error:
-            if not half:
-                return [error]
-            if not isinstance(error, errors.TooLarge):
-                raise
-        return await self._sent(operations[:half]) + await self._sent(operations[half:])
+            return [error]
 
     async def _patiently(self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
         deadline_s = monotonic() + self.patience_s
+        pause_s = BACKOFF.first_s
         while True:
             try:
                 return await attempt()
@@ -183,7 +182,8 @@ class Side:
                 if monotonic() > deadline_s or error.code == "damaged" or isinstance(error, final):
                     raise
                 self._on_trouble(error)
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(pause_s)
+            pause_s = BACKOFF.next_delay_s(pause_s)
 
 
 def _next_batch(pairs: Iterable[Pair]) -> Iterator[Pair]:

@@ -9,9 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.storage.engine import CorruptState
+from kvstore.storage.keyspace import end_of_prefix
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.integrity import directory_checksum, header_checksum, metadata_checksum
-from kvstore.storage.sqlite.reader import end_of_prefix, successor
+from kvstore.storage.sqlite.reader import successor
 from kvstore.storage.sqlite.rows import SqlRow, format_key, record_row, state_of
 
 

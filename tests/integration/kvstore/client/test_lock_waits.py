@@ -37,7 +37,7 @@ async def test_an_election_never_asks_a_node_for_more_than_ten_minutes_and_asks_
 
 
 async def test_the_retry_pause_does_not_overflow_after_more_than_a_thousand_failures(monkeypatch):
-    monkeypatch.setattr(retry_policy, "LONGEST_PAUSE_S", 0.0)
+    monkeypatch.setattr(retry_policy, "BACKOFF", retry_policy.BACKOFF._replace(max_s=0.0))
     node = Node(*[UNAVAILABLE] * 1_030, GRANTED)
     async with nodes(node) as urls, kvstore.connect(urls, timeout=600) as client:
         await client.lock("l", ttl=600, wait=math.inf).acquire()
