@@ -109,7 +109,7 @@ class LoadTest:
     @cached_property
     def credentials(self) -> Credentials:
         """Of the options and the client's variables. Raises ValueError."""
-        return Credentials.of(os.environ, **{name: getattr(self.options, name) for name in CREDENTIAL_OPTIONS})
+        return Credentials.resolve(os.environ, **{name: getattr(self.options, name) for name in CREDENTIAL_OPTIONS})
 
     @cached_property
     def nodes(self) -> NodeSelector:

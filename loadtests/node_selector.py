@@ -14,8 +14,8 @@ import msgspec
 
 from kvstore.api.paths import CLUSTER
 from kvstore.backends.cluster.routing.route import route_of
-from kvstore.backends.cluster.routing.table import Overview, RoutingTable, decode_overview
-from kvstore.backends.credentials import NOBODY, Credentials
+from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable, decode_overview
+from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 
 REFRESH_INTERVAL_S = 2.0
 """One look serves all users of a process, so it may come often: nodes come and go in these tests."""
@@ -30,7 +30,7 @@ class NodeSelector:
     def __init__(
         self,
         addresses: Sequence[str],
-        credentials: Credentials = NOBODY,
+        credentials: Credentials = NO_CREDENTIALS,
         *,
         is_routing: bool = True,
         fetch_overview: Callable[[str], bytes | None] | None = None,
@@ -85,14 +85,14 @@ class NodeSelector:
     def _refresh(self) -> None:
         fetches = [gevent.spawn(self._fetch_overview, node) for node in self._addresses]
         gevent.joinall(fetches)
-        overviews: dict[str, Overview] = {}
+        overviews: dict[str, RoutingOverview] = {}
         for node, fetch in zip(self._addresses, fetches, strict=True):
             try:
                 if fetch.value is not None:
                     overviews[node] = decode_overview(fetch.value)
             except msgspec.MsgspecError:
                 continue
-        self._table = RoutingTable.of(overviews, self._rotation)
+        self._table = RoutingTable.from_overviews(overviews, self._rotation)
 
 
 def _fetch_overview(credentials: Credentials, node: str) -> bytes | None:

@@ -16,7 +16,7 @@ import gevent
 from gevent import subprocess
 from msgspec import Struct, field
 
-from kvstore.backends.credentials import NOBODY, Credentials
+from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.tools.local.cluster import plain_environment
 
 ROUND_S = 10
@@ -43,12 +43,16 @@ class CheckResult(Struct, frozen=True):
 class BackgroundVerifier:
     """Of one test."""
 
-    def __init__(self, nodes: Sequence[str], seconds: float | None, credentials: Credentials = NOBODY) -> None:
+    def __init__(self, nodes: Sequence[str], seconds: float | None, credentials: Credentials = NO_CREDENTIALS) -> None:
         """seconds: how long the test will last, if that is known."""
         round_s = max(1, round(min(seconds or ROUND_S, ROUND_S)))
         self._command = [sys.executable, "-P", "-m", "kvstore", "verify", "-o", "json"]
         self._command += ["--rate", str(RATE), "--time", f"{round_s}s"]
-        self._environment = {**plain_environment(), **credentials.variables(), "KVSTORE_ENDPOINTS": ",".join(nodes)}
+        self._environment = {
+            **plain_environment(),
+            **credentials.as_environment(),
+            "KVSTORE_ENDPOINTS": ",".join(nodes),
+        }
         self._is_stopping = False
         self._operations = self._rounds = 0
         self._failed_rounds: list[CheckResult] = []

@@ -140,11 +140,11 @@ def _from_nodes(choices: CliOptions, get: Get, terms: CallOptions) -> tuple[Valu
     request = requests.request_of(normalize_operation(get), terms)
     timeout_s = TIMEOUT_S if terms.timeout_s is None else terms.timeout_s
     try:
-        answer = with_nodes(choices, lambda nodes: nodes.ask(request, timeout_s))
+        answer = with_nodes(choices, lambda nodes: nodes.send(request, timeout_s))
     except KvstoreError as error:
         show_receipt(choices, error.receipt)
         raise no_value(get.key) if error.code == "not-found" else error from None
-    found = responses.read(answer, lambda answer: responses.value_of(get.key, answer), is_read=True)
+    found = responses.decode_response(answer, lambda answer: responses.value_of(get.key, answer), is_read=True)
     modified = answer.headers.get("Last-Modified")
     return found, {} if modified is None else {"last_modified": modified}
 

@@ -53,13 +53,15 @@ async def _repair(nodes: Nodes, only_partition: int | None, progress: ProgressDi
     """Repair one partition or all of them, and return the reports in partition order."""
     from kvstore.backends.cluster.nodes import Request  # noqa: PLC0415 - `--help` must not load the client
 
-    partitions = range(int((await nodes.look(CLUSTER))["partitions"])) if only_partition is None else [only_partition]
+    partitions = (
+        range(int((await nodes.get_json(CLUSTER))["partitions"])) if only_partition is None else [only_partition]
+    )
     reports: list[PartitionReport] = []
 
     async def repair_partition(partition: int) -> None:
         request = Request("POST", "/v1/repair", {"partition": str(partition)}, may_repeat=True)
         try:
-            reports.append((await nodes.ask(request, PARTITION_TIMEOUT_S)).json())
+            reports.append((await nodes.send(request, PARTITION_TIMEOUT_S)).json())
         except KvstoreError as error:
             if error.status is None or error.code == "bad-parameter" or isinstance(error, NotAllowed):
                 raise  # Every other partition would fail in the same way.

@@ -24,7 +24,7 @@ def replicas_command(options: CliOptions, *, key: str) -> None:
     Prints the key's partition and, for each replica, its role and the version of the key that it has.
     """
     query = {"key": key, "versions": "true"}
-    placement: Mapping[str, Any] = with_nodes(options, lambda nodes: nodes.look(PLACEMENT, query))
+    placement: Mapping[str, Any] = with_nodes(options, lambda nodes: nodes.get_json(PLACEMENT, query))
     summary = {name: placement.get(name) for name in ("key", "partition", "epoch", "n", "primary")}
     columns = ("partition", "name", "role", "zone", "state", "version")
     rows = [

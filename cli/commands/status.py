@@ -73,7 +73,7 @@ async def _fetch_status(nodes: Nodes) -> tuple[DiscoveredNodes, ChangeProgress |
     newest = max(discovered.statuses, key=_recency)
     if newest.overview.epoch > 1:
         with suppress(KvstoreError):
-            change = msgspec.convert(await nodes.look(PROGRESS, only=newest.address), ChangeProgress)
+            change = msgspec.convert(await nodes.get_json(PROGRESS, only=newest.address), ChangeProgress)
             return discovered, change if is_in_progress(change) else None
     return discovered, None
 

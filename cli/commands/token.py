@@ -168,7 +168,7 @@ def _new_file(path: Path) -> Iterator[TextIO]:
 @click.pass_obj
 def list_command(options: CliOptions) -> None:
     """List the tokens with their permissions and expiry times."""
-    tokens = with_nodes(options, lambda nodes: nodes.look(TOKENS, timeout_s=TIMEOUT_S))["tokens"]
+    tokens = with_nodes(options, lambda nodes: nodes.get_json(TOKENS, timeout_s=TIMEOUT_S))["tokens"]
     columns = ("name", "allow", "expires_at", "expired", "created_by")
     show_rows("tokens", [_format_token(token, options) for token in tokens], columns, options.output)
 
@@ -191,7 +191,7 @@ def revoke_command(options: CliOptions, *, name: str) -> None:
 @click.pass_obj
 def whoami_command(options: CliOptions) -> None:
     """Show the name and permissions of the token in use."""
-    token = with_nodes(options, lambda nodes: nodes.look(WHOAMI))
+    token = with_nodes(options, lambda nodes: nodes.get_json(WHOAMI))
     if token["name"] is None:
         note("This node requires no token, so anybody has full access. Use --root-token-file to require one.")
     show_fields(_format_token(token, options), options.output)
@@ -200,14 +200,14 @@ def whoami_command(options: CliOptions) -> None:
 def _send_change(options: CliOptions, description: str, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
     """Send a request that creates or revokes a token, and return the JSON response. `description` names the change."""
     from kvstore.backends.cluster.nodes import Request  # noqa: PLC0415
-    from kvstore.backends.cluster.responses import read  # noqa: PLC0415 - `--help` must not load the client
+    from kvstore.backends.cluster.responses import decode_response  # noqa: PLC0415 - `--help` must not load the client
 
     async def work(nodes: Nodes) -> dict[str, Any]:
         headers = {"Content-Type": "application/json"} if body else {}
         response = await track_change(
-            description, nodes.ask(Request(method, path, {}, headers, body, is_timed=False), TIMEOUT_S)
+            description, nodes.send(Request(method, path, {}, headers, body, is_timed=False), TIMEOUT_S)
         )
-        return read(response, lambda received: dict(received.json()), is_read=False)
+        return decode_response(response, lambda received: dict(received.json()), is_read=False)
 
     return with_nodes(options, work)
 

@@ -46,7 +46,7 @@ def trace_command(choices: CliOptions, /, *, key: str, write: str | None) -> Non
     The first endpoint that answers is asked. A request that fails is drawn too; a key without a value is no failure.
     """
     from kvstore.backends.cluster.nodes import Nodes, Request  # noqa: PLC0415 - see cli/opening.py
-    from kvstore.backends.cluster.older_nodes import ask_past_older  # noqa: PLC0415
+    from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes  # noqa: PLC0415
     from kvstore.backends.cluster.requests import request_of  # noqa: PLC0415
 
     terms = terms_of(choices)
@@ -57,9 +57,9 @@ def trace_command(choices: CliOptions, /, *, key: str, write: str | None) -> Non
 
     async def traced(nodes: Nodes) -> object:
         greeting = Request("GET", WHOAMI, is_timed=False)
-        endpoint = (await ask_past_older(nodes, greeting, max(timeout_s, TIMEOUT_S))).endpoint
+        endpoint = (await send_skipping_older_nodes(nodes, greeting, max(timeout_s, TIMEOUT_S))).endpoint
         request = replace(plain, query=query, headers=headers, only=endpoint, is_timed=False)
-        asking = nodes.ask(request, timeout_s + FETCH_SPANS_TIMEOUT_S + 1)
+        asking = nodes.send(request, timeout_s + FETCH_SPANS_TIMEOUT_S + 1)
         answer = await (asking if write is None else track_change(f"the write of {escape_unprintable(key)!r}", asking))
         if HEADER not in answer.headers:
             told = f"the request was done, but {endpoint} tells no traces: upgrade that node, or ask another"

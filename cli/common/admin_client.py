@@ -94,7 +94,7 @@ class AdminClient:
 
     async def fetch_overview(self, address: str) -> ClusterOverview:
         """Return the cluster overview of the node at `address`. Raises KvstoreError if the request fails."""
-        body = await self._nodes.look(CLUSTER, only=address, timeout_s=QUERY_TIMEOUT_S)
+        body = await self._nodes.get_json(CLUSTER, only=address, timeout_s=QUERY_TIMEOUT_S)
         try:
             return ClusterOverview.from_json(body)
         except msgspec.ValidationError as error:
@@ -110,7 +110,7 @@ class AdminClient:
         except KvstoreError as error:
             return NodeFailure(address, error)
         try:
-            await self._nodes.look("/readyz", only=address, timeout_s=QUERY_TIMEOUT_S)
+            await self._nodes.get_json("/readyz", only=address, timeout_s=QUERY_TIMEOUT_S)
         except KvstoreError as error:
             reasons = error.fields.get("reasons")
             reason = "; ".join(map(str, reasons)) if isinstance(reasons, list) else error.detail

@@ -30,7 +30,7 @@ def with_nodes(options: CliOptions, work: Callable[[Nodes], Awaitable[Result]]) 
     from kvstore.backends.cluster.nodes import Nodes  # noqa: PLC0415
 
     async def session() -> Result:
-        async with Nodes(options.endpoints, options.credentials, is_patient=False) as nodes:
+        async with Nodes(options.endpoints, options.credentials, retry=False) as nodes:
             with no_response_as_unreachable():
                 return await work(nodes)
 
@@ -72,7 +72,7 @@ def with_store(
             await store.close()
 
     with without_creating_file(options) if read_only else nullcontext(options) as effective_options:
-        return run(session(create_store(effective_options, is_patient=retry)))
+        return run(session(create_store(effective_options, retry=retry)))
 
 
 @contextmanager

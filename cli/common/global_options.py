@@ -63,7 +63,7 @@ class CliOptions:
                 raise click.UsageError(f"--endpoints must not contain a token, {TOKEN_EXPOSURE}; {TOKEN_ADVICE}")
             note("kvstore: other users can see a password in --endpoints; put the address in KVSTORE_ENDPOINTS instead")
         try:
-            credentials = Credentials.of(os.environ, **self.credential_files)
+            credentials = Credentials.resolve(os.environ, **self.credential_files)
             if self.kind == "cluster":
                 credentials.check(self._endpoints(credentials.scheme))
         except ValueError as error:

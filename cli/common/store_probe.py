@@ -22,7 +22,7 @@ async def probe_members(members: Sequence[str], credentials: Credentials) -> dic
 
     async def probe(member: str) -> KvstoreError | None:
         try:
-            store = store_for_address(member, credentials, timeout_s=PROBE_TIMEOUT_S, is_patient=False)
+            store = store_for_address(member, credentials, timeout_s=PROBE_TIMEOUT_S, retry=False)
             async with AsyncClient(store) as client:
                 await client.lock_info("health")  # This needs no permission for any key.
         except KvstoreError as error:

@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 File = str | os.PathLike[str]
-Made = TypeVar("Made")
+T = TypeVar("T")
 
 VARIABLES = {name: f"KVSTORE_{name.upper()}" for name in ("token", "token_file", "ca", "cert", "key")}
 
 
-def ways_to_give(name: str) -> str:
+def option_names(name: str) -> str:
     """For advice: the flag, the variable and the argument."""
     return f"--{name.replace('_', '-')}, {VARIABLES[name]} or {name}="
 
@@ -40,23 +40,23 @@ class Credentials:
     """Of `cert`, unless it stands in that file."""
 
     @classmethod
-    def of(cls, environ: Mapping[str, str], **given: File | None) -> Credentials:
+    def resolve(cls, environ: Mapping[str, str], **given: File | None) -> Credentials:
         """What is given, and for what is None what the environment says. Raises ValueError, TypeError."""
-        said = {name: _bare(os.fsdecode(text)) for name, text in given.items() if text is not None}
-        if "token" in said or "token_file" in said:
-            said = {"token": "", "token_file": ""} | said
-        said = {name: _bare(environ.get(variable, "")) for name, variable in VARIABLES.items()} | said
-        token = said.pop("token")
+        settings = {name: _unquoted(os.fsdecode(text)) for name, text in given.items() if text is not None}
+        if "token" in settings or "token_file" in settings:
+            settings = {"token": "", "token_file": ""} | settings
+        settings = {name: _unquoted(environ.get(variable, "")) for name, variable in VARIABLES.items()} | settings
+        token = settings.pop("token")
         if not re.fullmatch("[!-~]*", token):
             raise ValueError("the token (KVSTORE_TOKEN or token=) must be one word of ASCII characters: give it alone")
-        files = {name: _whole_path(text) for name, text in said.items()}
+        files = {name: _absolute_path(text) for name, text in settings.items()}
         if file := files["token_file"]:
-            held = _token_in(file)
-            if token and token != held:
+            file_token = _read_token(file)
+            if token and token != file_token:
                 raise ValueError(
                     "a token and the file of another are given (KVSTORE_TOKEN, KVSTORE_TOKEN_FILE): give one"
                 )
-            token, files["token_file"] = ("", file) if os.path.isfile(file) else (held, "")  # a pipe is read once
+            token, files["token_file"] = ("", file) if os.path.isfile(file) else (file_token, "")  # a pipe is read once
         return cls(token, **files)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -68,7 +68,7 @@ class Credentials:
         """Of addresses that name none."""
         return "https" if self.ca or self.cert else "http"
 
-    def variables(self) -> dict[str, str]:
+    def as_environment(self) -> dict[str, str]:
         """The same as an environment, for a process that is started."""
         return {variable: getattr(self, name) for name, variable in VARIABLES.items() if getattr(self, name)}
 
@@ -80,25 +80,25 @@ class Credentials:
 
     def headers(self) -> dict[str, str]:
         """What says who asks. Raises ValueError, but never after it has once succeeded."""
-        token = self._token.now() if self.token_file else self.token
+        token = self._token.current() if self.token_file else self.token
         return {"Authorization": f"Bearer {token}"} if token else {}
 
     def context(self) -> ssl.SSLContext:
         """For https. Raises likewise."""
-        return self._context.now()
+        return self._context.current()
 
     @cached_property
-    def _token(self) -> _Renewed[str]:
-        return _Renewed(lambda: _token_in(self.token_file), self.token_file)
+    def _token(self) -> _ReloadedFromFiles[str]:
+        return _ReloadedFromFiles(lambda: _read_token(self.token_file), self.token_file)
 
     @cached_property
-    def _context(self) -> _Renewed[ssl.SSLContext]:
-        return _Renewed(self._new_context, self.ca, self.cert, self.key)
+    def _context(self) -> _ReloadedFromFiles[ssl.SSLContext]:
+        return _ReloadedFromFiles(self._new_context, self.ca, self.cert, self.key)
 
     def _new_context(self) -> ssl.SSLContext:
         from kvstore.tls import pem  # noqa: PLC0415 - only who speaks TLS pays for it
 
-        with _reading("ca"):
+        with _naming_options_on_error("ca"):
             trusted = pem.certificates_pem(*pem.read_certificates(Path(self.ca))).decode() if self.ca else None
             context = ssl.create_default_context(cadata=trusted)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an authority need not be a root
@@ -107,39 +107,39 @@ class Credentials:
             # plain `openssl req -x509`. Nodes, curl and older Pythons accept it, and the user has named it.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if self.cert:
-            with _reading("cert", "key"):
+            with _naming_options_on_error("cert", "key"):
                 chain, key = pem.read_pair(Path(self.cert), Path(self.key or self.cert))
-                with pem.as_file(pem.key_pem(key) + pem.certificates_pem(*chain)) as both:
-                    context.load_cert_chain(both)
+                with pem.as_file(pem.key_pem(key) + pem.certificates_pem(*chain)) as pem_file:
+                    context.load_cert_chain(pem_file)
         elif self.key:
-            raise ValueError(f"a private key is given without its certificate: name that with {ways_to_give('cert')}")
+            raise ValueError(f"a private key is given without its certificate: name that with {option_names('cert')}")
         return context
 
 
-NOBODY = Credentials()
+NO_CREDENTIALS = Credentials()
 
 
-class _Renewed(Generic[Made]):
+class _ReloadedFromFiles(Generic[T]):
     """What is made of some files."""
 
-    def __init__(self, make: Callable[[], Made], *files: str) -> None:
-        self._make = make
+    def __init__(self, load: Callable[[], T], *files: str) -> None:
+        self._load = load
         self._files = list(filter(os.path.isfile, files))
-        self._seen = self._stamps()
-        self._made = make()
+        self._loaded_stamps = self._stamps()
+        self._value = load()
 
-    def now(self) -> Made:
+    def current(self) -> T:
         with suppress(OSError, ValueError):
-            if (stamps := self._stamps()) != self._seen:
-                self._seen = stamps
-                self._made = self._make()
-        return self._made
+            if (stamps := self._stamps()) != self._loaded_stamps:
+                self._loaded_stamps = stamps
+                self._value = self._load()
+        return self._value
 
     def _stamps(self) -> list[tuple[int, int, int]]:
-        return [(one.st_ino, one.st_size, one.st_ctime_ns) for one in map(os.stat, self._files)]
+        return [(status.st_ino, status.st_size, status.st_ctime_ns) for status in map(os.stat, self._files)]
 
 
-def _bare(text: str) -> str:
+def _unquoted(text: str) -> str:
     """Return the text without the quotes and white space that an env file may leave around it."""
     if not text:
         return text
@@ -148,26 +148,26 @@ def _bare(text: str) -> str:
     return strip_quotes(text)
 
 
-def _whole_path(text: str) -> str:
+def _absolute_path(text: str) -> str:
     """One that holds when the program changes its folder. What is not there stays as it is: it may be a secret."""
     path = os.path.expanduser(text)
     return str(Path(path).absolute()) if os.path.exists(path) else text
 
 
 @contextmanager
-def _reading(*names: str) -> Iterator[None]:
+def _naming_options_on_error(*names: str) -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError) as error:
-        raise ValueError(f"{error} (see {'; '.join(map(ways_to_give, names))})") from None
+        raise ValueError(f"{error} (see {'; '.join(map(option_names, names))})") from None
 
 
-def _token_in(file: str) -> str:
+def _read_token(file: str) -> str:
     from kvstore.api.text_files import read_token, redact_path  # noqa: PLC0415 - see _bare
 
     try:
         return read_token(Path(file))
     except (OSError, ValueError) as error:
-        why = error.strerror if isinstance(error, OSError) else error
-        advice = f"{ways_to_give('token_file')} takes the name of a file, KVSTORE_TOKEN the token itself"
-        raise ValueError(f"no token can be read from {redact_path(file)} ({why}): {advice}") from None
+        reason = error.strerror if isinstance(error, OSError) else error
+        advice = f"{option_names('token_file')} takes the name of a file, KVSTORE_TOKEN the token itself"
+        raise ValueError(f"no token can be read from {redact_path(file)} ({reason}): {advice}") from None

@@ -45,7 +45,7 @@ def connect(
 
     Raises ValueError for an address that is none, or a file that is of no use. Nothing is sent yet.
     """
-    credentials = Credentials.of(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
+    credentials = Credentials.resolve(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
     store = store_for_address(
         endpoints, credentials, timeout_s=to_seconds("timeout", timeout), routing=routing, idempotent=idempotent
     )
@@ -66,7 +66,7 @@ def connect_async(
     key: File | None = None,
 ) -> AsyncClient:
     """The same for code that awaits: to be used on one event loop, and closed with `async with` or close()."""
-    credentials = Credentials.of(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
+    credentials = Credentials.resolve(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
     store = store_for_address(
         endpoints, credentials, timeout_s=to_seconds("timeout", timeout), routing=routing, idempotent=idempotent
     )

@@ -10,19 +10,19 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvstore.api.addresses import as_address_list, backend_kind, parse_endpoints, parse_file_address
-from kvstore.backends.credentials import NOBODY, Credentials
+from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.store import TIMEOUT_S, Store
 
 
 def store_for_address(
     address: str | Iterable[str],
-    credentials: Credentials = NOBODY,
+    credentials: Credentials = NO_CREDENTIALS,
     *,
     timeout_s: float = TIMEOUT_S,
     routing: bool = True,
     idempotent: bool = True,
     may_repeat: bool = False,
-    is_patient: bool = True,
+    retry: bool = True,
 ) -> Store:
     """The store there, of which nothing is touched yet. The options are HttpStore's; each store takes what it can use.
 
@@ -36,7 +36,7 @@ def store_for_address(
     if backend_kind(texts) == "engine":
         from kvstore.backends.engines.store import EngineStore  # noqa: PLC0415 - likewise
 
-        return EngineStore(texts, credentials, timeout_s, idempotent or may_repeat, is_patient)
+        return EngineStore(texts, credentials, timeout_s, idempotent or may_repeat, retry)
     from kvstore.backends.cluster.store import HttpStore  # noqa: PLC0415 - a file needs no HTTP client
 
     return HttpStore(
@@ -46,11 +46,11 @@ def store_for_address(
         routing=routing,
         idempotent=idempotent,
         may_repeat=may_repeat,
-        is_patient=is_patient,
+        retry=retry,
     )
 
 
-def member_addresses(address: str | Iterable[str], credentials: Credentials = NOBODY) -> tuple[str, ...]:
+def member_addresses(address: str | Iterable[str], credentials: Credentials = NO_CREDENTIALS) -> tuple[str, ...]:
     """An address for each node or member that it names, which leads to that one only. Raises ValueError."""
     texts = as_address_list(address)
     if backend_kind(texts) == "file":

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from kvstore.backends.cluster.request_ids import Series
+from kvstore.backends.cluster.request_ids import RequestIdSeries
 from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.intents import TxnApplied
@@ -105,7 +105,7 @@ class Client:
         self.loop = world.loop
         self.known: dict[str, tuple[str | None, int]] = {}
         """Key -> value and version as it last read them."""
-        self._series = Series()
+        self._series = RequestIdSeries()
         self._series.client = seed >> 4
         self.turns: dict[str, int] = {}
         """Key -> what it was told for its next try, where another wrote first."""

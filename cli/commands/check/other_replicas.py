@@ -82,7 +82,7 @@ async def query_other_replicas(diagnosis: Diagnosis, options: CliOptions) -> Oth
         lookups = (_find_http_endpoint(member, topology, scheme) for member in diagnosis.shared_partitions())
         endpoints += filter(None, await asyncio.gather(*lookups))
     if endpoints:
-        async with Nodes(endpoints, options.credentials, is_patient=False) as nodes:
+        async with Nodes(endpoints, options.credentials, retry=False) as nodes:
             _classify_nodes(await AdminClient(nodes).discover(), diagnosis, others)
             if others.members and topology is not None:
                 await _fetch_key_versions(nodes, diagnosis, others)
@@ -137,7 +137,7 @@ async def _fetch_key_versions(nodes: Nodes, diagnosis: Diagnosis, others: OtherR
     async def fetch(key: bytes) -> None:
         with suppress(KvstoreError, UnicodeDecodeError):  # The API does not expose internal keys (locks and tokens).
             query = {"key": key.decode(), "versions": "true", "timeout": "2s"}
-            placement = await nodes.look(PLACEMENT, query, only=address)
+            placement = await nodes.get_json(PLACEMENT, query, only=address)
             replicas = (replica for replica in placement["replicas"] if replica["name"] != diagnosis.name)
             others.versions[key] = {replica["name"]: replica["version"] for replica in replicas}
 

@@ -15,7 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.backends.cluster.responses import read
+from kvstore.backends.cluster.responses import decode_response
 from kvstore.cli.common.admin_client import AdminClient, NodeFailure, all_failed_error
 from kvstore.cli.common.cluster_overview import ClusterOverview
 from kvstore.cli.common.errors import CommandFailed, ExitCode
@@ -69,8 +69,8 @@ class MembershipClient:
         for address in await self._best_addresses():
             request = Request(method, path, headers=headers, body=body, only=address, is_timed=False)
             try:
-                return read(
-                    await self._nodes.ask(request, timeout_s),
+                return decode_response(
+                    await self._nodes.send(request, timeout_s),
                     lambda response: msgspec.json.decode(response.body, type=response_type),
                     is_read=request.is_read,
                 )

@@ -12,7 +12,7 @@ from typing import Literal
 import click
 
 from kvstore.api.addresses import backend_kind, parse_file_address
-from kvstore.backends.credentials import NOBODY, VARIABLES, Credentials
+from kvstore.backends.credentials import NO_CREDENTIALS, VARIABLES, Credentials
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import Store
 from kvstore.client.stores import store_for_address
@@ -32,7 +32,7 @@ class Place:
     kind: Literal["file", "backup", "cluster", "engine"]
     address: str
     """Of files and backups the whole path."""
-    credentials: Credentials = NOBODY
+    credentials: Credentials = NO_CREDENTIALS
 
     @property
     def is_local(self) -> bool:
@@ -102,4 +102,4 @@ def _credentials(role: str, files: Mapping[str, str]) -> Credentials:
         own |= {"token": token, "token_file": ""}
     if "cert" in own:
         own.setdefault("key", "")
-    return Credentials.of(os.environ, **{name: own.get(name, files.get(name)) for name in VARIABLES})
+    return Credentials.resolve(os.environ, **{name: own.get(name, files.get(name)) for name in VARIABLES})

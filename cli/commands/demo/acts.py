@@ -40,7 +40,7 @@ async def cluster_comes_up(stage: Stage, story: Story) -> None:
     ready_s = story.seconds - began
 
     async def all_see_all() -> list[int] | None:
-        views = [await stage.nodes.look(CLUSTER, only=stage.urls[name]) for name in stage.names]
+        views = [await stage.nodes.get_json(CLUSTER, only=stage.urls[name]) for name in stage.names]
         alive = [sum(member["state"] in {"self", "alive"} for member in view["members"]) for view in views]
         return alive if min(alive) == len(stage.names) else None
 
@@ -197,7 +197,7 @@ WITHOUT_MAJORITY_TIMEOUT_S = 2.0
 async def node_killed(stage: Stage, story: Story) -> str:
     """The busiest node is killed while strong writes run; which one."""
     story.chapter("A node dies")
-    victim = str((await stage.nodes.look(PLACEMENT, {"key": SteadyWriter.KEY}))["primary"])
+    victim = str((await stage.nodes.get_json(PLACEMENT, {"key": SteadyWriter.KEY}))["primary"])
     story.tell(
         f"A program counts up a number with strong writes, one after another. In the midst of it {victim}, through "
         "which all writes of this key go, gets kill -9: no goodbye, as when the power fails."
@@ -309,7 +309,7 @@ async def _held(stage: Stage, key: str) -> set[Any]:
     versions = set()
     for name in stage.names:
         query = {"key": key, "versions": "true"}
-        replicas = (await stage.nodes.look(PLACEMENT, query, only=stage.urls[name]))["replicas"]
+        replicas = (await stage.nodes.get_json(PLACEMENT, query, only=stage.urls[name]))["replicas"]
         versions |= {replica["version"] for replica in replicas}
         if len(replicas) != len(stage.names):
             versions.add(None)

@@ -208,7 +208,7 @@ class Stage(LocalCluster):
             name: AsyncClient(HttpStore([url], timeout_s=REQUEST_TIMEOUT_S)) for name, url in self.urls.items()
         }
         self.everyone = AsyncClient(HttpStore(list(self.urls.values()), timeout_s=REQUEST_TIMEOUT_S))
-        self.nodes = Nodes(list(self.urls.values()), is_patient=False)
+        self.nodes = Nodes(list(self.urls.values()), retry=False)
         self.nodes.open()
         return self
 

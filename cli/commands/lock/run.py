@@ -306,7 +306,7 @@ def environment_of(ours: Mapping[str, str], choices: CliOptions, name: str, fenc
         dropped.update(VARIABLES.values())
     environment = {variable: value for variable, value in ours.items() if variable not in dropped}
     if file is None:
-        environment |= {"KVSTORE_ENDPOINTS": ",".join(choices.members), **choices.credentials.variables()}
+        environment |= {"KVSTORE_ENDPOINTS": ",".join(choices.members), **choices.credentials.as_environment()}
     elif choices.kind == "file":
         environment["KVSTORE_ENDPOINTS"] = f"file:{Path(file).absolute()}"
     else:

@@ -46,4 +46,4 @@ class StatsSource:
             raise Unavailable("the node is not a member of a cluster")
         if any(member.state == "self" and (member.protocol or 0) < SNAPSHOT_PROTOCOL for member in overview.members):
             raise Unavailable("the node runs an older version that reports no statistics; upgrade it")
-        return msgspec.convert(await self._nodes.look(STATS, only=address, timeout_s=QUERY_TIMEOUT_S), StatsReport)
+        return msgspec.convert(await self._nodes.get_json(STATS, only=address, timeout_s=QUERY_TIMEOUT_S), StatsReport)

@@ -16,7 +16,7 @@ from msgspec import structs
 from kvstore.api.addresses import backend_kind, without_user
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import WHOAMI
-from kvstore.backends.cluster.nodes import LOOK_TIMEOUT_S, Nodes
+from kvstore.backends.cluster.nodes import GET_JSON_TIMEOUT_S, Nodes
 from kvstore.backends.cluster.operation_bodies import transaction_of
 from kvstore.backends.store import CallOptions
 from kvstore.cli.commands.verify.render import check_with_progress, print_result
@@ -137,11 +137,11 @@ async def _survey_store(plan: RunPlan, members: Sequence[str]) -> Survey:
 
 
 async def _survey_nodes(plan: RunPlan, endpoints: Sequence[str]) -> Survey:
-    async with Nodes(endpoints, plan.credentials, is_patient=False) as nodes:
+    async with Nodes(endpoints, plan.credentials, retry=False) as nodes:
         discovered = await AdminClient(nodes).query_all(nodes.endpoints)
         overviews = {status.address: status.overview for status in discovered.statuses}
         if authenticated := [address for address, overview in overviews.items() if overview.authentication]:
-            _require_permissions(plan, (await nodes.look(WHOAMI, only=authenticated[0]))["allow"])
+            _require_permissions(plan, (await nodes.get_json(WHOAMI, only=authenticated[0]))["allow"])
         skipped = await _workloads_too_new(plan, nodes, list(overviews))
     if not overviews:
         raise all_failed_error(discovered.failures)
@@ -159,7 +159,7 @@ async def _workloads_too_new(plan: RunPlan, nodes: Nodes, addresses: Sequence[st
     probe = transaction_of([], [Get(plan.prefix + name) for name in "ab"], CallOptions("strong"))
     for address in addresses if newer else ():
         try:
-            await nodes.ask(structs.replace(probe, only=address), LOOK_TIMEOUT_S)
+            await nodes.send(structs.replace(probe, only=address), GET_JSON_TIMEOUT_S)
         except KvstoreError as error:
             if error.status == 404 or error.code == "not-yet-supported":
                 return dict.fromkeys(newer, "a node runs an older version that lacks them")

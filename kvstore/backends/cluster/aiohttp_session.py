@@ -19,18 +19,18 @@ from yarl import URL
 
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.connections import (
-    CLOSED_AT_ONCE,
-    KEPT_S,
-    LAST_WORD_S,
-    NO_HTTP,
-    NodeAnswer,
+    CLOSED_BEFORE_REQUEST,
+    IDLE_TIMEOUT_S,
+    NOT_HTTP,
+    TLS_ALERT_WAIT_S,
+    NodeResponse,
+    connect_error,
     is_unusable,
-    kept_alive_socket,
-    lost,
-    not_connected,
+    lost_response_error,
+    new_keepalive_socket,
 )
 from kvstore.backends.credentials import Credentials
-from kvstore.backends.tls_errors import certificate_error, tls_fault
+from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import NoNodeReachable
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from aiohttp.connector import Connection
     from aiohttp.tracing import Trace
 
-_ends: weakref.WeakKeyDictionary[ClientRequest, asyncio.Future[None]] = weakref.WeakKeyDictionary()
+_close_futures: weakref.WeakKeyDictionary[ClientRequest, asyncio.Future[None]] = weakref.WeakKeyDictionary()
 """The futures that complete when a TLS connection closes, by the first request on that connection."""
 
 
@@ -48,19 +48,22 @@ class AiohttpSession:
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
         self._session = aiohttp.ClientSession(
-            connector=_Connector(), cookie_jar=aiohttp.DummyCookieJar(), auto_decompress=False, middlewares=(_once,)
+            connector=_Connector(),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            auto_decompress=False,
+            middlewares=(_send_once,),
         )
 
-    async def ask(self, endpoint: str, url: str, call: Call, timeout_s: float, connect_s: float) -> NodeAnswer:
+    async def send(self, endpoint: str, url: str, call: Call, timeout_s: float, connect_s: float) -> NodeResponse:
         """Send one request. url is the endpoint with its user name and password. Raises TimeoutError, KvstoreError."""
         limits = aiohttp.ClientTimeout(total=timeout_s, sock_connect=connect_s)
         try:
             async with self.request(call.method, url + call.target, limits, call.headers, call.body) as response:
-                return NodeAnswer(response.status, response.headers, await response.read(), endpoint)
+                return NodeResponse(response.status, response.headers, await response.read(), endpoint)
         except TimeoutError:  # Some of these are ClientErrors too.
             raise
         except aiohttp.ClientError as error:
-            raise lost(call.method, str(error) or type(error).__name__) from error
+            raise lost_response_error(call.method, str(error) or type(error).__name__) from error
 
     def request(
         self, method: str, url: str, limits: aiohttp.ClientTimeout, headers: Mapping[str, str], body: bytes | BytesIO
@@ -87,24 +90,24 @@ class AiohttpSession:
             connector.__exit__()
 
 
-async def _once(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+async def _send_once(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
     """Keeps aiohttp from sending a PUT or DELETE a second time when a kept-alive connection breaks under it."""
     try:
         return await handler(request)
     except aiohttp.ClientSSLError as error:
-        raise not_connected(error.__cause__ or error, _endpoint_of(request.url)) from error
+        raise connect_error(error.__cause__ or error, _endpoint_of(request.url)) from error
     except aiohttp.ClientConnectorError as error:
-        raise not_connected(error.os_error, _endpoint_of(request.url)) from error
+        raise connect_error(error.os_error, _endpoint_of(request.url)) from error
     except aiohttp.ConnectionTimeoutError as error:
-        raise not_connected(error, _endpoint_of(request.url)) from error
+        raise connect_error(error, _endpoint_of(request.url)) from error
     except TimeoutError:  # an OSError too, but ask() knows the time that was given
         raise
     except aiohttp.ClientResponseError as error:
-        raise lost(request.method, NO_HTTP) from error
+        raise lost_response_error(request.method, NOT_HTTP) from error
     except (aiohttp.ClientError, OSError) as error:
-        if fault := tls_fault(error) or await _alert_after(request):
-            raise certificate_error(fault) from error
-        raise lost(request.method, str(error) or type(error).__name__) from error
+        if reason := certificate_failure(error) or await _tls_alert_of(request):
+            raise certificate_error(reason) from error
+        raise lost_response_error(request.method, str(error) or type(error).__name__) from error
 
 
 def _endpoint_of(url: URL) -> str:
@@ -112,19 +115,19 @@ def _endpoint_of(url: URL) -> str:
     return f"{url.scheme}://{url.host_subcomponent}{port}"
 
 
-async def _alert_after(request: ClientRequest) -> str | None:
+async def _tls_alert_of(request: ClientRequest) -> str | None:
     """Why TLS was refused, where all that aiohttp tells is that a body could not be written."""
-    if (end := _ends.get(request)) is None:
+    if (closed := _close_futures.get(request)) is None:
         return None
-    await asyncio.wait([end], timeout=LAST_WORD_S)
-    return tls_fault(end.exception()) if end.done() and not end.cancelled() else None
+    await asyncio.wait([closed], timeout=TLS_ALERT_WAIT_S)
+    return certificate_failure(closed.exception()) if closed.done() and not closed.cancelled() else None
 
 
 class _Connector(aiohttp.TCPConnector):
     """Makes connections, and keeps them for a while."""
 
     def __init__(self) -> None:
-        super().__init__(limit=0, keepalive_timeout=KEPT_S, socket_factory=self._new_socket)
+        super().__init__(limit=0, keepalive_timeout=IDLE_TIMEOUT_S, socket_factory=self._new_socket)
         self._unused: set[int] = set()
         """Sockets, by their numbers, that nothing was sent on yet."""
 
@@ -136,35 +139,40 @@ class _Connector(aiohttp.TCPConnector):
             except RuntimeError as error:  # the interpreter is about to end, and looks up no names any more
                 raise NoNodeReachable(str(error)) from error
             if connection.transport is None or connection.transport.is_closing():
-                raise await _hung_up(connection)
-            number = connection.transport.get_extra_info("socket").fileno()
-            is_new = number in self._unused
-            self._unused.discard(number)
+                raise await _early_close_error(connection)
+            fd = connection.transport.get_extra_info("socket").fileno()
+            is_new = fd in self._unused
+            self._unused.discard(fd)
             # A peer that sends data before the first request is not a node, and the error says so.
-            if not is_unusable(number, is_new):
-                if is_new and req.is_ssl() and connection.protocol is not None and (end := connection.protocol.closed):
-                    end.add_done_callback(lambda done: done.cancelled() or done.exception())  # or asyncio logs it
-                    _ends[req] = end
+            if not is_unusable(fd, is_new):
+                if (
+                    is_new
+                    and req.is_ssl()
+                    and connection.protocol is not None
+                    and (closed := connection.protocol.closed)
+                ):
+                    closed.add_done_callback(lambda done: done.cancelled() or done.exception())  # or asyncio logs it
+                    _close_futures[req] = closed
                 return connection
             if is_new:
-                raise await _hung_up(connection)
+                raise await _early_close_error(connection)
             connection.close()
 
     def _new_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
-        made = kept_alive_socket(address)
-        self._unused.add(made.fileno())
-        return made
+        sock = new_keepalive_socket(address)
+        self._unused.add(sock.fileno())
+        return sock
 
 
-async def _hung_up(connection: Connection) -> NoNodeReachable:
+async def _early_close_error(connection: Connection) -> NoNodeReachable:
     """Explain why the peer closed a new connection. Its last bytes may be a TLS alert with the reason."""
     assert connection.protocol is not None
     try:
-        async with asyncio.timeout(LAST_WORD_S):
+        async with asyncio.timeout(TLS_ALERT_WAIT_S):
             await connection.protocol.read()
     except (aiohttp.ClientError, aiohttp.EofStream, OSError) as error:
-        if fault := tls_fault(error):
-            return certificate_error(fault)
+        if reason := certificate_failure(error):
+            return certificate_error(reason)
     finally:
         connection.close()
-    return NoNodeReachable(CLOSED_AT_ONCE, is_there=True)
+    return NoNodeReachable(CLOSED_BEFORE_REQUEST, is_there=True)

@@ -24,25 +24,25 @@ from kvstore.api.paths import APPEND, BATCH, COUNT, GETSET, INCR, KEYS, LISTING,
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.blocking import BlockingExchange
 from kvstore.backends.cluster.calls import build_call
-from kvstore.backends.cluster.connections import NodeAnswer
+from kvstore.backends.cluster.connections import NodeResponse
 from kvstore.backends.cluster.liveness_probe import QUIET_S
 from kvstore.backends.cluster.node_pool import MISDIRECTED, NodePool
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pipeline import Exchange, Pending
-from kvstore.backends.cluster.request_ids import Issued
-from kvstore.backends.cluster.responses import error_of_fields, fields_of
-from kvstore.backends.cluster.retry_policy import LEFT_S_MIN, RetryPolicy, refuses_key
+from kvstore.backends.cluster.request_ids import IssuedRequestId
+from kvstore.backends.cluster.responses import error_of_fields, problem_fields_of
+from kvstore.backends.cluster.retry_policy import ATTEMPT_S_MIN, RetryPolicy, rejects_idempotency_key
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, NotApplied, OutcomeUnknown, ReadTimedOut
 
-IN_LINE_S = 1.0
+QUEUED_S_MIN = 1.0
 """If a wait for a lock breaks off sooner than this, it does not prove that a node had queued it."""
-GIVE_BACK_S = 2.0
+RELEASE_TIMEOUT_S = 2.0
 """The timeout for releasing a lock that a lost attempt may have acquired. If that fails, its lease expires anyway."""
-PLAIN_S = 2.0
+KEYLESS_S = 2.0
 """For this long, a node that refused an optional idempotency key gets none with that kind of write."""
-PAGE_QUIET_S = 2.0
+PAGE_HEDGE_DELAY_S = 2.0
 """For this long, a page with a long timeout is requested from one node only, so that busy nodes do not repeat work."""
-QUICK_TIMEOUT_S_MIN = 0.5
+FAST_PATH_TIMEOUT_S_MIN = 0.5
 """A pipelined request has no timer of its own at first, so it needs this much time."""
 CLOCK_PROBE_SHARE = 0.25
 """The share of its remaining time for which a write waits to learn the cluster's clock."""
@@ -52,7 +52,7 @@ _SHORT_REQUESTS = (KEYS, INCR, APPEND, TOUCH, GETSET, TXN, LOCKS)
 log = logging.getLogger("kvstore.client")
 
 
-class Attempts:
+class RequestAttempts:
     """The attempts of one request."""
 
     def __init__(self, pool: NodePool, request: Request, timeout_s: float) -> None:
@@ -61,42 +61,42 @@ class Attempts:
         self._timeout_s = timeout_s
         self._now_s = pool.loop.time
         self._policy = policy = RetryPolicy(pool, request, timeout_s)
-        self.end_s = policy.end_s
+        self.deadline_s = policy.deadline_s
         self._authorization = pool.connections.credentials.headers() if policy.key else {}
         """Idempotency keys belong to a token. A retry with a token that was renewed meanwhile would apply again."""
         self._route = pool.route_of(request)
         self._may_have_id = request.may_have_id and request.is_key_optional
-        self._id: Issued | None = None
+        self._id: IssuedRequestId | None = None
         self._tokens = {} if request.lock_tokens is None else request.lock_tokens
         self.starts_on_loop = self._is_on_loop = asyncio._get_running_loop() is pool.loop  # noqa: SLF001
         """False if a synchronous caller runs this coroutine on its own thread, until the coroutine first suspends."""
-        self._begun: Exchange | BlockingExchange | None = None
+        self._first_exchange: Exchange | BlockingExchange | None = None
         """The first attempt, if _try_quickly() has left it unfinished."""
 
-    def unsent(self, error: NotApplied) -> KvstoreError:
+    def unsent_error(self, error: NotApplied) -> KvstoreError:
         """Return the error to raise if this request cannot be started."""
-        return self._policy.unsent(error)
+        return self._policy.unsent_error(error)
 
-    async def run(self) -> NodeAnswer:
+    async def run(self) -> NodeResponse:
         """Try until there is a final response, or no time is left."""
         is_known = True
         try:
-            if (answer := await self._try_quickly()) is not None:
-                return answer
+            if (response := await self._try_fast_path()) is not None:
+                return response
             if not self._is_on_loop:
                 await asyncio.sleep(0)  # The calling thread hands this coroutine to the event loop here.
                 self._is_on_loop = True
-            return await self._run()
+            return await self._run_with_retries()
         except OutcomeUnknown:
             is_known = False
             raise
         finally:
-            if self._begun is not None:
-                self._begun.abandon()
+            if self._first_exchange is not None:
+                self._first_exchange.abandon()
             if self._id is not None:
                 self._pool.ids.finish(self._id, is_known=is_known)
 
-    async def _try_quickly(self) -> NodeAnswer | None:
+    async def _try_fast_path(self) -> NodeResponse | None:
         """Make the first attempt without a task or a timer, if its node is known to be healthy.
 
         Return None if _run() has to go on: with another attempt, or with this one because it is slow. For a lock, this
@@ -105,35 +105,39 @@ class Attempts:
         request = self._request
         pool = self._pool
         policy = self._policy
-        if request.only is not None or self._timeout_s < QUICK_TIMEOUT_S_MIN:
+        if request.only is not None or self._timeout_s < FAST_PATH_TIMEOUT_S_MIN:
             return None
         route = self._route
-        end_s = policy.end_of_attempt_s()
+        deadline_s = policy.attempt_deadline_s()
         if request.wait_s > 0:
             if pool.is_contended(request.path):
                 return None
             route = pool.route_of(request, may_wait=False)
-            end_s = self._now_s() + self._timeout_s - LEFT_S_MIN
-        endpoint = pool.first(route)
-        if not self._may_pipeline(endpoint) or endpoint in pool.stopping or policy.patience_s() < QUICK_TIMEOUT_S_MIN:
+            deadline_s = self._now_s() + self._timeout_s - ATTEMPT_S_MIN
+        endpoint = pool.first_endpoint(route)
+        if (
+            not self._may_pipeline(endpoint)
+            or endpoint in pool.stopping
+            or policy.remaining_s() < FAST_PATH_TIMEOUT_S_MIN
+        ):
             return None
         if not request.is_read and not self._may_write_at_once(endpoint):
             return None
         token = self._new_token()
-        call = self._call(endpoint, token, end_s)
+        call = self._prepare_call(endpoint, token, deadline_s)
         if self._is_on_loop:
-            self._begun = pool.pipeline.send(endpoint, call)
-            result = await self._begun.result
+            self._first_exchange = pool.pipeline.send(endpoint, call)
+            result = await self._first_exchange.result
         elif (connection := pool.blocking.take(endpoint)) is not None:
-            self._begun = BlockingExchange(pool.blocking, connection, call)
-            result = self._begun.send_and_wait()
+            self._first_exchange = BlockingExchange(pool.blocking, connection, call)
+            result = self._first_exchange.send_and_wait()
         else:
             self._tokens.pop(token, None)
             return None
-        if not isinstance(result, NodeAnswer) or (token and result.status >= 400):
+        if not isinstance(result, NodeResponse) or (token and result.status >= 400):
             return None  # _attempt() handles the failures of a lock request.
-        self._begun = None
-        pool.answered(result)
+        self._first_exchange = None
+        pool.note_response(result)
         if result.status >= 400:
             self._note_failure(endpoint, self._error_of(result), result)
             return None
@@ -148,76 +152,76 @@ class Attempts:
     def _may_write_at_once(self, endpoint: str) -> bool:
         """Return True if a write to this endpoint needs no probe first."""
         pool = self._pool
-        if pool.plain_until_s:
+        if pool.keyless_until_s:
             return False
-        if pool.life.was_just_heard(endpoint):
+        if pool.liveness.responded_recently(endpoint):
             return True
         return len(pool.endpoints) == 1 and not self._needs_clock(endpoint)
 
     def _needs_clock(self, endpoint: str) -> bool:
         """Return True if this write could have a request id, but the client does not know the cluster's time."""
-        wants_id = self._may_have_id and self._id is None and self._policy.key and not self._policy.was_lost
+        wants_id = self._may_have_id and self._id is None and self._policy.key and not self._policy.may_be_applied
         return bool(wants_id) and self._pool.ids.needs_time(endpoint)
 
-    async def _run(self) -> NodeAnswer:
+    async def _run_with_retries(self) -> NodeResponse:
         request = self._request
         policy = self._policy
         while True:
             now_s = self._now_s()
-            endpoints = self._pool.in_order(self._route) if request.only is None else [request.only]
+            endpoints = self._pool.endpoints_in_order(self._route) if request.only is None else [request.only]
             ready = [endpoint for endpoint in endpoints if policy.not_before_s.get(endpoint, 0.0) <= now_s]
-            if self._begun is not None:
-                ready.sort(key=self._begun.endpoint.__ne__)
+            if self._first_exchange is not None:
+                ready.sort(key=self._first_exchange.endpoint.__ne__)
             if not ready:
                 await self._pause(min(policy.not_before_s.values()) - now_s)
                 continue
-            if self._begun is None and not policy.has_time_for_attempt():
+            if self._first_exchange is None and not policy.has_time_for_attempt():
                 raise policy.final_error()
             may_overlap = (request.is_read or request.wait_s > 0) and len(ready) > 1
-            answer = await (self._attempt_in_parallel(ready) if may_overlap else self._attempt(ready[0]))
-            if answer is not None:
-                return answer
+            response = await (self._attempt_in_parallel(ready) if may_overlap else self._attempt(ready[0]))
+            if response is not None:
+                return response
 
     async def _pause(self, pause_s: float) -> None:
-        if pause_s + LEFT_S_MIN > self._policy.patience_s():
+        if pause_s + ATTEMPT_S_MIN > self._policy.remaining_s():
             raise self._policy.final_error()
         log.info("trying again: %s", self._policy.error)
         await asyncio.sleep(pause_s)
 
-    async def _attempt_in_parallel(self, endpoints: Sequence[str]) -> NodeAnswer | None:
+    async def _attempt_in_parallel(self, endpoints: Sequence[str]) -> NodeResponse | None:
         """Add an attempt at the next endpoint whenever the last is silent. Return the first final response, or None."""
-        begun: list[asyncio.Task[NodeAnswer | None]] = []
-        asked: set[asyncio.Future[NodeAnswer | None]] = set()
-        is_bulk = self._request.path in (LISTING, COUNT) and self._timeout_s >= 10 * PAGE_QUIET_S
-        quiet_s = PAGE_QUIET_S if is_bulk else QUIET_S
-        unasked = iter(endpoints)
-        newest = next(unasked, None)
+        tasks: list[asyncio.Task[NodeResponse | None]] = []
+        pending: set[asyncio.Future[NodeResponse | None]] = set()
+        is_bulk = self._request.path in (LISTING, COUNT) and self._timeout_s >= 10 * PAGE_HEDGE_DELAY_S
+        hedge_delay_s = PAGE_HEDGE_DELAY_S if is_bulk else QUIET_S
+        untried = iter(endpoints)
+        newest = next(untried, None)
         try:
-            while newest is not None or asked:
-                silence: asyncio.Future[NodeAnswer | None] = asyncio.get_running_loop().create_future()
+            while newest is not None or pending:
+                silence: asyncio.Future[NodeResponse | None] = asyncio.get_running_loop().create_future()
                 if newest is not None:
-                    begun.append(asyncio.create_task(self._attempt(newest, silence)))  # noqa: TID251 - `begun` holds it
-                    asked.add(begun[-1])
-                following = next(unasked, None)
-                patience_s = quiet_s if self._request.is_read and following is not None else None
-                heard_of = asked if following is None else asked | {silence}
-                done, left = await asyncio.wait(heard_of, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
-                asked = left - {silence}
-                for one in done:
-                    if (answer := one.result()) is not None:
-                        return answer
+                    tasks.append(asyncio.create_task(self._attempt(newest, silence)))  # noqa: TID251 - `begun` holds it
+                    pending.add(tasks[-1])
+                following = next(untried, None)
+                wait_s = hedge_delay_s if self._request.is_read and following is not None else None
+                awaited = pending if following is None else pending | {silence}
+                done, unfinished = await asyncio.wait(awaited, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+                pending = unfinished - {silence}
+                for finished in done:
+                    if (response := finished.result()) is not None:
+                        return response
                 if newest is not None and done <= {silence}:
-                    self._pool.pass_over(newest)
+                    self._pool.deprioritize(newest)
                 newest = following
         finally:
-            for task in begun:
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*begun, return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
         return None
 
     async def _attempt(
-        self, endpoint: str, silence: asyncio.Future[NodeAnswer | None] | None = None
-    ) -> NodeAnswer | None:
+        self, endpoint: str, silence: asyncio.Future[NodeResponse | None] | None = None
+    ) -> NodeResponse | None:
         """Return the final response, or None if another attempt may follow. Raises the error that ends the request.
 
         `silence` is resolved when a wait for a lock should start at another node too.
@@ -225,25 +229,29 @@ class Attempts:
         request = self._request
         policy = self._policy
         began_s = self._now_s()
-        token = self._new_token() if self._begun is None else self._begun.call.headers.get(NEW_TOKEN, "")
+        token = (
+            self._new_token() if self._first_exchange is None else self._first_exchange.call.headers.get(NEW_TOKEN, "")
+        )
         tokens = self._tokens
-        has_not_waited = self._begun is not None and request.wait_s > 0
-        if not policy.was_lost and self._begun is None:
-            is_plain = request.is_key_optional and began_s < self._pool.plain_until_s.get(self._kind(endpoint), 0.0)
-            policy.key = None if is_plain else request.idempotency_key
-        answer = None
+        has_not_waited = self._first_exchange is not None and request.wait_s > 0
+        if not policy.may_be_applied and self._first_exchange is None:
+            is_keyless = request.is_key_optional and began_s < self._pool.keyless_until_s.get(
+                self._write_kind(endpoint), 0.0
+            )
+            policy.key = None if is_keyless else request.idempotency_key
+        response = None
         try:
-            answer = await self._exchange(endpoint, token, silence)
-            self._pool.answered(answer)
-            if answer.status < 400:
+            response = await self._exchange(endpoint, token, silence)
+            self._pool.note_response(response)
+            if response.status < 400:
                 if token:
-                    tokens[token] = answer
-                return answer
-            error = self._error_of(answer)
+                    tokens[token] = response
+                return response
+            error = self._error_of(response)
         except KvstoreError as raised:
-            error = self._unanswered(endpoint, raised)
+            error = self._note_no_response(endpoint, raised)
         except RuntimeError as closed:
-            if not policy.was_lost:
+            if not policy.may_be_applied:
                 raise
             raise OutcomeUnknown(
                 "The client was closed before it heard what became of this; it may be applied.",
@@ -252,135 +260,140 @@ class Attempts:
         waited_s = self._now_s() - began_s
         if token:
             self._note_failed_acquire(token, error, waited_s)
-        if has_not_waited and isinstance(error, LockHeld) and policy.end_s - self._now_s() > self._timeout_s:
+        if has_not_waited and isinstance(error, LockHeld) and policy.deadline_s - self._now_s() > self._timeout_s:
             self._pool.note_contended(request.path)  # Some of the wait is left, and the next attempt uses it.
-            policy.trouble_since_s = self._now_s()
+            policy.retry_window_start_s = self._now_s()
             return None
-        self._note_failure(endpoint, error, answer)
-        if waited_s > self._timeout_s or (isinstance(error, OutcomeUnknown) and waited_s > IN_LINE_S):
-            policy.trouble_since_s = self._now_s()  # The request waited for a lock until now.
-        give_back = request.give_back if isinstance(error, OutcomeUnknown) else None
-        if give_back and token and await give_back(token, min(GIVE_BACK_S, policy.patience_s() / 2)):
+        self._note_failure(endpoint, error, response)
+        if waited_s > self._timeout_s or (isinstance(error, OutcomeUnknown) and waited_s > QUEUED_S_MIN):
+            policy.retry_window_start_s = self._now_s()  # The request waited for a lock until now.
+        release_token = request.release_token if isinstance(error, OutcomeUnknown) else None
+        if release_token and token and await release_token(token, min(RELEASE_TIMEOUT_S, policy.remaining_s() / 2)):
             tokens.pop(token, None)
         return None
 
-    def _kind(self, endpoint: str) -> tuple[object, ...]:
+    def _write_kind(self, endpoint: str) -> tuple[object, ...]:
         """Return what decides whether a node accepts an optional idempotency key."""
         request = self._request
         return endpoint, request.method, request.query.get("consistency"), request.path in (BATCH, LISTING)
 
-    def _error_of(self, answer: NodeAnswer) -> KvstoreError:
-        if answer.status == MISDIRECTED:
-            detail = str(fields_of(answer)["detail"]).removesuffix(".")
+    def _error_of(self, response: NodeResponse) -> KvstoreError:
+        if response.status == MISDIRECTED:
+            detail = str(problem_fields_of(response)["detail"]).removesuffix(".")
             error = NoNodeReachable(detail, is_lasting=True, connection_problem=PROTOCOL)
-            return self._unanswered(answer.endpoint, error)
-        return error_of_fields(answer.status, fields_of(answer), answer.headers, self._request.is_read)
+            return self._note_no_response(response.endpoint, error)
+        return error_of_fields(response.status, problem_fields_of(response), response.headers, self._request.is_read)
 
-    def _unanswered(self, endpoint: str, error: KvstoreError) -> KvstoreError:
+    def _note_no_response(self, endpoint: str, error: KvstoreError) -> KvstoreError:
         """Record that no node responded at this endpoint, and return the error."""
-        self._policy.unanswered[endpoint] = error
-        self._pool.pass_over(endpoint)
+        self._policy.connection_errors[endpoint] = error
+        self._pool.deprioritize(endpoint)
         return error
 
-    def _note_failure(self, endpoint: str, error: KvstoreError, answer: NodeAnswer | None) -> None:
+    def _note_failure(self, endpoint: str, error: KvstoreError, response: NodeResponse | None) -> None:
         """Prepare the next attempt, or raise the error that ends the request.
 
         If the node refused an optional key, a request id falls back to a random key, and a random key to none.
         """
         policy = self._policy
-        if not (policy.key and self._request.is_key_optional and not policy.was_lost and refuses_key(error)):
-            policy.note_failure(endpoint, error, answer is not None and "Idempotent-Replayed" in answer.headers)
+        if not (
+            policy.key
+            and self._request.is_key_optional
+            and not policy.may_be_applied
+            and rejects_idempotency_key(error)
+        ):
+            policy.note_failure(endpoint, error, response is not None and "Idempotent-Replayed" in response.headers)
         elif policy.key.startswith(request_ids.PREFIX):
             self._may_have_id = False
         else:
-            self._pool.plain_until_s[self._kind(endpoint)] = self._now_s() + PLAIN_S
+            self._pool.keyless_until_s[self._write_kind(endpoint)] = self._now_s() + KEYLESS_S
 
     def _note_failed_acquire(self, token: str, error: KvstoreError, waited_s: float) -> None:
         """Forget a token that was certainly not granted, and notice a node that died while it held the request."""
         if isinstance(error, OutcomeUnknown):
-            self._pool.was_reached |= waited_s > IN_LINE_S
+            self._pool.was_reached |= waited_s > QUEUED_S_MIN
             return
         self._tokens.pop(token, None)
         is_down = isinstance(error, NoNodeReachable) and not {"is_there", "is_lasting"} & set(error.fields)
-        self._pool.was_reached |= is_down and self._policy.was_lost
+        self._pool.was_reached |= is_down and self._policy.may_be_applied
 
     async def _exchange(
-        self, endpoint: str, token: str, silence: asyncio.Future[NodeAnswer | None] | None
-    ) -> NodeAnswer:
+        self, endpoint: str, token: str, silence: asyncio.Future[NodeResponse | None] | None
+    ) -> NodeResponse:
         """Send one attempt. If there are other nodes, a write stops waiting once its node fails a probe."""
         request = self._request
-        life = self._pool.life
-        end_s = self._policy.end_of_attempt_s()
+        liveness = self._pool.liveness
+        deadline_s = self._policy.attempt_deadline_s()
         if request.is_read or len(self._pool.endpoints) == 1:
-            if self._begun is None and self._needs_clock(endpoint):
-                await life.probe(endpoint, (end_s - self._now_s()) * CLOCK_PROBE_SHARE)
-            return await self._send(endpoint, token, end_s)
-        if self._begun is None and (why := await life.why_silent(endpoint)) is not None:
-            raise NoNodeReachable(why)
-        if self._begun is None and endpoint in self._pool.stopping:
+            if self._first_exchange is None and self._needs_clock(endpoint):
+                await liveness.probe(endpoint, (deadline_s - self._now_s()) * CLOCK_PROBE_SHARE)
+            return await self._send(endpoint, token, deadline_s)
+        if self._first_exchange is None and (reason := await liveness.check(endpoint)) is not None:
+            raise NoNodeReachable(reason)
+        if self._first_exchange is None and endpoint in self._pool.stopping:
             raise NoNodeReachable("it is stopping")
         try:
-            async with life.watched(endpoint, None if silence is None else lambda: _settle(silence)):
-                return await self._send(endpoint, token, end_s)
+            async with liveness.monitoring(endpoint, None if silence is None else lambda: _signal_silence(silence)):
+                return await self._send(endpoint, token, deadline_s)
         except TimeoutError as error:
             raise OutcomeUnknown("it gave no sign of life any more") from error
 
-    async def _send(self, endpoint: str, token: str, end_s: float) -> NodeAnswer:
+    async def _send(self, endpoint: str, token: str, deadline_s: float) -> NodeResponse:
         """Send one attempt, or go on with the one that _try_quickly() began."""
-        exchange = self._begun
-        self._begun = None
-        if exchange is None and end_s <= self._now_s():
+        exchange = self._first_exchange
+        self._first_exchange = None
+        if exchange is None and deadline_s <= self._now_s():
             raise NoNodeReachable("no time was left to ask it")
-        call = self._call(endpoint, token, end_s) if exchange is None else exchange.call
+        call = self._prepare_call(endpoint, token, deadline_s) if exchange is None else exchange.call
         if exchange is None and self._may_pipeline(endpoint):
             exchange = self._pool.pipeline.send(endpoint, call)
-        if exchange is not None and (answer := await self._result_of(exchange, end_s)) is not None:
-            return answer
+        if exchange is not None and (response := await self._result_of(exchange, deadline_s)) is not None:
+            return response
         sent_s = self._now_s()
-        if end_s <= sent_s:
+        if deadline_s <= sent_s:
             raise NoNodeReachable("no time was left to ask it")
-        answer = await self._pool.connections.ask(
-            endpoint, call.method, call.target, end_s - sent_s, headers=call.headers, body=call.body
+        response = await self._pool.connections.send(
+            endpoint, call.method, call.target, deadline_s - sent_s, headers=call.headers, body=call.body
         )
-        self._pool.ids.note_time(endpoint, answer.headers, self._now_s() - sent_s)
-        return answer
+        self._pool.ids.note_time(endpoint, response.headers, self._now_s() - sent_s)
+        return response
 
     def _may_pipeline(self, endpoint: str) -> bool:
         request = self._request
         connections = self._pool.connections
-        is_known = self._pool.ids.is_current_node(endpoint) and endpoint in connections.addresses
-        if not (is_known and request.path.startswith(_SHORT_REQUESTS) and connections.takes_token(endpoint)):
+        is_known = self._pool.ids.supports_request_ids(endpoint) and endpoint in connections.addresses
+        if not (is_known and request.path.startswith(_SHORT_REQUESTS) and connections.uses_token(endpoint)):
             return False
         values = "".join(request.headers.values())  # The pipeline writes them as they are.
         return values.isascii() and values.isprintable()
 
-    async def _result_of(self, exchange: Exchange | BlockingExchange, end_s: float) -> NodeAnswer | None:
+    async def _result_of(self, exchange: Exchange | BlockingExchange, deadline_s: float) -> NodeResponse | None:
         """Wait for a pipelined request. Return None if it was not sent. Raises the same errors as Connections.ask()."""
         try:
-            async with asyncio.timeout_at(end_s):
+            async with asyncio.timeout_at(deadline_s):
                 while (result := await exchange.result) is Pending.SLOW:
                     pass
         except TimeoutError:
             if exchange.connection is None:
                 raise NoNodeReachable("not connected in time") from None
-            why = f"no answer within {end_s - self._policy.began_s:.2g} s"
-            raise (ReadTimedOut if self._request.is_read else OutcomeUnknown)(why) from None
+            reason = f"no answer within {deadline_s - self._policy.began_s:.2g} s"
+            raise (ReadTimedOut if self._request.is_read else OutcomeUnknown)(reason) from None
         finally:
             exchange.abandon()
         if isinstance(result, KvstoreError):
             raise result
-        return result if isinstance(result, NodeAnswer) else None
+        return result if isinstance(result, NodeResponse) else None
 
-    def _call(self, endpoint: str, token: str, end_s: float) -> Call:
+    def _prepare_call(self, endpoint: str, token: str, deadline_s: float) -> Call:
         """Choose the idempotency key of one attempt, and build its HTTP request."""
         request = self._request
         pool = self._pool
         policy = self._policy
-        if policy.key and self._may_have_id and not policy.was_lost:
+        if policy.key and self._may_have_id and not policy.may_be_applied:
             self._id = self._id or pool.ids.issue(endpoint, is_on_loop=self._is_on_loop)
             policy.key = policy.key if self._id is None else self._id.key
-        call = build_call(request, policy, self._timeout_s, self._now_s(), end_s)
-        if policy.key and not policy.key.startswith(request_ids.PREFIX) and pool.connections.takes_token(endpoint):
+        call = build_call(request, policy, self._timeout_s, self._now_s(), deadline_s)
+        if policy.key and not policy.key.startswith(request_ids.PREFIX) and pool.connections.uses_token(endpoint):
             call.headers |= self._authorization
         if token:
             self._tokens[token] = None
@@ -388,6 +401,6 @@ class Attempts:
         return call
 
 
-def _settle(silence: asyncio.Future[NodeAnswer | None]) -> None:
+def _signal_silence(silence: asyncio.Future[NodeResponse | None]) -> None:
     if not silence.done():
         silence.set_result(None)

@@ -15,10 +15,10 @@ from urllib.parse import urlsplit
 
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster import connections
-from kvstore.backends.cluster.connections import KEPT_S, Connections, NodeAnswer
-from kvstore.backends.cluster.pipeline import SLOW_S, Pending, Pipeline, Result, request_bytes
+from kvstore.backends.cluster.connections import IDLE_TIMEOUT_S, Connections, NodeResponse
+from kvstore.backends.cluster.pipeline import SLOW_S, ExchangeResult, Pending, Pipeline, encode_request
 from kvstore.backends.cluster.response_parser import ResponseParser
-from kvstore.backends.tls_errors import certificate_error, tls_fault
+from kvstore.backends.tls_errors import certificate_error, certificate_failure
 
 CONNECT_S = 0.1
 """The timeout of the TCP handshake, and of the TLS handshake. A slower node is left to the event loop."""
@@ -36,13 +36,13 @@ class BlockingConnection:
         self.endpoint = endpoint
         self.socket = connected
         self.host = urlsplit(endpoint).netloc
-        self.used_s = time.monotonic()
+        self.last_used_s = time.monotonic()
         self.poll = select.poll()
         self.poll.register(connected, select.POLLIN)
 
     def is_usable(self) -> bool:
         """Return False if this idle connection is too old, or if the other end has closed it or sent something."""
-        return time.monotonic() - self.used_s < KEPT_S and not self.poll.poll(0)
+        return time.monotonic() - self.last_used_s < IDLE_TIMEOUT_S and not self.poll.poll(0)
 
 
 class BlockingPool:
@@ -87,23 +87,23 @@ class BlockingPool:
 
     def _connect(self, endpoint: str, address: tuple[str, int]) -> socket.socket:
         family = socket.AF_INET6 if len(address) > 2 else socket.AF_INET
-        made = connections.kept_alive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
+        sock = connections.new_keepalive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
         try:
-            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            made.settimeout(CONNECT_S)
-            made.connect(address)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock.settimeout(CONNECT_S)
+            sock.connect(address)
             if (url := urlsplit(endpoint)).scheme == "https":
                 context = self.credentials.context()
-                made = secured = context.wrap_socket(made, server_hostname=url.hostname, do_handshake_on_connect=False)
+                sock = secured = context.wrap_socket(sock, server_hostname=url.hostname, do_handshake_on_connect=False)
                 connections.close_in_forked_child(secured)
                 secured.do_handshake()
-            made.setblocking(False)
-            if connections.is_unusable(made.fileno(), is_new=True):
-                raise ConnectionResetError(connections.CLOSED_AT_ONCE)
+            sock.setblocking(False)
+            if connections.is_unusable(sock.fileno(), is_new=True):
+                raise ConnectionResetError(connections.CLOSED_BEFORE_REQUEST)
         except BaseException:
-            made.close()
+            sock.close()
             raise
-        return made
+        return sock
 
 
 class BlockingExchange:
@@ -116,25 +116,25 @@ class BlockingExchange:
         self.call = call
         self._parser = ResponseParser()
         self._unsent = b""
-        self._outcome: Result = Pending.SLOW
-        self._future: asyncio.Future[Result] | None = None
+        self._outcome: ExchangeResult = Pending.SLOW
+        self._future: asyncio.Future[ExchangeResult] | None = None
         self._is_watched = False
 
-    def send_and_wait(self) -> Result:
+    def send_and_wait(self) -> ExchangeResult:
         """Send the request, and block until the response is complete or SLOW_S has passed."""
         connection = self.connection
-        self._unsent = request_bytes(self.call, connection.host, self._pool.credentials.headers())
-        connection.used_s = time.monotonic()
-        end_s = connection.used_s + SLOW_S
+        self._unsent = encode_request(self.call, connection.host, self._pool.credentials.headers())
+        connection.last_used_s = time.monotonic()
+        deadline_s = connection.last_used_s + SLOW_S
         left_s = SLOW_S
         self._write()
         while self._outcome is Pending.SLOW and not self._unsent and left_s > 0 and connection.poll.poll(left_s * 1000):
             self._read()
-            left_s = end_s - time.monotonic()
+            left_s = deadline_s - time.monotonic()
         return self._outcome
 
     @property
-    def result(self) -> asyncio.Future[Result]:
+    def result(self) -> asyncio.Future[ExchangeResult]:
         """Return a future for the result. The first use, which must be on the event loop, makes the loop take over."""
         if self._future is None:
             loop = self._pool.pipeline.loop
@@ -152,7 +152,7 @@ class BlockingExchange:
         """Stop waiting, and close the connection if the response is still missing."""
         self._fail("nobody waits for its response")
 
-    def _broke(self, error: OSError) -> None:
+    def _handle_socket_error(self, error: OSError) -> None:
         if type(error) is TimeoutError and error.errno is None:  # A signal handler has raised it, not the socket.
             raise error
         self._fail(str(error), error)
@@ -163,7 +163,7 @@ class BlockingExchange:
         except _WOULD_BLOCK:
             return
         except OSError as error:
-            self._broke(error)
+            self._handle_socket_error(error)
             return
         if self._is_watched and not self._unsent:
             self._pool.pipeline.loop.remove_writer(self.connection.socket.fileno())
@@ -178,33 +178,35 @@ class BlockingExchange:
         except _WOULD_BLOCK:
             return
         except OSError as error:
-            self._broke(error)
+            self._handle_socket_error(error)
             return
         except (ValueError, IndexError):
-            self._fail(connections.NO_HTTP)
+            self._fail(connections.NOT_HTTP)
             return
         if parser.is_complete:
             now_s = time.monotonic()
-            self._pool.pipeline.on_response(self.endpoint, parser.headers, now_s - self.connection.used_s)
-            self.connection.used_s = now_s
-            answer = NodeAnswer(parser.status, parser.headers, b"".join(parser.body), self.endpoint)
-            self._finish(answer, is_reusable=parser.is_reusable and not self._unsent)
+            self._pool.pipeline.on_response(self.endpoint, parser.headers, now_s - self.connection.last_used_s)
+            self.connection.last_used_s = now_s
+            response = NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint)
+            self._finish(response, is_reusable=parser.is_reusable and not self._unsent)
         elif not data:
             self._fail("Server disconnected")
 
     def _fail(self, reason: str, error: OSError | None = None) -> None:
         if self._outcome is not Pending.SLOW:
             return
-        if fault := tls_fault(error):  # In TLS 1.3, a client certificate is refused after the request is written.
-            self._finish(certificate_error(fault), is_reusable=False)
+        if tls_reason := certificate_failure(
+            error
+        ):  # In TLS 1.3, a client certificate is refused after the request is written.
+            self._finish(certificate_error(tls_reason), is_reusable=False)
         else:
-            self._finish(connections.lost(self.call.method, reason), is_reusable=False)
+            self._finish(connections.lost_response_error(self.call.method, reason), is_reusable=False)
 
-    def _finish(self, outcome: Result, *, is_reusable: bool) -> None:
+    def _finish(self, outcome: ExchangeResult, *, is_reusable: bool) -> None:
         self._outcome = outcome
-        if self._is_watched and (number := self.connection.socket.fileno()) >= 0:  # A fork closes the child's copy.
-            self._pool.pipeline.loop.remove_reader(number)
-            self._pool.pipeline.loop.remove_writer(number)
+        if self._is_watched and (fd := self.connection.socket.fileno()) >= 0:  # A fork closes the child's copy.
+            self._pool.pipeline.loop.remove_reader(fd)
+            self._pool.pipeline.loop.remove_writer(fd)
         if is_reusable:
             self._pool.put_back(self.connection)
         else:

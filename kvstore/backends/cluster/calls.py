@@ -10,7 +10,7 @@ from kvstore.api.durations import duration_text
 from kvstore.api.limits import TTL_S_MIN
 from kvstore.api.paths import BATCH, GENERATED_KEY_PREFIX, LISTING
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.connections import current_trace
+from kvstore.backends.cluster.connections import trace_headers
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.retry_policy import RetryPolicy
 
@@ -23,15 +23,15 @@ WAITED_S_MIN = 0.05
 """A shorter wait is reported as 0: the request is new, and joins the end of the lock's queue."""
 
 
-def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: float, end_s: float) -> Call:
+def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: float, deadline_s: float) -> Call:
     """Return the HTTP request for an attempt that ends at `end_s`. `timeout_s` is that of the whole request."""
     query = dict(request.query)
-    headers = {**request.headers, **current_trace()}
-    left_s = end_s - now_s
+    headers = {**request.headers, **trace_headers()}
+    remaining_s = deadline_s - now_s
     if key := policy.key:
         query["idempotency"] = _kind_of_key(key)
         headers["Idempotency-Key"] = key
-    if request.waiting_since_s is not None and left_s > timeout_s:
+    if request.waiting_since_s is not None and remaining_s > timeout_s:
         # This header also keeps a request that waits for a lock out of shared requests.
         waited_s = now_s - request.waiting_since_s
         headers["KV-Waited"] = duration_text(waited_s if waited_s > WAITED_S_MIN else 0)
@@ -40,11 +40,13 @@ def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: f
         query["ttl"] = duration_text(max(request.ttl_s - spent_s, min(request.ttl_s, TTL_S_MIN)))
     if request.is_timed:
         runs_once = key and request.path in (BATCH, LISTING)  # A retry would only wait for this attempt's result.
-        query["timeout"] = _node_timeout(int(min(policy.end_s - now_s if runs_once else left_s, timeout_s) * 1000))
+        query["timeout"] = _node_timeout(
+            int(min(policy.deadline_s - now_s if runs_once else remaining_s, timeout_s) * 1000)
+        )
     target = f"{request.path}?{_query_text(tuple(query.items()))}" if query else request.path
     body = request.body
     if not isinstance(body, bytes):
-        body = body(max(left_s - timeout_s, min(request.wait_s, 0.0)))
+        body = body(max(remaining_s - timeout_s, min(request.wait_s, 0.0)))
     return Call(request.method, target, headers, body)
 
 
@@ -61,9 +63,9 @@ def _kind_of_key(key: str) -> str:
 
 
 @lru_cache(256)
-def _node_timeout(left_ms: int) -> str:
+def _node_timeout(remaining_ms: int) -> str:
     """Return the `timeout` parameter. It changes in coarse steps, because nodes cache the queries that they parse."""
-    left_s = left_ms / 1000
-    told_s = min(left_s - min(left_s * MARGIN_SHARE, MARGIN_S_MAX), NODE_TIMEOUT_S_MAX)
-    step_s = 0.1 if told_s >= 1 else 0.01 if told_s >= 0.1 else 0.001
-    return duration_text(max(int(told_s / step_s) * step_s, 0.001))
+    remaining_s = remaining_ms / 1000
+    node_timeout_s = min(remaining_s - min(remaining_s * MARGIN_SHARE, MARGIN_S_MAX), NODE_TIMEOUT_S_MAX)
+    step_s = 0.1 if node_timeout_s >= 1 else 0.01 if node_timeout_s >= 0.1 else 0.001
+    return duration_text(max(int(node_timeout_s / step_s) * step_s, 0.001))

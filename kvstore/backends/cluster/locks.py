@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from kvstore.api.durations import duration_text
 from kvstore.backends.cluster import responses
-from kvstore.backends.cluster.nodes import GIVE_BACK_S, AppliedBefore, Nodes, Request
+from kvstore.backends.cluster.nodes import RELEASE_TIMEOUT_S, AlreadyApplied, Nodes, Request
 from kvstore.backends.cluster.requests import JSON
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX
 from kvstore.errors import KvstoreError, LockHeld, LockLost
@@ -43,7 +43,7 @@ class HttpLocks:
         self._idempotent = idempotent
         self._orphans: dict[tuple[str, str], float] = {}
         """Maps a lock name and an orphaned token to the time at which its lease would expire anyway."""
-        self._unanswered: set[str] = set()
+        self._maybe_in_flight: set[str] = set()
         """Orphaned tokens whose acquisition may still be on its way. They are released twice, because the first
         release can overtake an acquisition that shares its connection with other calls and so cannot be cancelled."""
         self._releasing: asyncio.Task[None] | None = None
@@ -53,7 +53,7 @@ class HttpLocks:
         task = self._releasing
         if task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop():
             try:
-                await asyncio.wait([task], timeout=GIVE_BACK_S)
+                await asyncio.wait([task], timeout=RELEASE_TIMEOUT_S)
             finally:
                 task.cancel()
             await asyncio.wait([task])
@@ -76,49 +76,55 @@ class HttpLocks:
 
         request = Request("POST", _path(name), {}, JSON, body, may_repeat=wait_s > 0, waiting_since_s=now_s())
         if self._idempotent:
-            give_back = partial(self._try_release, name)
-            request = replace(request, may_repeat=True, give_back=give_back, unknown_if=None if wait_s else LockHeld)
-        end_s = now_s() + wait_s
+            release_token = partial(self._try_release, name)
+            request = replace(
+                request, may_repeat=True, release_token=release_token, unknown_if=None if wait_s else LockHeld
+            )
+        deadline_s = now_s() + wait_s
         left_s = wait_s
         has_warned = False
         while True:
             try:
-                return await self._ask(name, ttl_s, replace(request, wait_s=min(left_s, WAIT_S_MAX)), timeout_s)
+                return await self._send_acquire(
+                    name, ttl_s, replace(request, wait_s=min(left_s, WAIT_S_MAX)), timeout_s
+                )
             except LockHeld:
                 if left_s <= WAIT_S_MAX:
                     raise
                 has_warned = False
             except TEMPORARY_ERRORS as error:
-                if end_s - now_s() <= RETRY_S or not self._nodes.was_reached:
+                if deadline_s - now_s() <= RETRY_S or not self._nodes.was_reached:
                     raise
                 level = logging.INFO if has_warned else logging.WARNING
                 log.log(level, "the cluster is unavailable, and the wait for the lock %r goes on: %s", name, error)
                 has_warned = True
                 await asyncio.sleep(RETRY_S)
-            left_s = max(end_s - now_s(), 0.001)
+            left_s = max(deadline_s - now_s(), 0.001)
 
     async def release(self, name: str, token: str, timeout_s: float) -> None:
         """Release the lock. If a response was lost and the retry gets `lock-lost`, the first request succeeded."""
         request = Request("DELETE", _path(name), {}, {"KV-Lock-Token": token}, may_repeat=True, done_if=LockLost)
-        with suppress(AppliedBefore):
-            answer = await self._nodes.ask(request, timeout_s)
-            responses.read(answer, lambda answer: convert(answer.json()["fence"], int), is_read=False)
+        with suppress(AlreadyApplied):
+            granted = await self._nodes.send(request, timeout_s)
+            responses.decode_response(granted, lambda granted: convert(granted.json()["fence"], int), is_read=False)
 
-    async def _ask(self, name: str, ttl_s: float, request: Request, timeout_s: float) -> LockLease:
+    async def _send_acquire(self, name: str, ttl_s: float, request: Request, timeout_s: float) -> LockLease:
         """Send one acquire request with its retries, and release every grant but the one that is returned."""
         request = replace(request, lock_tokens={})
         tokens = request.lock_tokens
         known = {"name": name, "ttl": ttl_s}
         assert tokens is not None
         try:
-            answer = await self._nodes.ask(request, timeout_s)
-            lease = responses.read(answer, lambda answer: convert({**answer.json(), **known}, LockLease), is_read=False)
-            tokens = {token: response for token, response in tokens.items() if response is not answer}
+            granted = await self._nodes.send(request, timeout_s)
+            lease = responses.decode_response(
+                granted, lambda granted: convert({**granted.json(), **known}, LockLease), is_read=False
+            )
+            tokens = {token: response for token, response in tokens.items() if response is not granted}
             return lease
         finally:
             for token, response in tokens.items():
                 if response is None:
-                    self._unanswered.add(token)
+                    self._maybe_in_flight.add(token)
                 self._release_later(name, token, ttl_s)
 
     def _release_later(self, name: str, token: str, ttl_s: float) -> None:
@@ -134,9 +140,11 @@ class HttpLocks:
             while self._orphans:
                 name, token = orphan = next(iter(self._orphans))
                 expires_s = self._orphans.pop(orphan)
-                may_be_overtaken = token in self._unanswered
-                self._unanswered.discard(token)
-                if now_s() < expires_s and (not await self._try_release(name, token, GIVE_BACK_S) or may_be_overtaken):
+                may_be_overtaken = token in self._maybe_in_flight
+                self._maybe_in_flight.discard(token)
+                if now_s() < expires_s and (
+                    not await self._try_release(name, token, RELEASE_TIMEOUT_S) or may_be_overtaken
+                ):
                     self._orphans[orphan] = expires_s
                     await asyncio.sleep(RETRY_S)
 

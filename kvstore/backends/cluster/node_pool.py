@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 from kvstore.api.paths import CLUSTER, LIVE
 from kvstore.backends.cluster.blocking import BlockingPool
-from kvstore.backends.cluster.connections import Connections, NodeAnswer
-from kvstore.backends.cluster.liveness_probe import SignsOfLife
+from kvstore.backends.cluster.connections import Connections, NodeResponse
+from kvstore.backends.cluster.liveness_probe import LivenessProbe
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pipeline import Pipeline
 from kvstore.backends.cluster.request_ids import RequestIds
@@ -45,12 +45,12 @@ class NodePool:
         credentials: Credentials,
         *,
         routing: bool,
-        is_patient: bool,
+        retry: bool,
         source: random.Random | None,
     ) -> None:
         self.connections = Connections(endpoints, credentials)
         self.endpoints = self.connections.endpoints
-        self.is_patient = is_patient
+        self.retry = retry
         self.random = source or random.Random()
         self._routing = routing and len(self.endpoints) > 1
         self._router: Router | None = None
@@ -60,7 +60,7 @@ class NodePool:
         self.stopping: set[str] = set()
         """The endpoints whose last response said that the node is shutting down."""
         self._contended_until_s: dict[str, float] = {}
-        self.plain_until_s: dict[tuple[object, ...], float] = {}
+        self.keyless_until_s: dict[tuple[object, ...], float] = {}
         """Until when writes go without an optional idempotency key, by endpoint and kind of write."""
 
     def open(self) -> None:
@@ -70,29 +70,29 @@ class NodePool:
         """
         self.connections.open()
         self.loop = asyncio.get_running_loop()
-        self.life = SignsOfLife(self._probe)
+        self.liveness = LivenessProbe(self._probe)
         self.ids = RequestIds()
         self.pipeline = Pipeline(self.connections, self.ids.note_time)
-        self.connections.adopt(self.pipeline.close)
+        self.connections.add_close_callback(self.pipeline.close)
         self.blocking = BlockingPool(self.connections, self.pipeline)
-        self.connections.adopt(self.blocking.close)
+        self.connections.add_close_callback(self.blocking.close)
         self._router = None
         if self._routing:
             from kvstore.backends.cluster.routing.table import Router  # noqa: PLC0415
 
-            self._router = Router(self.endpoints, self._overview)
+            self._router = Router(self.endpoints, self._fetch_overview)
 
     async def close(self) -> None:
         """Close the connections. Requests in progress fail."""
-        if self.connections.are_of_this_loop:
+        if self.connections.belong_to_running_loop:
             if self._router is not None:
                 await self._router.close()
-            await self.life.close()
+            await self.liveness.close()
         await self.connections.close()
 
     def endpoint_at(self, address: str) -> str:
         """Return the endpoint for a HOST:PORT that a node reported. It uses TLS if any configured endpoint does."""
-        return f"{'https' if any(one.startswith('https:') for one in self.endpoints) else 'http'}://{address}"
+        return f"{'https' if any(endpoint.startswith('https:') for endpoint in self.endpoints) else 'http'}://{address}"
 
     def is_contended(self, lock_path: str) -> bool:
         """Return True if this lock was held by others a moment ago, so that a try without a wait would be wasted."""
@@ -113,42 +113,42 @@ class NodePool:
         waits = may_wait and request.wait_s > 0
         return self._router.route_of(request.method, request.path, request.query, request.headers, waits=waits)
 
-    def first(self, route: Destination | None) -> str:
+    def first_endpoint(self, route: Destination | None) -> str:
         """Return the endpoint to try first: the one that routing chooses, or else the one that worked last."""
-        routed = self._router.first(route) if self._router is not None and route is not None else None
+        routed = self._router.first_endpoint(route) if self._router is not None and route is not None else None
         return routed or self.endpoints[self._preferred]
 
-    def in_order(self, route: Destination | None) -> Iterator[str]:
+    def endpoints_in_order(self, route: Destination | None) -> Iterator[str]:
         """Yield every endpoint once, in the order in which to try them."""
-        yield (first := self.first(route))
+        yield (first := self.first_endpoint(route))
         for step in range(len(self.endpoints)):
             endpoint = self.endpoints[(self._preferred + step) % len(self.endpoints)]
             if endpoint != first:
                 yield endpoint
 
-    def answered(self, answer: NodeAnswer) -> None:
+    def note_response(self, response: NodeResponse) -> None:
         """Record what a response shows about its node."""
-        self.life.heard(answer.endpoint)
-        self.was_reached = self.was_reached or answer.status != MISDIRECTED
+        self.liveness.note_response(response.endpoint)
+        self.was_reached = self.was_reached or response.status != MISDIRECTED
         if self._router is not None:
-            self._router.answered(answer.endpoint, answer.headers)
-        if answer.status in _PREFER_ANOTHER_NODE:
-            self.pass_over(answer.endpoint)
-        self._note_stopping(answer)
+            self._router.note_response(response.endpoint, response.headers)
+        if response.status in _PREFER_ANOTHER_NODE:
+            self.deprioritize(response.endpoint)
+        self._note_stopping(response)
 
-    def pass_over(self, endpoint: str) -> None:
+    def deprioritize(self, endpoint: str) -> None:
         """Make later requests start at the node after this one, unless another request has done so already."""
         if self.endpoints[self._preferred] == endpoint:
             self._preferred = (self._preferred + 1) % len(self.endpoints)
         if self._router is not None:
-            self._router.failed(endpoint)
+            self._router.note_failure(endpoint)
 
-    def _note_stopping(self, answer: NodeAnswer) -> None:
-        if "KV-Stopping" in answer.headers:
-            self.stopping.add(answer.endpoint)
-            self.pass_over(answer.endpoint)
+    def _note_stopping(self, response: NodeResponse) -> None:
+        if "KV-Stopping" in response.headers:
+            self.stopping.add(response.endpoint)
+            self.deprioritize(response.endpoint)
         else:
-            self.stopping.discard(answer.endpoint)
+            self.stopping.discard(response.endpoint)
 
     async def _probe(self, endpoint: str, timeout_s: float) -> str | None:
         """Return None if the node responds or closes the connection in time, and otherwise the reason why it did not.
@@ -157,19 +157,19 @@ class NodePool:
         """
         try:
             sent_s = self.loop.time()
-            answer = await self.connections.ask(endpoint, "GET", LIVE, timeout_s, with_token=False)
-            self.ids.note_time(endpoint, answer.headers, self.loop.time() - sent_s)
-            self._note_stopping(answer)
+            response = await self.connections.send(endpoint, "GET", LIVE, timeout_s, with_token=False)
+            self.ids.note_time(endpoint, response.headers, self.loop.time() - sent_s)
+            self._note_stopping(response)
         except ReadFailed as error:
             return str(error) if isinstance(error, ReadTimedOut) else None
         except NoNodeReachable as error:  # A full node closes the connection. The request reports a wrong address.
             return None if {"is_there", "is_lasting"} & set(error.fields) else str(error)
         return None
 
-    async def _overview(self, endpoint: str, timeout_s: float) -> bytes | None:
+    async def _fetch_overview(self, endpoint: str, timeout_s: float) -> bytes | None:
         """Return the node's view of its cluster, or None if the request fails."""
         try:
-            answer = await self.connections.ask(endpoint, "GET", CLUSTER, timeout_s)
+            response = await self.connections.send(endpoint, "GET", CLUSTER, timeout_s)
         except KvstoreError:
             return None
-        return answer.body if answer.status == 200 else None
+        return response.body if response.status == 200 else None

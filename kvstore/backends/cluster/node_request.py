@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct
 
-from kvstore.backends.cluster.connections import READS, NodeAnswer
+from kvstore.backends.cluster.connections import READ_METHODS, NodeResponse
 from kvstore.errors import KvstoreError
 
 
@@ -31,7 +31,7 @@ class Request(Struct, frozen=True):
     is_timed: bool = True
     """Whether the request has the `timeout` parameter. A few routes do not accept it."""
     done_if: type[KvstoreError] | None = None
-    """An error that, after a lost response, proves that the earlier attempt was applied. It becomes AppliedBefore."""
+    """An error that, after a lost response, proves that the earlier attempt was applied. It becomes AlreadyApplied."""
     unknown_if: type[KvstoreError] | None = None
     """An error that, after a lost response, may have been caused by the earlier attempt. It becomes OutcomeUnknown."""
     idempotency_key: str | None = None
@@ -39,9 +39,9 @@ class Request(Struct, frozen=True):
     """Whether the client chose the idempotency key itself. It is then left out for a node that cannot accept it."""
     may_have_id: bool = False
     """Whether a request id may replace the optional key. That makes the write cheaper: see request_ids.py."""
-    give_back: Callable[[str, float], Awaitable[bool]] | None = None
+    release_token: Callable[[str, float], Awaitable[bool]] | None = None
     """Releases the lock token of an attempt whose response was lost, in the given seconds. Returns whether it did."""
-    lock_tokens: dict[str, NodeAnswer | None] | None = None
+    lock_tokens: dict[str, NodeResponse | None] | None = None
     """If set, each attempt has a new lock token. Tokens that may hold the lock are left here, with their responses."""
     waiting_since_s: float | None = None
     """When the caller began to wait for the lock, by the event loop's clock. It decides the place in the queue."""
@@ -51,8 +51,8 @@ class Request(Struct, frozen=True):
     @property
     def is_read(self) -> bool:
         """Return True if the request's method never changes anything."""
-        return self.method in READS
+        return self.method in READ_METHODS
 
 
-class AppliedBefore(Exception):
+class AlreadyApplied(Exception):
     """A response was lost, and the error of the next attempt proves that the earlier attempt was applied."""

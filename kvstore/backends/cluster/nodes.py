@@ -11,20 +11,20 @@ import random
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from kvstore.backends.cluster.attempts import GIVE_BACK_S, Attempts
-from kvstore.backends.cluster.connections import NodeAnswer
+from kvstore.backends.cluster.attempts import RELEASE_TIMEOUT_S, RequestAttempts
+from kvstore.backends.cluster.connections import NodeResponse
 from kvstore.backends.cluster.node_pool import NodePool
-from kvstore.backends.cluster.node_request import AppliedBefore, Request
-from kvstore.backends.cluster.responses import read
-from kvstore.backends.cluster.retry_policy import refuses_key
-from kvstore.backends.credentials import NOBODY, Credentials
+from kvstore.backends.cluster.node_request import AlreadyApplied, Request
+from kvstore.backends.cluster.responses import decode_response
+from kvstore.backends.cluster.retry_policy import rejects_idempotency_key
+from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.errors import Overloaded, ReadTimedOut
 
-__all__ = ["GIVE_BACK_S", "LOOK_TIMEOUT_S", "AppliedBefore", "Nodes", "Request", "refuses_key"]
+__all__ = ["GET_JSON_TIMEOUT_S", "RELEASE_TIMEOUT_S", "AlreadyApplied", "Nodes", "Request", "rejects_idempotency_key"]
 
 REQUESTS_MAX = 128
 """The requests that one client has in progress, apart from waits for locks. More would only queue in the nodes."""
-LOOK_TIMEOUT_S = 5.0
+GET_JSON_TIMEOUT_S = 5.0
 
 
 class Nodes(NodePool):
@@ -33,10 +33,10 @@ class Nodes(NodePool):
     def __init__(
         self,
         endpoints: str | Iterable[str],
-        credentials: Credentials = NOBODY,
+        credentials: Credentials = NO_CREDENTIALS,
         *,
         routing: bool = False,
-        is_patient: bool = True,
+        retry: bool = True,
         source: random.Random | None = None,
     ) -> None:
         """With `routing`, a request starts at the node that does not have to forward it. With `is_patient`, a node
@@ -44,7 +44,7 @@ class Nodes(NodePool):
 
         Raises ValueError for an invalid endpoint or an unusable credentials file.
         """
-        super().__init__(endpoints, credentials, routing=routing, is_patient=is_patient, source=source)
+        super().__init__(endpoints, credentials, routing=routing, retry=retry, source=source)
         self.stream = self.connections.stream
 
     async def __aenter__(self) -> Nodes:
@@ -57,38 +57,38 @@ class Nodes(NodePool):
     def open(self) -> None:
         """Prepare for requests on the running event loop. `async with` calls this."""
         super().open()
-        self._room = asyncio.Semaphore(REQUESTS_MAX)
+        self._concurrency_limit = asyncio.Semaphore(REQUESTS_MAX)
 
-    async def ask(self, request: Request, timeout_s: float) -> NodeAnswer:
-        """Return a response with a status below 400. Raises KvstoreError, or AppliedBefore (see Request.done_if)."""
-        attempts = Attempts(self, request, timeout_s)
+    async def send(self, request: Request, timeout_s: float) -> NodeResponse:
+        """Return a response with a status below 400. Raises KvstoreError, or AlreadyApplied (see Request.done_if)."""
+        attempts = RequestAttempts(self, request, timeout_s)
         # A wait for a lock may last minutes, and must not block other requests. The semaphore is not thread-safe.
         if request.wait_s > 0 or not attempts.starts_on_loop:
             return await attempts.run()
         try:
-            if self._room.locked():
-                async with asyncio.timeout_at(attempts.end_s):
-                    await self._room.acquire()
+            if self._concurrency_limit.locked():
+                async with asyncio.timeout_at(attempts.deadline_s):
+                    await self._concurrency_limit.acquire()
             else:
-                await self._room.acquire()
+                await self._concurrency_limit.acquire()
         except TimeoutError:
             detail = (
                 f"{REQUESTS_MAX} calls of this client are under way already, and none ended in time; nothing was sent."
             )
-            raise ReadTimedOut(detail) if request.is_read else attempts.unsent(Overloaded(detail)) from None
+            raise ReadTimedOut(detail) if request.is_read else attempts.unsent_error(Overloaded(detail)) from None
         try:
             return await attempts.run()
         finally:
-            self._room.release()
+            self._concurrency_limit.release()
 
-    async def look(
+    async def get_json(
         self,
         path: str,
         query: Mapping[str, str] | None = None,
         *,
         only: str | None = None,
-        timeout_s: float = LOOK_TIMEOUT_S,
+        timeout_s: float = GET_JSON_TIMEOUT_S,
     ) -> Any:
         """Return the JSON at this path, from any node or from the endpoint `only`. Raises KvstoreError."""
-        answer = await self.ask(Request("GET", path, query or {}, only=only, is_timed=False), timeout_s)
-        return read(answer, NodeAnswer.json, is_read=True)
+        response = await self.send(Request("GET", path, query or {}, only=only, is_timed=False), timeout_s)
+        return decode_response(response, NodeResponse.json, is_read=True)

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from kvstore.backends.cluster.connections import NodeAnswer
+from kvstore.backends.cluster.connections import NodeResponse
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.errors import KvstoreError
 
 
-async def ask_past_older(nodes: Nodes, request: Request, timeout_s: float) -> NodeAnswer:
+async def send_skipping_older_nodes(nodes: Nodes, request: Request, timeout_s: float) -> NodeResponse:
     """As Nodes.ask(), for a path that names no key; 404 only where the other nodes can't help either."""
     for _ in nodes.endpoints[1:]:
         try:
-            return await nodes.ask(request, timeout_s)
+            return await nodes.send(request, timeout_s)
         except KvstoreError as error:
             if error.status != 404:
                 raise
-            nodes.pass_over(next(nodes.in_order(None)))
-    return await nodes.ask(request, timeout_s)
+            nodes.deprioritize(next(nodes.endpoints_in_order(None)))
+    return await nodes.send(request, timeout_s)

@@ -29,12 +29,12 @@ from kvstore.api import shared_calls
 from kvstore.api.paths import CALLS
 from kvstore.api.shared_calls import Call, CallResponse
 from kvstore.backends.cluster import connections
-from kvstore.backends.cluster.connections import KEPT_S, Connections, NodeAnswer
+from kvstore.backends.cluster.connections import IDLE_TIMEOUT_S, Connections, NodeResponse
 from kvstore.backends.cluster.response_parser import ResponseParser, parse_headers
-from kvstore.backends.tls_errors import certificate_error, tls_fault
+from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import KvstoreError, NoNodeReachable
 
-SHARED_MAX = 32
+SHARED_CALLS_MAX = 32
 """The calls in one request. With more, the client and the node would take turns instead of working at the same time."""
 SLOW_S = 0.05
 """After this time the caller is woken, so that it can watch the deadline and ask other nodes."""
@@ -57,7 +57,7 @@ class Pending(Enum):
     """The request had no effect, and the caller should send it by other means."""
 
 
-Result = NodeAnswer | KvstoreError | Pending
+ExchangeResult = NodeResponse | KvstoreError | Pending
 OnResponse = Callable[[str, Mapping[str, str], float], None]
 """Called with the endpoint, the headers and the duration of each HTTP response to send() that was not streamed."""
 
@@ -67,14 +67,14 @@ class Exchange:
 
     __slots__ = ("call", "connection", "endpoint", "result")
 
-    def __init__(self, endpoint: str, call: Call, result: asyncio.Future[Result]) -> None:
+    def __init__(self, endpoint: str, call: Call, result: asyncio.Future[ExchangeResult]) -> None:
         self.endpoint = endpoint
         self.call = call
         self.result = result
-        self.connection: _Connection | None = None
+        self.connection: PipelineConnection | None = None
         """Set once the request has been written."""
 
-    def resolve(self, result: Result) -> None:
+    def resolve(self, result: ExchangeResult) -> None:
         """Set the result, unless the caller has one or has left."""
         if not self.result.done():
             self.result.set_result(result)
@@ -97,8 +97,8 @@ class Pipeline:
         self.read_buffer = memoryview(bytearray(READ_BYTES))
         """All connections read into this buffer, and copy their bytes out at once."""
         self._queued: defaultdict[str, list[Exchange]] = defaultdict(list)
-        self._idle: defaultdict[str, list[_Connection]] = defaultdict(list)
-        self._busy: set[_Connection] = set()
+        self._idle: defaultdict[str, list[PipelineConnection]] = defaultdict(list)
+        self._busy: set[PipelineConnection] = set()
         self._connecting: dict[asyncio.Task[None], list[Exchange]] = {}
         self._unshared_until_s: dict[str, float] = {}
         self._sweep_timer: asyncio.TimerHandle | None = None
@@ -119,7 +119,7 @@ class Pipeline:
             self._sweep_in(SLOW_S)
         return exchange
 
-    async def ask(self, endpoint: str, call: Call, timeout_s: float, connect_s: float) -> NodeAnswer:
+    async def send_alone(self, endpoint: str, call: Call, timeout_s: float, connect_s: float) -> NodeResponse:
         """Send one request by itself, with exactly the call's headers, and wait for the response.
 
         Raises TimeoutError if the request was sent and no response came in time, RuntimeError if the pipeline is
@@ -127,15 +127,15 @@ class Pipeline:
         """
         if self.is_closed:
             raise RuntimeError("this client is closed")
-        end_s = self.loop.time() + timeout_s
-        connection = self._take_idle(endpoint) or await self._connect_by_name(endpoint, end_s, connect_s)
+        deadline_s = self.loop.time() + timeout_s
+        connection = self._take_idle(endpoint) or await self._connect_by_name(endpoint, deadline_s, connect_s)
         exchange = Exchange(endpoint, call, self.loop.create_future())
         self._busy.add(connection)
         connection.write([exchange], {}, is_reported=False)
         if not self._is_sweep_soon:
             self._sweep_in(SLOW_S)
         try:
-            async with asyncio.timeout_at(end_s):
+            async with asyncio.timeout_at(deadline_s):
                 while isinstance(result := await exchange.result, Pending):
                     pass
         finally:
@@ -151,8 +151,8 @@ class Pipeline:
             self._sweep_timer.cancel()
         for task, exchanges in self._connecting.items():
             task.cancel()
-            _resolve_all(exchanges, Pending.NOT_SENT)
-        for connection in [*self._busy, *(one for idle in self._idle.values() for one in idle)]:
+            resolve_all(exchanges, Pending.NOT_SENT)
+        for connection in [*self._busy, *(connection for idle in self._idle.values() for connection in idle)]:
             connection.close("the client was closed")
 
     def resolve_soon(self, endpoint: str) -> None:
@@ -165,7 +165,7 @@ class Pipeline:
         with suppress(RuntimeError):  # The loop has been closed.
             self.loop.call_soon_threadsafe(connect)
 
-    def released(self, connection: _Connection, *, is_reusable: bool) -> None:
+    def release(self, connection: PipelineConnection, *, is_reusable: bool) -> None:
         """Take back a connection that has no request any more."""
         self._busy.discard(connection)
         idle = self._idle[connection.endpoint]
@@ -189,10 +189,10 @@ class Pipeline:
         self._queued = defaultdict(list)
         self._was_shared = sum(map(len, queued.values())) > 1
         for endpoint, exchanges in queued.items():
-            for first in range(0, len(exchanges), SHARED_MAX):
-                self._start(endpoint, exchanges[first : first + SHARED_MAX])
+            for first in range(0, len(exchanges), SHARED_CALLS_MAX):
+                self._start(endpoint, exchanges[first : first + SHARED_CALLS_MAX])
 
-    def _take_idle(self, endpoint: str) -> _Connection | None:
+    def _take_idle(self, endpoint: str) -> PipelineConnection | None:
         idle = self._idle[endpoint]
         while idle:
             connection = idle.pop()
@@ -209,7 +209,7 @@ class Pipeline:
 
     def _start_connecting(self, endpoint: str, exchanges: list[Exchange]) -> None:
         if self.is_closed:
-            _resolve_all(exchanges, Pending.NOT_SENT)
+            resolve_all(exchanges, Pending.NOT_SENT)
             return
         task = self.loop.create_task(self._connect(endpoint, exchanges), name="connect to a node")
         self._connecting[task] = exchanges
@@ -217,7 +217,7 @@ class Pipeline:
 
     async def _connect(self, endpoint: str, exchanges: list[Exchange]) -> None:
         try:
-            async with asyncio.timeout(connections.CONNECT_TIMEOUT_AMONG_S / 2):
+            async with asyncio.timeout(connections.FAILOVER_CONNECT_TIMEOUT_S / 2):
                 connection = await self._open(endpoint)
             if connection.is_usable():
                 self._write(connection, exchanges)
@@ -225,69 +225,69 @@ class Pipeline:
             connection.close("the node closed it at once")
         except (NoNodeReachable, OSError, RuntimeError, ValueError):  # TimeoutError and SSLError are OSErrors.
             pass
-        _resolve_all(exchanges, Pending.NOT_SENT)
+        resolve_all(exchanges, Pending.NOT_SENT)
 
-    async def _open(self, endpoint: str) -> _Connection:
+    async def _open(self, endpoint: str) -> PipelineConnection:
         if (address := self._addresses.fresh(endpoint)) is None:
-            connect_s = connections.CONNECT_TIMEOUT_AMONG_S
+            connect_s = connections.FAILOVER_CONNECT_TIMEOUT_S
             return await self._connect_by_name(endpoint, self.loop.time() + connect_s, connect_s)
         family = socket.AF_INET6 if len(address) == 4 else socket.AF_INET
-        made = connections.kept_alive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
+        sock = connections.new_keepalive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
         try:
-            made.setblocking(False)
-            await self.loop.sock_connect(made, address)
+            sock.setblocking(False)
+            await self.loop.sock_connect(sock, address)
         except BaseException:
-            made.close()
+            sock.close()
             raise
-        return await self._connection_over(made, endpoint)
+        return await self._connection_over(sock, endpoint)
 
-    async def _connect_by_name(self, endpoint: str, end_s: float, connect_s: float) -> _Connection:
+    async def _connect_by_name(self, endpoint: str, deadline_s: float, connect_s: float) -> PipelineConnection:
         """Resolve the host name, connect, and remember the address. Raises NoNodeReachable and RuntimeError."""
         try:
-            async with asyncio.timeout_at(end_s):
-                addresses = await _addresses_of(endpoint)
+            async with asyncio.timeout_at(deadline_s):
+                addresses = await _resolve_host(endpoint)
                 async with asyncio.timeout(connect_s):
-                    made = await aiohappyeyeballs.start_connection(
-                        addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=connections.kept_alive_socket
+                    sock = await aiohappyeyeballs.start_connection(
+                        addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=connections.new_keepalive_socket
                     )
-                    connection = await self._connection_over(made, endpoint)
+                    connection = await self._connection_over(sock, endpoint)
         except (OSError, UnicodeError, RuntimeError) as error:  # RuntimeError: the interpreter is about to exit.
-            raise connections.not_connected(error, endpoint) from error
+            raise connections.connect_error(error, endpoint) from error
         if self.is_closed:
             connection.close("the client was closed")
             raise RuntimeError("this client is closed")
         if not connection.is_usable():
-            raise await connection.why_closed_at_once()
+            raise await connection.early_close_error()
         with suppress(OSError):  # The other end may have reset the connection just now.
-            self._addresses.remember(endpoint, made.getpeername())
+            self._addresses.remember(endpoint, sock.getpeername())
         return connection
 
-    async def _connection_over(self, made: socket.socket, endpoint: str) -> _Connection:
+    async def _connection_over(self, sock: socket.socket, endpoint: str) -> PipelineConnection:
         url = urlsplit(endpoint)
         try:
             context = self._credentials.context() if url.scheme == "https" else None
         except BaseException:
-            made.close()
+            sock.close()
             raise
-        connection = _Connection(self, endpoint, made)
+        connection = PipelineConnection(self, endpoint, sock)
         await self.loop.create_connection(
-            lambda: connection, sock=made, ssl=context, server_hostname=url.hostname if context else None
+            lambda: connection, sock=sock, ssl=context, server_hostname=url.hostname if context else None
         )
         return connection
 
-    def _write(self, connection: _Connection, exchanges: list[Exchange]) -> None:
+    def _write(self, connection: PipelineConnection, exchanges: list[Exchange]) -> None:
         exchanges = [exchange for exchange in exchanges if not exchange.result.cancelled()]
         try:
             credentials = self._credentials.headers()
         except (KvstoreError, OSError, ValueError):  # The general path raises this to the caller.
             credentials = {}
-            _resolve_all(exchanges, Pending.NOT_SENT)
+            resolve_all(exchanges, Pending.NOT_SENT)
             exchanges = []
         if exchanges:
             self._busy.add(connection)
             connection.write(exchanges, credentials)
         else:
-            self.released(connection, is_reusable=True)
+            self.release(connection, is_reusable=True)
 
     def _sweep_in(self, delay_s: float) -> None:
         if self._sweep_timer is not None:
@@ -301,19 +301,19 @@ class Pipeline:
         self._is_sweep_soon = False
         unwatched = [connection for connection in self._busy if not connection.is_slow]
         for connection in unwatched:
-            if now_s - connection.used_s >= SLOW_S:
+            if now_s - connection.last_used_s >= SLOW_S:
                 connection.report_slow()
-        idle = [one for some in self._idle.values() for one in some]
+        idle = [connection for pooled in self._idle.values() for connection in pooled]
         for connection in idle:
-            if now_s - connection.used_s >= KEPT_S:
+            if now_s - connection.last_used_s >= IDLE_TIMEOUT_S:
                 connection.close("it was idle for too long")
         if unwatched or self._connecting or self._queued:
             self._sweep_in(SLOW_S / 2)
         elif idle or self._busy:
-            self._sweep_in(KEPT_S)
+            self._sweep_in(IDLE_TIMEOUT_S)
 
 
-async def _addresses_of(endpoint: str) -> list[Any]:
+async def _resolve_host(endpoint: str) -> list[Any]:
     """Return what getaddrinfo does for the endpoint. An IP address needs no lookup, and thus no thread."""
     host = urlsplit(endpoint).hostname or ""
     port = connections.port_of(endpoint)
@@ -324,7 +324,7 @@ async def _addresses_of(endpoint: str) -> list[Any]:
     return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
 
 
-def request_bytes(call: Call, host: str, credentials: Mapping[str, str]) -> bytes:
+def encode_request(call: Call, host: str, credentials: Mapping[str, str]) -> bytes:
     """Encode an HTTP/1.1 request. The caller has checked that its target and headers need no escaping."""
     head = f"{call.method} {call.target} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: kvstore-python\r\n"
     for name, value in ({**credentials, **call.headers} if credentials else call.headers).items():
@@ -333,44 +333,44 @@ def request_bytes(call: Call, host: str, credentials: Mapping[str, str]) -> byte
     return head.encode() + call.body
 
 
-def _resolve_all(exchanges: list[Exchange], result: Result) -> None:
+def resolve_all(exchanges: list[Exchange], result: ExchangeResult) -> None:
     for exchange in exchanges:
         exchange.resolve(result)
 
 
-class _Connection(asyncio.BufferedProtocol):
+class PipelineConnection(asyncio.BufferedProtocol):
     """A connection that carries one HTTP request at a time, which may be a shared one."""
 
     _transport: asyncio.Transport
 
-    def __init__(self, pipeline: Pipeline, endpoint: str, made: socket.socket) -> None:
+    def __init__(self, pipeline: Pipeline, endpoint: str, sock: socket.socket) -> None:
         self._pipeline = pipeline
         self.endpoint = endpoint
-        self._number = made.fileno()
+        self._fd = sock.fileno()
         self._host = urlsplit(endpoint).netloc
         self._exchanges: list[Exchange] = []
         self._parser = ResponseParser()
         self._partial_line = b""
         self._is_new = self._is_reported = True
-        self._tls_fault: asyncio.Future[str | None] = pipeline.loop.create_future()
+        self._tls_failure: asyncio.Future[str | None] = pipeline.loop.create_future()
         """Completes when the connection is lost, with the reason if the other end refused the TLS handshake."""
-        self.used_s = pipeline.loop.time()
+        self.last_used_s = pipeline.loop.time()
         self.is_slow = False
 
     def is_usable(self) -> bool:
         """Return False if the other end has closed the connection, even if the event loop has not noticed that yet."""
-        is_fresh = self._pipeline.loop.time() - self.used_s < KEPT_S and not self._transport.is_closing()
-        return is_fresh and not connections.is_unusable(self._number, self._is_new)
+        is_fresh = self._pipeline.loop.time() - self.last_used_s < IDLE_TIMEOUT_S and not self._transport.is_closing()
+        return is_fresh and not connections.is_unusable(self._fd, self._is_new)
 
-    async def why_closed_at_once(self) -> NoNodeReachable:
+    async def early_close_error(self) -> NoNodeReachable:
         """Close a new connection that the other end has closed, and return the error. A TLS alert may say why."""
         try:
-            await asyncio.wait([self._tls_fault], timeout=connections.LAST_WORD_S)
+            await asyncio.wait([self._tls_failure], timeout=connections.TLS_ALERT_WAIT_S)
         finally:
-            self.close(connections.CLOSED_AT_ONCE)
-        if self._tls_fault.done() and (fault := self._tls_fault.result()):
-            return certificate_error(fault)
-        return NoNodeReachable(connections.CLOSED_AT_ONCE, is_there=True)
+            self.close(connections.CLOSED_BEFORE_REQUEST)
+        if self._tls_failure.done() and (reason := self._tls_failure.result()):
+            return certificate_error(reason)
+        return NoNodeReachable(connections.CLOSED_BEFORE_REQUEST, is_there=True)
 
     def write(self, exchanges: list[Exchange], credentials: Mapping[str, str], *, is_reported: bool = True) -> None:
         """Send one call as an ordinary request, or several as a shared one. is_reported: pass it to on_response."""
@@ -379,12 +379,12 @@ class _Connection(asyncio.BufferedProtocol):
         if len(exchanges) > 1:
             call = Call("POST", CALLS, _JSON, _encode([exchange.call for exchange in exchanges]))
         self._exchanges, self._parser, self._partial_line = exchanges, ResponseParser(), b""
-        self.used_s = self._pipeline.loop.time()
+        self.last_used_s = self._pipeline.loop.time()
         self.is_slow = False
         self._is_new = False
         for exchange in exchanges:
             exchange.connection = self
-        self._transport.write(request_bytes(call, self._host, credentials))
+        self._transport.write(encode_request(call, self._host, credentials))
 
     def report_slow(self) -> None:
         """Wake the callers that still wait, and give each a new future for its result."""
@@ -403,10 +403,10 @@ class _Connection(asyncio.BufferedProtocol):
         """Close the connection. The calls without a response may or may not have been applied."""
         exchanges = self._exchanges
         self._exchanges = []
-        self._pipeline.released(self, is_reusable=False)
+        self._pipeline.release(self, is_reusable=False)
         self._transport.abort()
         for exchange in exchanges:
-            exchange.resolve(connections.lost(exchange.call.method, reason))
+            exchange.resolve(connections.lost_response_error(exchange.call.method, reason))
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Remember the transport."""
@@ -414,9 +414,9 @@ class _Connection(asyncio.BufferedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail the calls that have no response."""
-        self._tls_fault.set_result(fault := tls_fault(error))
-        if fault:  # In TLS 1.3, the refusal of a client certificate arrives after the request has been written.
-            _resolve_all(self._exchanges, certificate_error(fault))
+        self._tls_failure.set_result(reason := certificate_failure(error))
+        if reason:  # In TLS 1.3, the refusal of a client certificate arrives after the request has been written.
+            resolve_all(self._exchanges, certificate_error(reason))
         if self._exchanges and error is None:
             self._parser.feed_eof()
             self._receive(b"")
@@ -442,7 +442,7 @@ class _Connection(asyncio.BufferedProtocol):
             if len(exchanges) > 1 and parser.status == 200:
                 self._resolve_lines()
         except (ValueError, IndexError, msgspec.DecodeError):
-            self.close(connections.NO_HTTP)
+            self.close(connections.NOT_HTTP)
             return
         if parser.is_complete:
             self._complete()
@@ -456,7 +456,7 @@ class _Connection(asyncio.BufferedProtocol):
                 exchange.resolve(Pending.NOT_SENT)
             else:
                 headers = parse_headers(response.headers)
-                exchange.resolve(NodeAnswer(response.status, headers, response.body, self.endpoint))
+                exchange.resolve(NodeResponse(response.status, headers, response.body, self.endpoint))
 
     def _complete(self) -> None:
         pipeline = self._pipeline
@@ -467,17 +467,19 @@ class _Connection(asyncio.BufferedProtocol):
         if is_shared and parser.status == 200:
             for exchange in exchanges:
                 if not exchange.result.done():
-                    exchange.resolve(connections.lost(exchange.call.method, "the shared response lacks this call"))
+                    exchange.resolve(
+                        connections.lost_response_error(exchange.call.method, "the shared response lacks this call")
+                    )
         elif is_shared and parser.status < 500:  # No call has run. Alone, each gets its own response.
             pipeline.stop_sharing(self.endpoint)
-            _resolve_all(exchanges, Pending.NOT_SENT)
+            resolve_all(exchanges, Pending.NOT_SENT)
         else:
-            _resolve_all(exchanges, NodeAnswer(parser.status, parser.headers, b"".join(parser.body), self.endpoint))
+            resolve_all(exchanges, NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint))
         if self._is_reported and not (is_shared and "Transfer-Encoding" in parser.headers):
-            pipeline.on_response(self.endpoint, parser.headers, now_s - self.used_s)
+            pipeline.on_response(self.endpoint, parser.headers, now_s - self.last_used_s)
         self._exchanges = []
-        self.used_s = now_s
+        self.last_used_s = now_s
         if parser.is_reusable and not (pipeline.is_closed or self._transport.get_write_buffer_size()):
-            pipeline.released(self, is_reusable=True)
+            pipeline.release(self, is_reusable=True)
         else:  # A response may arrive before a large request has been written completely.
             self.close("the response ended the connection")

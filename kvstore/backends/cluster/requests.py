@@ -30,22 +30,22 @@ _ROUTES = {
 }
 
 
-def query_of(terms: CallOptions, **more: str | int | None) -> dict[str, str]:
+def query_of(options: CallOptions, **extra: str | int | None) -> dict[str, str]:
     """The parameters that were chosen."""
-    has_versions = terms.at_least is not None or terms.newer_than is not None
-    if not (more or has_versions) and terms.r is None and terms.w is None:
-        return {} if terms.consistency is None else {"consistency": str(terms.consistency)}
-    told = {**more, "consistency": terms.consistency, "r": terms.r, "w": terms.w}
-    told |= {"at-least": terms.at_least, "newer-than": terms.newer_than}
-    return {name: str(value) for name, value in told.items() if value is not None}
+    has_versions = options.at_least is not None or options.newer_than is not None
+    if not (extra or has_versions) and options.r is None and options.w is None:
+        return {} if options.consistency is None else {"consistency": str(options.consistency)}
+    parameters = {**extra, "consistency": options.consistency, "r": options.r, "w": options.w}
+    parameters |= {"at-least": options.at_least, "newer-than": options.newer_than}
+    return {name: str(value) for name, value in parameters.items() if value is not None}
 
 
-def request_of(step: TxnStep, terms: CallOptions, *, may_repeat: bool = False) -> Request:
+def request_of(step: TxnStep, options: CallOptions, *, may_repeat: bool = False) -> Request:
     """What reads or writes one key."""
-    method, before = _ROUTES[type(step)]
-    path = before + (step.key if _NEEDS_NO_QUOTING(step.key) else quote(step.key, safe="/"))
-    query = query_of(terms)
-    headers = _conditions(step)
+    method, path_prefix = _ROUTES[type(step)]
+    path = path_prefix + (step.key if _NEEDS_NO_QUOTING(step.key) else quote(step.key, safe="/"))
+    query = query_of(options)
+    headers = _condition_headers(step)
     body = b""
     if isinstance(step, Get):
         return Request(method, path, query, headers)
@@ -61,11 +61,11 @@ def request_of(step: TxnStep, terms: CallOptions, *, may_repeat: bool = False) -
     )
 
 
-def keyed(request: Request, terms: CallOptions, *, by_itself: bool = True) -> Request:
+def with_idempotency_key(request: Request, options: CallOptions, *, generate: bool = True) -> Request:
     """The write with the caller's idempotency key. by_itself: else with a random one, if it may be strong."""
-    if terms.idempotency_key is not None:
-        return replace(request, idempotency_key=terms.idempotency_key)
-    if by_itself and terms.consistency in (None, "strong"):
+    if options.idempotency_key is not None:
+        return replace(request, idempotency_key=options.idempotency_key)
+    if generate and options.consistency in (None, "strong"):
         return replace(request, idempotency_key=paths.GENERATED_KEY_PREFIX + os.urandom(16).hex(), is_key_optional=True)
     return request
 
@@ -75,7 +75,7 @@ def fence_text(fence: Fence) -> str:
     return f"{quote(fence.lock, safe='')}={fence.fence}"
 
 
-def _conditions(operation: TxnStep) -> dict[str, str]:
+def _condition_headers(operation: TxnStep) -> dict[str, str]:
     """What it depends on, as headers."""
     headers = {}
     if not isinstance(operation, Get):

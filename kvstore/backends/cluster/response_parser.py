@@ -6,7 +6,7 @@ from functools import lru_cache
 
 from multidict import CIMultiDict
 
-HEAD_BYTES_MAX = 64 << 10
+HEADER_BYTES_MAX = 64 << 10
 _UNTIL_CLOSED = 1 << 62
 
 
@@ -34,7 +34,7 @@ class ResponseParser:
         self.is_reusable = True
         """Whether the connection may carry another request."""
         self._buffer = b""
-        self._left = 0
+        self._remaining_bytes = 0
         """The bytes that are missing of the body, or of the current chunk."""
         self._is_chunked = False
 
@@ -43,25 +43,25 @@ class ResponseParser:
         data = self._buffer + data
         self._buffer = b""
         while not self.status:
-            head, separator, rest = data.partition(b"\r\n\r\n")
+            section, separator, rest = data.partition(b"\r\n\r\n")
             if not separator:
                 if not b"HTTP/1.".startswith(data[:7]):  # Another protocol may never send an empty line.
                     raise ValueError("the response is not HTTP/1")
-                self._keep(data)
+                self._buffer_incomplete(data)
                 return
-            self._parse_head(head.decode("utf-8", "surrogateescape"))
+            self._parse_header_section(section.decode("utf-8", "surrogateescape"))
             data = rest
         data = self._feed_chunks(data) if self._is_chunked else self._take(data)
-        self.is_complete = self.is_complete or not (self._is_chunked or self._left)
+        self.is_complete = self.is_complete or not (self._is_chunked or self._remaining_bytes)
         if data:
             self.is_reusable = False
 
     def feed_eof(self) -> None:
         """Note that the connection has closed, which ends a body that has no length."""
-        self.is_complete = self.is_complete or self._left > _UNTIL_CLOSED // 2
+        self.is_complete = self.is_complete or self._remaining_bytes > _UNTIL_CLOSED // 2
 
-    def _parse_head(self, head: str) -> None:
-        first, _, lines = head.partition("\r\n")
+    def _parse_header_section(self, section: str) -> None:
+        first, _, lines = section.partition("\r\n")
         if not first.startswith("HTTP/1."):
             raise ValueError("the response is not HTTP/1")
         if (status := int(first[9:12])) < 200:
@@ -75,41 +75,41 @@ class ResponseParser:
         if "Transfer-Encoding" in headers:
             self._is_chunked = True
         elif "Content-Length" in headers:
-            self._left = _size(headers["Content-Length"], 10)
+            self._remaining_bytes = _parse_size(headers["Content-Length"], 10)
         else:
-            self._left = _UNTIL_CLOSED
+            self._remaining_bytes = _UNTIL_CLOSED
             self.is_reusable = False
 
     def _take(self, data: bytes) -> bytes:
         """Move the expected bytes into the body, and return the rest."""
-        part = data[: self._left]
+        part = data[: self._remaining_bytes]
         self.body.append(part)
-        self._left -= len(part)
+        self._remaining_bytes -= len(part)
         return data[len(part) :]
 
     def _feed_chunks(self, data: bytes) -> bytes:
         while data := self._take(data):
             line, separator, rest = data.removeprefix(b"\r\n").partition(b"\r\n")
-            size = _size(line.partition(b";")[0], 16) if separator else None
+            size = _parse_size(line.partition(b";")[0], 16) if separator else None
             if size == 0:
                 _, separator, rest = (b"\r\n" + rest).partition(b"\r\n\r\n")  # Trailers are skipped.
             if not separator or size is None:
-                self._keep(data)
+                self._buffer_incomplete(data)
                 return b""
             if size == 0:
                 self.is_complete = True
                 return rest
-            self._left = size
+            self._remaining_bytes = size
             data = rest
         return b""
 
-    def _keep(self, data: bytes) -> None:
-        if len(data) > HEAD_BYTES_MAX:
+    def _buffer_incomplete(self, data: bytes) -> None:
+        if len(data) > HEADER_BYTES_MAX:
             raise ValueError("a line of the response is too long")
         self._buffer = data
 
 
-def _size(text: str | bytes, base: int) -> int:
+def _parse_size(text: str | bytes, base: int) -> int:
     if not 0 <= (size := int(text, base)) < _UNTIL_CLOSED // 4:
         raise ValueError("the response has an impossible length")
     return size

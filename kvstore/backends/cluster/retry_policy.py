@@ -19,7 +19,7 @@ from kvstore.api import request_ids
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import APPEND, BATCH, GENERATED_KEY_PREFIX, LISTING, TXN
 from kvstore.backends.cluster.node_pool import NodePool
-from kvstore.backends.cluster.node_request import AppliedBefore, Request
+from kvstore.backends.cluster.node_request import AlreadyApplied, Request
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import (
@@ -37,9 +37,9 @@ from kvstore.errors import (
 
 BACKOFF = BackoffSchedule(first_s=0.05, max_s=1.0, jitter=(0.5, 1.0))
 """The pauses before a node that failed is tried again. A cluster routes around a lost node in about a second."""
-LEFT_S_MIN = 0.005
+ATTEMPT_S_MIN = 0.005
 """No attempt starts with less time than this, because its response could not arrive in time."""
-KEYED_TRY_S_MIN = 1.0
+KEYED_ATTEMPT_S_MIN = 1.0
 """An attempt with an idempotency key gets at least this long, because cutting it short makes its outcome unknown."""
 
 _MESSAGES: dict[type[KvstoreError], str] = {
@@ -59,39 +59,39 @@ class RetryPolicy:
         self._request = request
         self._timeout_s = timeout_s
         self._now_s = pool.loop.time
-        self.began_s = self.trouble_since_s = self._now_s()
-        self.end_s = self.began_s + request.wait_s + timeout_s
+        self.began_s = self.retry_window_start_s = self._now_s()
+        self.deadline_s = self.began_s + request.wait_s + timeout_s
         self.not_before_s: dict[str, float] = {}
         """When each endpoint that failed may be tried again."""
         self._delays_s: dict[str, float] = {}
         """The current back-off delay of each endpoint that failed, before jitter."""
-        self.unanswered: dict[str, KvstoreError] = {}
+        self.connection_errors: dict[str, KvstoreError] = {}
         """Why each endpoint gave no response."""
         self.error: KvstoreError | None = None
         self.key = key = request.idempotency_key
         """The idempotency key of the current attempt. After a lost response it does not change any more."""
-        self.was_lost = key is not None and not request.is_key_optional and key.startswith(GENERATED_KEY_PREFIX)
+        self.may_be_applied = key is not None and not request.is_key_optional and key.startswith(GENERATED_KEY_PREFIX)
         """Whether an attempt may have been applied. A random key from the caller comes from an OutcomeUnknown."""
 
-    def patience_s(self) -> float:
+    def remaining_s(self) -> float:
         """Return for how much longer attempts may start.
 
         A lock request that no node has queued gets only the ordinary timeout, and not its whole wait.
         """
-        patience_s = max(self._timeout_s, TIMEOUT_S) if self.was_lost else self._timeout_s
-        return min(self.end_s, self.trouble_since_s + patience_s) - self._now_s()
+        window_s = max(self._timeout_s, TIMEOUT_S) if self.may_be_applied else self._timeout_s
+        return min(self.deadline_s, self.retry_window_start_s + window_s) - self._now_s()
 
     def has_time_for_attempt(self) -> bool:
         """Return False if another attempt would probably end at the deadline, and so with an unknown outcome."""
-        is_known_to_have_failed = self.key is not None and self.error is not None and not self.was_lost
-        needed_s = min(KEYED_TRY_S_MIN, self._timeout_s / 10) if is_known_to_have_failed else LEFT_S_MIN
-        return self.patience_s() >= needed_s
+        is_known_to_have_failed = self.key is not None and self.error is not None and not self.may_be_applied
+        needed_s = min(KEYED_ATTEMPT_S_MIN, self._timeout_s / 10) if is_known_to_have_failed else ATTEMPT_S_MIN
+        return self.remaining_s() >= needed_s
 
-    def end_of_attempt_s(self) -> float:
+    def attempt_deadline_s(self) -> float:
         """Return the deadline of the next attempt. If a retry is safe, half of the time is kept for it."""
-        half_s = (self.end_s - self._now_s()) / 2
-        is_split = half_s >= KEYED_TRY_S_MIN if self.key else self._request.may_repeat and not self._request.wait_s
-        return self.end_s - half_s if is_split else self.end_s
+        half_s = (self.deadline_s - self._now_s()) / 2
+        is_split = half_s >= KEYED_ATTEMPT_S_MIN if self.key else self._request.may_repeat and not self._request.wait_s
+        return self.deadline_s - half_s if is_split else self.deadline_s
 
     def note_failure(self, endpoint: str, error: KvstoreError, is_replay: bool) -> None:
         """Record when this endpoint may be tried again, or raise the error that ends the request.
@@ -99,10 +99,10 @@ class RetryPolicy:
         `is_replay` means that the error is the stored response to an earlier attempt, which every node would repeat.
         """
         request = self._request
-        may_go_on = isinstance(error, Unavailable | NoNodeReachable | ReadFailed) and not isinstance(error, VersionLost)
+        may_retry = isinstance(error, Unavailable | NoNodeReachable | ReadFailed) and not isinstance(error, VersionLost)
         if isinstance(error, OutcomeUnknown):
-            self.was_lost = True
-            may_go_on = request.may_repeat or self.key is not None
+            self.may_be_applied = True
+            may_retry = request.may_repeat or self.key is not None
         if _may_mistake_retry(request, error):  # Another node may recognise the request.
             self.error = error
             self.not_before_s[endpoint] = math.inf
@@ -111,39 +111,39 @@ class RetryPolicy:
             is_final = is_replay or error.fields.get("interrupted") or error.code == "idempotency-key-reused"
             if isinstance(error, ConditionFailed) or is_final:
                 raise error
-            if not may_go_on and not refuses_key(error):
-                raise self._still_unknown(error) from error
-        elif not may_go_on:
-            if self.was_lost and request.done_if is not None and isinstance(error, request.done_if):
-                raise AppliedBefore from error
-            if self.was_lost and isinstance(error, (NotAllowed, request.unknown_if or ())):
+            if not may_retry and not rejects_idempotency_key(error):
+                raise self._unknown_outcome_error(error) from error
+        elif not may_retry:
+            if self.may_be_applied and request.done_if is not None and isinstance(error, request.done_if):
+                raise AlreadyApplied from error
+            if self.may_be_applied and isinstance(error, (NotAllowed, request.unknown_if or ())):
                 detail = f"An answer was lost, and what it was to may be applied: asked again, a node said: {error}"
                 raise OutcomeUnknown(detail, **error.fields) from error
-            raise self._explained(error)
+            raise self._with_endpoint_details(error)
         # A node's response tells the caller more than a failure to reach another node.
         if self.error is None or not isinstance(error, NoNodeReachable) or isinstance(self.error, NoNodeReachable):
             self.error = error
         self._delays_s[endpoint] = BACKOFF.next_delay_s(self._delays_s.get(endpoint, BACKOFF.first_s))
         pause_s = BACKOFF.with_jitter(self._delays_s[endpoint], self._pool.random.uniform)
         pause_s = max(pause_s, error.fields.get("retry_after", 0.0))
-        is_hopeless = not (self._pool.is_patient or self._is_in_doubt) or "is_lasting" in error.fields
-        self.not_before_s[endpoint] = math.inf if is_hopeless else self._now_s() + pause_s
+        skip_endpoint = not (self._pool.retry or self._is_in_doubt) or "is_lasting" in error.fields
+        self.not_before_s[endpoint] = math.inf if skip_endpoint else self._now_s() + pause_s
 
     def final_error(self) -> KvstoreError:
         """Return the error for a request that has no time or no node left."""
         if self.error is None:
-            return self.unsent(NotApplied(f"No time was left to ask a node; {self._timeout_s:g} s is too short."))
+            return self.unsent_error(NotApplied(f"No time was left to ask a node; {self._timeout_s:g} s is too short."))
         if self._is_in_doubt:
-            return self._still_unknown(self.error)
-        error = self._explained(self.error)
-        if not self.was_lost or isinstance(error, OutcomeUnknown):
+            return self._unknown_outcome_error(self.error)
+        error = self._with_endpoint_details(self.error)
+        if not self.may_be_applied or isinstance(error, OutcomeUnknown):
             return error
         return OutcomeUnknown(
             f"An answer was lost, and no node gave another within {self._timeout_s:g} s: it may be applied. "
             f"The last was: {error}"
         )
 
-    def unsent(self, error: NotApplied) -> KvstoreError:
+    def unsent_error(self, error: NotApplied) -> KvstoreError:
         """Return the error for a request that was never sent. If it repeats an unknown write, that stays unknown."""
         if not self._is_in_doubt:
             return error
@@ -153,33 +153,33 @@ class RetryPolicy:
     @property
     def _is_in_doubt(self) -> bool:
         """Return True if the write may have been applied, and a retry can find out."""
-        return self.was_lost and self.key is not None
+        return self.may_be_applied and self.key is not None
 
-    def _still_unknown(self, last: KvstoreError) -> OutcomeUnknown:
-        why = self._tried() if last.status is None else f"the last answer was {last.status} {last.code}"
+    def _unknown_outcome_error(self, last: KvstoreError) -> OutcomeUnknown:
+        reason = self._describe_endpoints() if last.status is None else f"the last answer was {last.status} {last.code}"
         is_request_id = (self.key or "").startswith(request_ids.PREFIX)
         when = "at once (later writes of the key can erase the result)" if is_request_id else "within ten minutes"
         detail = (
-            f"It was sent and no node said what became of it, so it may be applied: {why}. To find out, send the same "
-            f"again {when}, with the idempotency key {self.key}"
+            f"It was sent and no node said what became of it, so it may be applied: {reason}. To find out, send the "
+            f"same again {when}, with the idempotency key {self.key}"
         )
         fields = {**last.fields, "outcome": "unknown", "idempotency_key": self.key}
         status = last.status if isinstance(last, OutcomeUnknown) else None
         return OutcomeUnknown(detail, status=status, receipt=last.receipt, **fields)
 
-    def _explained(self, error: KvstoreError) -> KvstoreError:
+    def _with_endpoint_details(self, error: KvstoreError) -> KvstoreError:
         """Return a node's error as it is. For any other error, list the endpoints that were tried."""
         if error.status is not None:
             return error
-        tried = {endpoint: failure.detail for endpoint, failure in self.unanswered.items()}
-        problem_fields = combined_problem_fields(self.unanswered.values())
-        return type(error)(_MESSAGES[type(error)].format(self._tried()), tried=tried, **problem_fields)
+        tried = {endpoint: failure.detail for endpoint, failure in self.connection_errors.items()}
+        problem_fields = combined_problem_fields(self.connection_errors.values())
+        return type(error)(_MESSAGES[type(error)].format(self._describe_endpoints()), tried=tried, **problem_fields)
 
-    def _tried(self) -> str:
-        return "; ".join(f"{endpoint}: {error.detail}" for endpoint, error in self.unanswered.items())
+    def _describe_endpoints(self) -> str:
+        return "; ".join(f"{endpoint}: {error.detail}" for endpoint, error in self.connection_errors.items())
 
 
-def refuses_key(error: KvstoreError) -> bool:
+def rejects_idempotency_key(error: KvstoreError) -> bool:
     """Return True if the node does not accept an idempotency key with this request, or not at present."""
     return error.code == "bad-parameter" and error.fields.get("parameter") == "idempotency"
 

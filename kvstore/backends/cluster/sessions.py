@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from kvstore.api.paths import KEYS
 from kvstore.api.sessions import HEADER, SessionVersions
-from kvstore.backends.cluster.connections import NodeAnswer
+from kvstore.backends.cluster.connections import NodeResponse
 from kvstore.backends.cluster.nodes import Request
 from kvstore.errors import ConditionFailed, KvstoreError
 from kvstore.storage.ballot import parse_version, version_text
 
 
-def within(session: SessionVersions, request: Request, keys: Sequence[str]) -> Request:
+def with_session(session: SessionVersions, request: Request, keys: Sequence[str]) -> Request:
     """With the version of its key. With the whole session where the node has more to do: to note the keys of an edit
     or a transaction, or to make a request strong for whose key there is no room."""
     versions = [session.reserve(key.encode()) for key in keys]
@@ -25,16 +25,16 @@ def within(session: SessionVersions, request: Request, keys: Sequence[str]) -> R
     return replace(request, query={**request.query, "at-least": at_least})
 
 
-def note_answer(session: SessionVersions, keys: Sequence[str], answer: NodeAnswer) -> None:
+def note_response(session: SessionVersions, keys: Sequence[str], response: NodeResponse) -> None:
     """Raises what a reader does."""
-    if HEADER in answer.headers:
-        session.merge(SessionVersions(answer.headers[HEADER]))
+    if HEADER in response.headers:
+        session.merge(SessionVersions(response.headers[HEADER]))
     else:
-        version = answer.headers.get("ETag") or answer.json()["version"]  # a deletion has no ETag
+        version = response.headers.get("ETag") or response.json()["version"]  # a deletion has no ETag
         session.record(keys[0].encode(), parse_version(version.strip('"')))
 
 
-def note_refusal(session: SessionVersions, keys: Sequence[str], error: KvstoreError) -> None:
+def note_error(session: SessionVersions, keys: Sequence[str], error: KvstoreError) -> None:
     """A failed condition shows a version, and so does a key that was found deleted."""
     if (isinstance(error, ConditionFailed) or error.code == "not-found") and (version := error.fields.get("version")):
         session.record(error.fields.get("key", keys[0]).encode(), parse_version(version))

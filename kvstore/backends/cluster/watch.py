@@ -14,16 +14,16 @@ import orjson
 
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import EVENT_STREAM, WATCH
-from kvstore.backends.cluster.connections import NodeAnswer
+from kvstore.backends.cluster.connections import NodeResponse
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backends.cluster.responses import error_of_fields, fields_of
+from kvstore.backends.cluster.responses import error_of_fields, problem_fields_of
 from kvstore.backends.cluster.retry_policy import BACKOFF
 from kvstore.backends.events import Event, EventBatch
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable
 
 SILENCE_S = 4.0
 """A node gives a sign of life every two seconds."""
-BEGIN_TIMEOUT = "2s"
+START_TIMEOUT = "2s"
 """So that a node which can't says why, before it is taken for silent."""
 log = logging.getLogger("kvstore.client")
 
@@ -32,56 +32,60 @@ async def changes(
     nodes: Nodes, prefix: str, after: str | None, with_values: bool, timeout_s: float
 ) -> AsyncGenerator[EventBatch]:
     """See Store.changes. Once it has begun, it retries for ever and reports each failed attempt."""
-    query = {"prefix": prefix, "values": str(with_values).lower(), "timeout": BEGIN_TIMEOUT}
-    reader = _Reader(after or "")
+    query = {"prefix": prefix, "values": str(with_values).lower(), "timeout": START_TIMEOUT}
+    parser = _EventStreamParser(after or "")
     now_s = asyncio.get_running_loop().time
     has_begun = False
     deadline_s = now_s() + timeout_s
     pause_s = BACKOFF.first_s
     while True:
         errors: dict[str, KvstoreError] = {}
-        for endpoint in list(nodes.in_order(None)):
+        for endpoint in list(nodes.endpoints_in_order(None)):
             try:
-                async with aclosing(_stream(nodes, endpoint, query, reader)) as stream:
-                    async for news in stream:
+                async with aclosing(_stream(nodes, endpoint, query, parser)) as stream:
+                    async for batch in stream:
                         has_begun = True
                         pause_s = BACKOFF.first_s
-                        yield news
+                        yield batch
             except NotAllowed:
                 raise
             except KvstoreError as error:
                 errors[endpoint] = error
                 log.info("watching elsewhere than at %s: %s", endpoint, error)
                 if has_begun:
-                    yield EventBatch((), id=reader.id, error=ReadFailed(f"{endpoint}: {error}"))
-            nodes.pass_over(endpoint)
-        may_pass = (Unavailable, NoNodeReachable, ReadFailed)
-        is_hopeless = not any(isinstance(one, may_pass) and "is_lasting" not in one.fields for one in errors.values())
-        if not has_begun and (is_hopeless or now_s() + pause_s > deadline_s):
+                    yield EventBatch((), id=parser.id, error=ReadFailed(f"{endpoint}: {error}"))
+            nodes.deprioritize(endpoint)
+        temporary = (Unavailable, NoNodeReachable, ReadFailed)
+        is_permanent = not any(
+            isinstance(error, temporary) and "is_lasting" not in error.fields for error in errors.values()
+        )
+        if not has_begun and (is_permanent or now_s() + pause_s > deadline_s):
             tried = "; ".join(f"{endpoint}: {error}" for endpoint, error in errors.items())
-            said = (error for error in errors.values() if error.status is not None)
+            node_errors = (error for error in errors.values() if error.status is not None)
             detail = f"No node could be reached, so nothing is watched: {tried}."
-            raise next(said, NoNodeReachable(detail, **combined_problem_fields(errors.values())))
+            raise next(node_errors, NoNodeReachable(detail, **combined_problem_fields(errors.values())))
         await asyncio.sleep(BACKOFF.with_jitter(pause_s, nodes.random.uniform))
         pause_s = BACKOFF.next_delay_s(pause_s)
 
 
-async def _stream(nodes: Nodes, endpoint: str, query: dict[str, str], reader: _Reader) -> AsyncGenerator[EventBatch]:
+async def _stream(
+    nodes: Nodes, endpoint: str, query: dict[str, str], parser: _EventStreamParser
+) -> AsyncGenerator[EventBatch]:
     """What one node tells, until it raises KvstoreError."""
-    headers = {"Accept": EVENT_STREAM} | ({"Last-Event-ID": quote(reader.id)} if reader.id else {})
+    headers = {"Accept": EVENT_STREAM} | ({"Last-Event-ID": quote(parser.id)} if parser.id else {})
     target = f"{WATCH}?{urlencode(query, quote_via=quote)}"
     pending = bytearray()
     try:
         async with nodes.stream(endpoint, target, headers, SILENCE_S) as response:
             if response.status >= 400:
-                answer = NodeAnswer(response.status, response.headers, await response.read(), endpoint)
-                raise error_of_fields(answer.status, fields_of(answer), answer.headers, True)
+                failure = NodeResponse(response.status, response.headers, await response.read(), endpoint)
+                raise error_of_fields(failure.status, problem_fields_of(failure), failure.headers, True)
             if response.content_type != EVENT_STREAM:
                 raise ReadFailed("what listens there is no node", is_lasting=True)
             async for data in response.content.iter_any():
                 pending += data
                 if (end := pending.rfind(b"\n\n", -len(data) - 1)) >= 0:
-                    yield reader.read(bytes(pending[:end]))
+                    yield parser.parse(bytes(pending[:end]))
                     del pending[: end + 2]
     except TimeoutError as error:
         raise ReadFailed(f"it was silent for {SILENCE_S:g} s") from error
@@ -90,14 +94,14 @@ async def _stream(nodes: Nodes, endpoint: str, query: dict[str, str], reader: _R
     raise ReadFailed("it has ended the stream")
 
 
-class _Reader:
+class _EventStreamParser:
     """Of server-sent events as nodes write them."""
 
     def __init__(self, after: str) -> None:
         self.id = self._first_id = after
         """A node repeats the first until it has told all that was missed."""
 
-    def read(self, blocks: bytes) -> EventBatch:
+    def parse(self, blocks: bytes) -> EventBatch:
         """Whole ones. Raises ValueError or KeyError."""
         events = []
         last_id = self.id
@@ -109,12 +113,12 @@ class _Reader:
                 is_reset = True
             elif b"data" in fields and not is_reset:  # behind a reset the listing tells of it
                 data = orjson.loads(fields[b"data"])
-                events.append(Event(data["key"], data["kind"], data["version"], _value(data), last_id))
+                events.append(Event(data["key"], data["kind"], data["version"], _event_value(data), last_id))
         self.id = last_id
         return EventBatch(events, is_reset, last_id, is_current=last_id != self._first_id)
 
 
-def _value(data: dict[str, str]) -> bytes | None:
+def _event_value(data: dict[str, str]) -> bytes | None:
     if "value_base64" in data:
         return b64decode(data["value_base64"])
     return data["value"].encode() if "value" in data else None

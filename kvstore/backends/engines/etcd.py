@@ -353,7 +353,7 @@ class Etcd:
 
     async def _probe(self, member: str) -> errors.KvstoreError | None:
         try:
-            response = await self._http.ask(member, "GET", "/version", PROBE_TIMEOUT_S, with_token=False)
+            response = await self._http.send(member, "GET", "/version", PROBE_TIMEOUT_S, with_token=False)
         except errors.KvstoreError as error:
             return error
         return (

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from kvstore.api.paths import ACCEPT_PARTIAL, RESTORE, SNAPSHOTS
 from kvstore.api.snapshot_pages import SnapshotIntentResolver, SnapshotPage
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.backends.cluster.older_nodes import ask_past_older
-from kvstore.backends.cluster.responses import read
+from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
+from kvstore.backends.cluster.responses import decode_response
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.cluster.snapshots.restore import ENTRIES_MAX, RestorePart
@@ -47,7 +47,7 @@ class SnapshotDownload:
     async def __aexit__(self, *_: object) -> None:
         query = {"saved": "true"} if self.is_saved else {}
         with suppress(KvstoreError):
-            await self._nodes.ask(
+            await self._nodes.send(
                 Request("DELETE", self._path, query, may_repeat=True, is_timed=False), DELETE_TIMEOUT_S
             )
 
@@ -105,7 +105,7 @@ def _parts(entries: Iterable[SnapshotEntry]) -> Iterator[tuple[SnapshotEntry, ..
 async def _post(nodes: Nodes, path: str, body: object, kind: type[T], timeout_s: float) -> T:
     headers = {"Content-Type": "application/json"}
     request = Request("POST", path, {}, headers, msgspec.json.encode(body), may_repeat=True, is_timed=False)
-    response = await ask_past_older(nodes, request, timeout_s)
-    return read(
+    response = await send_skipping_older_nodes(nodes, request, timeout_s)
+    return decode_response(
         response, lambda received: msgspec.json.decode(received.body, type=kind), is_read=not path.startswith(RESTORE)
     )

@@ -12,7 +12,7 @@ from pathlib import Path
 from kvstore.api.text_files import read_toml
 from kvstore.api.text_values import strip_quotes
 from kvstore.backends.credentials import Credentials
-from kvstore.backends.tls_errors import handshake_fault
+from kvstore.backends.tls_errors import handshake_failure
 
 PROBE_TIMEOUT_S = 1.0
 """A node on this machine answers a health check within milliseconds, even when it is busy."""
@@ -33,7 +33,7 @@ def http_get(
             response = connection.getresponse()
             return response.status, response.read()
     except ssl.SSLError as error:
-        return 0, handshake_fault(error).encode()
+        return 0, handshake_failure(error).encode()
     except (OSError, http.client.HTTPException) as error:
         return 0, f"does not answer yet ({error or type(error).__name__})".encode()
 
@@ -87,10 +87,10 @@ class LocalNodeAccess:
             return None
         setting_prefix = "tls_" if self.setting("tls_client_ca") and not self.setting("cert") else ""
         client_files = {name: self.setting(setting_prefix + name) for name in ("cert", "key")}
-        context = Credentials.of({}, ca=cert, **client_files).context()
+        context = Credentials.resolve({}, ca=cert, **client_files).context()
         context.check_hostname = False
         return context
 
     def headers(self) -> dict[str, str]:
         """With its root token, if it has one. Raises ValueError."""
-        return Credentials.of({}, token_file=self.setting("root_token_file")).headers()
+        return Credentials.resolve({}, token_file=self.setting("root_token_file")).headers()

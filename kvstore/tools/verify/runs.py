@@ -19,7 +19,7 @@ from typing import Protocol
 from kvstore.api.addresses import backend_kind, without_user
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.store import HttpStore
-from kvstore.backends.credentials import NOBODY, Credentials
+from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
 from kvstore.errors import KvstoreError
@@ -94,7 +94,7 @@ class RunPlan:
     """Of a cluster of our own."""
     faults: Sequence[str] = ()
     """Kinds of schedule.py that act on it."""
-    credentials: Credentials = NOBODY
+    credentials: Credentials = NO_CREDENTIALS
     """For nodes of others."""
 
     @property
@@ -126,7 +126,7 @@ class LoadGenerator:
         addresses = list(nodes.values())
         self._members = MemberClients(
             {without_user(address): self._new_client([address], TIMEOUT_S) for address in addresses},
-            Nodes(addresses, plan.credentials, is_patient=False) if backend_kind(addresses) == "cluster" else None,
+            Nodes(addresses, plan.credentials, retry=False) if backend_kind(addresses) == "cluster" else None,
         )
         self._workers: list[tuple[Workload, WorkloadClient]] = []
         for workload_index, name in enumerate(plan.workloads):

@@ -18,7 +18,7 @@ from aiohttp.test_utils import RawTestServer
 
 import kvstore
 from kvstore import Client, Incr, Put
-from kvstore.backends.credentials import NOBODY
+from kvstore.backends.credentials import NO_CREDENTIALS
 from kvstore.backends.engines.address import resolve_engine
 from kvstore.backends.engines.etcd import Etcd
 from kvstore.client.stores import store_for_address
@@ -52,7 +52,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("texts", [["etcd://a,[::1]:9"], ["etcd://a/", "[::1]:9"], [" ETCD://A, etcd://[::1]:9\n"]])
 def test_addresses_as_people_write_them(texts: list[str]) -> None:
-    assert resolve_engine(texts, NOBODY)[1].members == (("a", None), ("::1", 9))
+    assert resolve_engine(texts, NO_CREDENTIALS)[1].members == (("a", None), ("::1", 9))
 
 
 @pytest.mark.parametrize("text", ["etcd://", "etcd://a/b", "etcd://a,http://b", "ectd://a", "etcd://u:secret,x@a"])
@@ -65,7 +65,7 @@ def test_what_is_no_address_is_told_without_its_password(text: str) -> None:
 def test_connecting_with_tls_to_a_plain_etcd_suggests_the_etcd_scheme(etcd: EtcdCluster) -> None:
     address = "etcds://" + etcd.address.partition("://")[2]
     with (
-        Client(store_for_address(address, timeout_s=30, is_patient=False)) as client,
+        Client(store_for_address(address, timeout_s=30, retry=False)) as client,
         pytest.raises(kvstore.NoNodeReachable, match=r"etcd\+http://"),
     ):
         client.get("key")
@@ -288,7 +288,7 @@ async def test_a_write_that_was_called_not_applied_is_not_applied_later(lossy: L
 async def test_what_can_not_be_found_out_is_unknown(lossy: Lossy, etcd: EtcdCluster, idempotent: bool) -> None:
     lossy.loses = True
     lossy.goes_down = idempotent
-    impatient = store_for_address(lossy.address, timeout_s=30, idempotent=idempotent, is_patient=False)
+    impatient = store_for_address(lossy.address, timeout_s=30, idempotent=idempotent, retry=False)
     async with kvstore.AsyncClient(impatient) as client, kvstore.connect(etcd.address, timeout=30) as other:
         with pytest.raises(kvstore.OutcomeUnknown) as unknown:
             await client.incr("n")

@@ -18,7 +18,7 @@ from aiohttp.test_utils import RawTestServer
 
 import kvstore
 from kvstore import Client, Get, Put
-from kvstore.backends.credentials import NOBODY
+from kvstore.backends.credentials import NO_CREDENTIALS
 from kvstore.backends.engines.address import resolve_engine
 from tests.contracts.stores.test_edits import held
 from tests.support.etcd import EtcdCluster, coded
@@ -109,7 +109,7 @@ async def test_a_large_backlog_of_changes_arrives_in_whole_revisions(etcd: EtcdC
     start = int(db.put("start", "").version, 16)
     for number in range(5):  # etcd cuts its response after 2 MiB, which is inside the second transaction.
         db.txn([Put(f"k{number}{part}", bytes(450_000)) for part in "abc"])
-    make, address = resolve_engine([etcd.address], NOBODY)
+    make, address = resolve_engine([etcd.address], NO_CREDENTIALS)
     engine = make(address)
     sizes = []
     try:

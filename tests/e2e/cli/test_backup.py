@@ -160,14 +160,14 @@ async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahea
     async with kvstore.connect(lone.endpoints, timeout=30) as client, Nodes(lone.endpoints) as nodes:
         stray = Request("POST", RESTORE, body=b'{"backup": "ahead", "is_last": true}', headers=JSON, is_timed=False)
         with pytest.raises(kvstore.KvstoreError, match="did not begin here"):
-            await nodes.ask(stray, 30)
+            await nodes.send(stray, 30)
         assert await client.count("") == 0
         with pytest.raises(InterruptedError):
             await restore(nodes, [backup], break_off)
         assert cli("count").code == 5
         last = b'{"backup": "ahead", "is_last": true, "entries": [["aw=="]]}'
         with pytest.raises(kvstore.BadRequest, match="last part of a restore must have no entries"):
-            await nodes.ask(Request("POST", RESTORE, {}, JSON, last, is_timed=False), 30)
+            await nodes.send(Request("POST", RESTORE, {}, JSON, last, is_timed=False), 30)
         half = cli("backup", str(tmp_path / "half"))
         assert "unfinished restore" in half.err
         assert 0 < half.json()["keys"] < 4_500

@@ -54,7 +54,7 @@ def table_of(cluster: ClusterHarness) -> RoutingTable:
         client = Client(cluster.http_address(name))
         told[cluster.url(name)] = decode_overview(client.call("GET", "/v1/cluster").body)
         client.close()
-    table = RoutingTable.of(told, turn=0)
+    table = RoutingTable.from_overviews(told, replica_offset=0)
     assert table is not None
     return table
 
@@ -221,14 +221,14 @@ async def test_a_wrong_guess_costs_a_hop_and_nothing_else(
     cluster3: ClusterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every request is led to a node that is not the primary."""
-    first = Router.first
+    first = Router.first_endpoint
 
     def astray(router: Router, route: Destination) -> str | None:
         right = first(router, route)
         return None if right is None else next(url for url in cluster3.endpoints if url != right)
 
     async with routed_client(cluster3.endpoints) as client:
-        monkeypatch.setattr(Router, "first", astray)
+        monkeypatch.setattr(Router, "first_endpoint", astray)
         before = handed_over(cluster3)
         for number in range(60):
             await client.put(f"astray/{number}", str(number))

@@ -113,7 +113,7 @@ def test_a_strong_write_goes_to_its_keys_primary_until_that_fails() -> None:
     shared = {"cluster_id": "c", "epoch": 1, "n": 3, "partitions": 64, "members": members}
     told = {node: json.dumps(shared | {"node": node[7:9]}).encode() for node in addresses}
     nodes = NodeSelector(addresses, fetch_overview=told.__getitem__, now_s=lambda: now_s)
-    table = RoutingTable.of({node: decode_overview(page) for node, page in told.items()}, 0)
+    table = RoutingTable.from_overviews({node: decode_overview(page) for node, page in told.items()}, 0)
     assert table is not None
 
     def asked() -> list[str]:

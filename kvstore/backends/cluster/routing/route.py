@@ -25,8 +25,8 @@ from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
 
 _READS = frozenset({"GET", "HEAD"})
-_REGISTERS = ((LOCKS, lock_key), (VOTES, vote_key), (ELECTIONS, lock_key))
-_EDITS = (INCR, APPEND, TOUCH, GETSET)
+_INTERNAL_KEY_ROUTES = ((LOCKS, lock_key), (VOTES, vote_key), (ELECTIONS, lock_key))
+_ATOMIC_OPERATIONS = (INCR, APPEND, TOUCH, GETSET)
 
 
 class Destination(NamedTuple):
@@ -52,9 +52,9 @@ def route_of(
         to_primary = "KV-Fence" in headers if is_read else query.get("consistency", Level.STRONG) == Level.STRONG
         raw = path[len(KEYS) :]
         return Destination(unquote_to_bytes(raw) if "%" in raw else raw.encode(), to_primary)
-    if path.startswith(_EDITS):
+    if path.startswith(_ATOMIC_OPERATIONS):
         return Destination(unquote_to_bytes(path.split("/", 3)[3]), True)
-    for prefix, register_of in _REGISTERS:
+    for prefix, internal_key in _INTERNAL_KEY_ROUTES:
         if path.startswith(prefix):
-            return Destination(register_of(unquote(path[len(prefix) :])), method not in _READS)
+            return Destination(internal_key(unquote(path[len(prefix) :])), method not in _READS)
     return None

@@ -34,10 +34,10 @@ from kvstore.cluster.model.placement import replica_set
 from kvstore.storage.ballot import NODE_IDS_MAX
 from kvstore.storage.keyspace import partition_of
 
-_FIT_STATES = frozenset({"self", "alive"})
+_HEALTHY_STATES = frozenset({"self", "alive"})
 
 
-class MemberTold(msgspec.Struct, frozen=True):
+class RoutingMember(msgspec.Struct, frozen=True):
     """A member, as a node sees it."""
 
     name: str
@@ -47,12 +47,12 @@ class MemberTold(msgspec.Struct, frozen=True):
     node_id: int = msgspec.field(default=-1, name="slot")
 
     @property
-    def is_fit(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether that node would let it be a primary."""
-        return self.state in _FIT_STATES and not self.unfit
+        return self.state in _HEALTHY_STATES and not self.unfit
 
 
-class Overview(msgspec.Struct, frozen=True):
+class RoutingOverview(msgspec.Struct, frozen=True):
     """GET /v1/cluster, as far as placement goes."""
 
     cluster_id: str
@@ -60,7 +60,7 @@ class Overview(msgspec.Struct, frozen=True):
     epoch: Annotated[int, msgspec.Meta(ge=0)]
     n: Annotated[int, msgspec.Meta(ge=1, le=NODE_IDS_MAX)]
     partitions: Annotated[int, msgspec.Meta(ge=1, le=PARTITIONS_MAX)]
-    members: Annotated[tuple[MemberTold, ...], msgspec.Meta(min_length=1, max_length=NODE_IDS_MAX)]
+    members: Annotated[tuple[RoutingMember, ...], msgspec.Meta(min_length=1, max_length=NODE_IDS_MAX)]
     placement: tuple[tuple[int, ...], ...] = ()
     """The slots that hold each partition; empty where it is that of rendezvous hashing."""
 
@@ -69,19 +69,21 @@ class Overview(msgspec.Struct, frozen=True):
             raise ValueError("the placement is not that of these partitions")
 
     @property
-    def is_of_member(self) -> bool:
+    def is_from_member(self) -> bool:
         """Whether who tells it is a member: one that neither waits for its first topology nor has left."""
         return self.epoch > 0 and any(member.name == self.node for member in self.members)
 
 
-decode_overview = msgspec.json.Decoder(Overview).decode
+decode_overview = msgspec.json.Decoder(RoutingOverview).decode
 """Raises msgspec.MsgspecError for what no node would say."""
 
 
 class RoutingTable:
     """Of one moment. `without()` makes the next."""
 
-    def __init__(self, overview: Overview, endpoints: Mapping[str, str], fit: Collection[str], turn: int) -> None:
+    def __init__(
+        self, overview: RoutingOverview, endpoints: Mapping[str, str], healthy: Collection[str], replica_offset: int
+    ) -> None:
         """overview: of the newest topology; endpoints: by the name of the node; fit: the names of who may be asked.
 
         turn: any number. Which of its replicas a client asks about a key is always the same, and clients of different
@@ -89,8 +91,8 @@ class RoutingTable:
         """
         self._overview = overview
         self._endpoints = endpoints
-        self._fit = frozenset(fit)
-        self._turn = turn
+        self._healthy = frozenset(healthy)
+        self._replica_offset = replica_offset
         self._zones = {member.name: member.zone for member in overview.members}
         self._names = {member.node_id: member.name for member in overview.members}
         self._chosen: dict[tuple[int, bool], str | None] = {}
@@ -100,27 +102,33 @@ class RoutingTable:
         """By endpoint: what a receipt has in it as long as this table is right."""
 
     @staticmethod
-    def of(told: Mapping[str, Overview], turn: int) -> RoutingTable | None:
+    def from_overviews(overviews: Mapping[str, RoutingOverview], replica_offset: int) -> RoutingTable | None:
         """The table that follows from what was told, by endpoint; None where there is nothing to choose.
 
         Of several topologies the newest counts, of several clusters that of the first member. A member is fit when
         more than half of those who speak of it say so: one that is cut off calls itself fit, and all the others not.
         """
-        told = {endpoint: one for endpoint, one in told.items() if one.is_of_member}
-        first = next(iter(told.values()), None)
+        overviews = {endpoint: overview for endpoint, overview in overviews.items() if overview.is_from_member}
+        first = next(iter(overviews.values()), None)
         if first is None:
             return None
-        epoch = max(one.epoch for one in told.values() if one.cluster_id == first.cluster_id)
-        spoken = (first.cluster_id, epoch)
-        voices = {endpoint: one for endpoint, one in told.items() if (one.cluster_id, one.epoch) == spoken}
+        epoch = max(overview.epoch for overview in overviews.values() if overview.cluster_id == first.cluster_id)
+        newest = (first.cluster_id, epoch)
+        current = {
+            endpoint: overview
+            for endpoint, overview in overviews.items()
+            if (overview.cluster_id, overview.epoch) == newest
+        }
         endpoints: dict[str, str] = {}
-        for endpoint, one in voices.items():
-            endpoints.setdefault(one.node, endpoint)
+        for endpoint, overview in current.items():
+            endpoints.setdefault(overview.node, endpoint)
         if len(endpoints) < 2:
             return None
-        called_fit = Counter(member.name for one in voices.values() for member in one.members if member.is_fit)
-        fit = {name for name, count in called_fit.items() if 2 * count > len(voices)}
-        return RoutingTable(next(iter(voices.values())), endpoints, fit, turn)
+        healthy_votes = Counter(
+            member.name for overview in current.values() for member in overview.members if member.is_healthy
+        )
+        healthy = {name for name, count in healthy_votes.items() if 2 * count > len(current)}
+        return RoutingTable(next(iter(current.values())), endpoints, healthy, replica_offset)
 
     @property
     def all_are_replicas(self) -> bool:
@@ -138,8 +146,8 @@ class RoutingTable:
 
     def without(self, endpoint: str) -> RoutingTable:
         """The same, but that this endpoint is not asked first any more."""
-        left = {name: one for name, one in self._endpoints.items() if one != endpoint}
-        return RoutingTable(self._overview, left, self._fit, self._turn)
+        remaining = {name: other for name, other in self._endpoints.items() if other != endpoint}
+        return RoutingTable(self._overview, remaining, self._healthy, self._replica_offset)
 
     def _choose(self, partition: int, to_primary: bool) -> str | None:
         """By the cluster's own rule of placement. The primary is the first that is fit, for the cluster as for us."""
@@ -148,23 +156,25 @@ class RoutingTable:
         else:
             names = replica_set(partition, self._zones, self._overview.n)
         if names and not to_primary:
-            cut = self._turn % len(names)
-            names = names[cut:] + names[:cut]
-        return next((self._endpoints[name] for name in names if name in self._fit and name in self._endpoints), None)
+            start = self._replica_offset % len(names)
+            names = names[start:] + names[:start]
+        return next(
+            (self._endpoints[name] for name in names if name in self._healthy and name in self._endpoints), None
+        )
 
 
 LEARN_AFTER = 10
 """Requests for which all of that may help. A look is as dear as a few of them, and opens connections to all nodes."""
-LOOK_EVERY_S = 30.0
+REFRESH_INTERVAL_S = 30.0
 """While all is well: a node that has become unfit, or fit again, is a hop more until then."""
-LOOK_AGAIN_S = 1.0
-"""After a doubt, and twice as long each time while an endpoint is missing, behind or no member, up to LOOK_EVERY_S."""
-LOOK_TIMEOUT_S = 1.0
+REFRESH_RETRY_S = 1.0
+"""The delay before a routing table that seems stale is refreshed."""
+REFRESH_TIMEOUT_S = 1.0
 """A node that does not say who it is within this time is not asked first."""
-SPREAD = 0.25
+REFRESH_JITTER = 0.25
 """Looks of many clients shall not keep step."""
 
-Ask = Callable[[str, float], Awaitable[bytes | None]]
+FetchOverview = Callable[[str, float], Awaitable[bytes | None]]
 """(endpoint, seconds) -> its GET /v1/cluster; None where that could not be had in time. Raises nothing."""
 
 
@@ -177,21 +187,23 @@ class Router:
 
     route_of = staticmethod(route_of)
 
-    def __init__(self, endpoints: Sequence[str], ask: Ask, source: random.Random | None = None) -> None:
+    def __init__(
+        self, endpoints: Sequence[str], fetch_overview: FetchOverview, source: random.Random | None = None
+    ) -> None:
         self._endpoints = endpoints
         self._loop = asyncio.get_running_loop()
         self._is_closed = False
-        self._several: set[str] = set()
+        self._load_balancers: set[str] = set()
         """Behind which there are several nodes."""
-        self._ask = ask
+        self._fetch_overview = fetch_overview
         self._random = source or random.Random()
-        self._turn = self._random.randrange(1 << 16)
+        self._replica_offset = self._random.randrange(1 << 16)
         self._table: RoutingTable | None = None
-        self._asked_for = 0
-        self._next_look_s = float("inf")
-        self._pause_s = LOOK_AGAIN_S
-        self._is_doubted = False
-        self._looking: asyncio.Task[None] | None = None
+        self._routed_requests = 0
+        self._next_refresh_s = float("inf")
+        self._pause_s = REFRESH_RETRY_S
+        self._is_stale = False
+        self._refresh_task: asyncio.Task[None] | None = None
 
     @staticmethod
     def route_to_primary(key: bytes) -> Destination:
@@ -200,90 +212,92 @@ class Router:
 
     async def close(self) -> None:
         """Learns nothing more."""
-        self._next_look_s = float("inf")
+        self._next_refresh_s = float("inf")
         self._is_closed = True
-        if self._looking is not None:
-            self._looking.cancel()
-            await asyncio.wait([self._looking])
+        if self._refresh_task is not None:
+            self._refresh_task.cancel()
+            await asyncio.wait([self._refresh_task])
 
-    def first(self, route: Destination) -> str | None:
+    def first_endpoint(self, route: Destination) -> str | None:
         """Whom to ask first; None where that makes no difference, or nothing is known."""
         table = self._table
-        if table is not None and table.all_are_replicas and not route.to_primary and not self._is_doubted:
+        if table is not None and table.all_are_replicas and not route.to_primary and not self._is_stale:
             return None
         now_s = self._loop.time()
-        if self._asked_for < LEARN_AFTER:
-            self._asked_for += 1
-            if self._asked_for >= LEARN_AFTER:
-                self._next_look_s = now_s
-        if now_s >= self._next_look_s and self._looking is None:
+        if self._routed_requests < LEARN_AFTER:
+            self._routed_requests += 1
+            if self._routed_requests >= LEARN_AFTER:
+                self._next_refresh_s = now_s
+        if now_s >= self._next_refresh_s and self._refresh_task is None:
             with suppress(RuntimeError):  # Another thread has closed the client and its loop.
-                self._loop.call_soon_threadsafe(self._look)
+                self._loop.call_soon_threadsafe(self._start_refresh)
         return None if table is None else table.endpoint_for(route)
 
     # -- what becomes of requests ----------------------------------------------------------------------------------
 
-    def answered(self, endpoint: str, headers: Mapping[str, str]) -> None:
+    def note_response(self, endpoint: str, headers: Mapping[str, str]) -> None:
         """It has answered, so."""
         table = self._table
         if headers.get("Connection") == "close":  # it is about to stop
-            self.failed(endpoint)
+            self.note_failure(endpoint)
         signature = table.signatures.get(endpoint) if table is not None else None
         receipt = headers.get("KV-Receipt")
         if signature is None or receipt is None or signature in receipt + ",":
             return
         node, epoch = signature.rsplit(" ", 1)
         if node in receipt:
-            self._doubt()
+            self._mark_stale()
             return
         if epoch in receipt + ",":  # under another epoch, it may have replaced the one that was there
-            self._several.add(endpoint)
-        self.failed(endpoint)
+            self._load_balancers.add(endpoint)
+        self.note_failure(endpoint)
 
-    def failed(self, endpoint: str) -> None:
+    def note_failure(self, endpoint: str) -> None:
         """Nothing came of a request there, or it is not who it was taken for: others are asked first until a look."""
         if (table := self._table) is not None and endpoint in table.signatures:
             self._table = table.without(endpoint)
-            self._doubt()
+            self._mark_stale()
 
-    def _doubt(self) -> None:
-        if not self._is_doubted:
-            self._pause_s = LOOK_AGAIN_S
-            self._is_doubted = True
-            self._next_look_s = min(self._next_look_s, self._in(LOOK_AGAIN_S))
+    def _mark_stale(self) -> None:
+        if not self._is_stale:
+            self._pause_s = REFRESH_RETRY_S
+            self._is_stale = True
+            self._next_refresh_s = min(self._next_refresh_s, self._jittered_deadline_s(REFRESH_RETRY_S))
 
     # -- looking ---------------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
-        if self._is_closed or self._looking is not None or self._loop.time() < self._next_look_s:
+    def _start_refresh(self) -> None:
+        if self._is_closed or self._refresh_task is not None or self._loop.time() < self._next_refresh_s:
             return
-        self._is_doubted, self._next_look_s = False, float("inf")
-        self._looking = asyncio.create_task(self._look_at_all())  # noqa: TID251 - held here until it ends
+        self._is_stale, self._next_refresh_s = False, float("inf")
+        self._refresh_task = asyncio.create_task(self._refresh())  # noqa: TID251 - held here until it ends
 
-    async def _look_at_all(self) -> None:
+    async def _refresh(self) -> None:
         try:
-            told = await asyncio.gather(*(self._overview(endpoint) for endpoint in self._endpoints))
-            self._learn({one: overview for one, overview in zip(self._endpoints, told, strict=True) if overview})
+            overviews = await asyncio.gather(*(self._load_overview(endpoint) for endpoint in self._endpoints))
+            self._update_table(
+                {endpoint: overview for endpoint, overview in zip(self._endpoints, overviews, strict=True) if overview}
+            )
         finally:
-            self._looking = None
+            self._refresh_task = None
 
-    async def _overview(self, endpoint: str) -> Overview | None:
-        page = None if endpoint in self._several else await self._ask(endpoint, LOOK_TIMEOUT_S)
-        if page is None:
+    async def _load_overview(self, endpoint: str) -> RoutingOverview | None:
+        body = None if endpoint in self._load_balancers else await self._fetch_overview(endpoint, REFRESH_TIMEOUT_S)
+        if body is None:
             return None
         try:
-            return decode_overview(page)
+            return decode_overview(body)
         except msgspec.MsgspecError:  # no node, or one of another age
             return None
 
-    def _learn(self, told: Mapping[str, Overview]) -> None:
-        self._table = RoutingTable.of(told, self._turn)
-        if self._is_doubted:
-            self._pause_s = LOOK_AGAIN_S
+    def _update_table(self, overviews: Mapping[str, RoutingOverview]) -> None:
+        self._table = RoutingTable.from_overviews(overviews, self._replica_offset)
+        if self._is_stale:
+            self._pause_s = REFRESH_RETRY_S
         elif self._table is not None and len(self._table.signatures) == len(self._endpoints):
-            self._pause_s = LOOK_EVERY_S
-        self._next_look_s = self._in(self._pause_s)
-        self._pause_s = min(2 * self._pause_s, LOOK_EVERY_S)
+            self._pause_s = REFRESH_INTERVAL_S
+        self._next_refresh_s = self._jittered_deadline_s(self._pause_s)
+        self._pause_s = min(2 * self._pause_s, REFRESH_INTERVAL_S)
 
-    def _in(self, seconds: float) -> float:
-        return self._loop.time() + seconds * self._random.uniform(1 - SPREAD, 1 + SPREAD)
+    def _jittered_deadline_s(self, seconds: float) -> float:
+        return self._loop.time() + seconds * self._random.uniform(1 - REFRESH_JITTER, 1 + REFRESH_JITTER)

@@ -146,7 +146,7 @@ class FaultyCluster(LocalCluster):
         }
         self.links = LinkProxies(addresses, rng)
         super().__init__(self._instrument(plan, addresses) for plan in layout.plans(directory, plain_environment()))
-        self._http = Nodes(list(self.urls.values()), is_patient=False)
+        self._http = Nodes(list(self.urls.values()), retry=False)
 
     @property
     def names(self) -> list[str]:
@@ -230,10 +230,10 @@ class FaultyCluster(LocalCluster):
         path = CLUSTER + path
         url = self.urls[name]
         if body is None:
-            return await self._http.look(path, only=url, timeout_s=2 * OBSERVE_TIMEOUT_S)
+            return await self._http.get_json(path, only=url, timeout_s=2 * OBSERVE_TIMEOUT_S)
         headers = {"Content-Type": "application/json"}
         request = Request("POST", path, headers=headers, body=orjson.dumps(body), only=url, is_timed=False)
-        return (await self._http.ask(request, ADMIN_TIMEOUT_S)).json()
+        return (await self._http.send(request, ADMIN_TIMEOUT_S)).json()
 
     # -- what is seen of nodes -------------------------------------------------------------------------------------
 
@@ -241,7 +241,7 @@ class FaultyCluster(LocalCluster):
         """The value of one series; None when the node does not answer."""
         request = Request("GET", "/metrics", only=self.urls[name], is_timed=False)
         try:
-            response = await self._http.ask(request, OBSERVE_TIMEOUT_S)
+            response = await self._http.send(request, OBSERVE_TIMEOUT_S)
         except KvstoreError:
             return None
         lines = response.body.decode().splitlines()
@@ -250,7 +250,7 @@ class FaultyCluster(LocalCluster):
     async def member(self, observer: str, name: str) -> dict[str, Any]:
         """What a node says of one, itself or another: state, incarnation, ...; nothing when it does not answer."""
         try:
-            page = await self._http.look(CLUSTER, only=self.urls[observer], timeout_s=OBSERVE_TIMEOUT_S)
+            page = await self._http.get_json(CLUSTER, only=self.urls[observer], timeout_s=OBSERVE_TIMEOUT_S)
         except KvstoreError:
             return {}
         return next((member for member in page["members"] if member["name"] == name), {})

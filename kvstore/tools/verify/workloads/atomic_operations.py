@@ -129,7 +129,7 @@ class IdempotencyWorkload(RotatingKeyWorkload):
             return None
         endpoint = worker.rng.choice(nodes.endpoints)
         try:
-            await nodes.ask(Request("GET", LIVE, only=endpoint, is_timed=False), CLOCK_TIMEOUT_S)
+            await nodes.send(Request("GET", LIVE, only=endpoint, is_timed=False), CLOCK_TIMEOUT_S)
         except KvstoreError:
             return None
         issued = nodes.ids.issue(endpoint)

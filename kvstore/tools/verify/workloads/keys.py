@@ -141,7 +141,7 @@ class ConvergenceWorkload(RegisterWorkload):
         """Replica -> the version that it holds; nothing when the node does not answer."""
         query = {"key": key, "versions": "true"}
         try:
-            page = await self._nodes.look("/v1/cluster/partitions", query, only=endpoint)
+            page = await self._nodes.get_json("/v1/cluster/partitions", query, only=endpoint)
         except KvstoreError:
             return {}
         return {replica["name"]: replica["version"] for replica in page["replicas"]}

@@ -69,7 +69,7 @@ async def _send_with_header(
         query = {name: str(option) for name, option in worker.write_options(level).items()}
         request = Request("PUT", key_path(key), query, headers, value.encode(), only=member)
     try:
-        response = await nodes.ask(request, worker.store.timeout_s)
+        response = await nodes.send(request, worker.store.timeout_s)
     except KvstoreError as error:
         if request.is_read and error.code == "not-found":
             return {"value": None, "version": None}

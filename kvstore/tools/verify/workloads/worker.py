@@ -24,7 +24,7 @@ from itertools import count
 from typing import Any, Generic, TypeVar
 
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backends.credentials import NOBODY, Credentials
+from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost, NotApplied, OutcomeUnknown
@@ -99,7 +99,7 @@ class WorkloadClient:
         timeout_s: float,
         weak_copies: int | None = 1,
         *,
-        credentials: Credentials = NOBODY,
+        credentials: Credentials = NO_CREDENTIALS,
         idempotent: bool = False,
     ) -> None:
         """endpoints: whom to ask, in this order; node: the name of the only one, None where there are several.

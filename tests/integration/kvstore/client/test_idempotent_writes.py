@@ -61,7 +61,7 @@ async def test_no_other_refusal_ends_the_doubt(later: Deed) -> None:
 
 
 async def test_a_node_that_takes_no_key_gets_plain_writes_once_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attempts, "PLAIN_S", 600)
+    monkeypatch.setattr(attempts, "KEYLESS_S", 600)
     node = Node(TAKES_NO_KEY, WRITTEN, HangsUp(), TAKES_NO_KEY)
     async with nodes(node) as urls, kvstore.connect(urls) as client:
         await client.put("k", "v")

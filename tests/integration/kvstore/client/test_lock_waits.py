@@ -51,7 +51,7 @@ async def test_a_refusal_ends_an_unlimited_wait():
 
 
 async def test_the_token_of_a_cancelled_request_is_released_once_the_cluster_can_do_so(monkeypatch):
-    monkeypatch.setattr("kvstore.backends.cluster.locks.GIVE_BACK_S", 0.2)
+    monkeypatch.setattr("kvstore.backends.cluster.locks.RELEASE_TIMEOUT_S", 0.2)
     node = Node(KeepsSilent(), *[UNAVAILABLE] * 4, RELEASED)
     async with nodes(node) as urls, kvstore.connect(urls) as client:
         waiter = asyncio.create_task(client.lock("l", ttl=600).acquire())

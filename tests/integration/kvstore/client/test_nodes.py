@@ -16,8 +16,8 @@ import pytest
 from kvstore.api.durations import duration_text
 from kvstore.api.paths import LIVE, key_path
 from kvstore.backends.cluster import attempts, connections
-from kvstore.backends.cluster.connections import NodeAnswer
-from kvstore.backends.cluster.liveness_probe import SignsOfLife
+from kvstore.backends.cluster.connections import NodeResponse
+from kvstore.backends.cluster.liveness_probe import LivenessProbe
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
 
@@ -64,11 +64,11 @@ class Once(Nodes):
     """As the command line has it."""
 
     def __init__(self, endpoints: list[str]) -> None:
-        super().__init__(endpoints, is_patient=False)
+        super().__init__(endpoints, retry=False)
 
-    async def request(self, method: str, path: str, timeout_s: float = 5.0, **more: Any) -> NodeAnswer:
+    async def request(self, method: str, path: str, timeout_s: float = 5.0, **more: Any) -> NodeResponse:
         """Asks once."""
-        return await self.ask(Request(method, path, is_timed=False, **more), timeout_s)
+        return await self.send(Request(method, path, is_timed=False, **more), timeout_s)
 
 
 @asynccontextmanager
@@ -293,7 +293,7 @@ async def test_a_value_lasts_no_longer_for_having_been_written_late() -> None:
     async with scripted(problem(503, "{}"), OK) as node, Nodes([node.url]) as client:
         late = problem(503, "{}").replace(b"KV-Receipt: n=3", b"Retry-After: 1")
         node.script[0] = late
-        await client.ask(Request("PUT", "/v1/kv/k", ttl_s=30, is_timed=False), 10)
+        await client.send(Request("PUT", "/v1/kv/k", ttl_s=30, is_timed=False), 10)
         asked = [float(line.split("ttl=")[1].split("ms")[0].split("s")[0]) for line in node.requests]
         assert asked[0] == 30
         assert 20_000 <= asked[1] <= 29_000 or 20 <= asked[1] <= 29
@@ -311,7 +311,7 @@ def test_durations_are_written_as_nodes_read_them(seconds: float, text: str) -> 
 
 def test_a_machine_that_vanished_is_noticed() -> None:
     address = socket.getaddrinfo("127.0.0.1", 1, type=socket.SOCK_STREAM)[0]
-    with connections.kept_alive_socket(address) as made:
+    with connections.new_keepalive_socket(address) as made:
         assert made.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
         assert made.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == connections.KEEP_ALIVE["TCP_KEEPIDLE"]
 
@@ -323,9 +323,9 @@ async def test_a_client_that_is_closed_asks_no_node_for_a_sign_of_life() -> None
     async def ask(endpoint: str, _timeout_s: float) -> None:
         asked.append(endpoint)
 
-    life = SignsOfLife(ask)
-    assert await life.why_silent("http://127.0.0.1:7001") is None
+    life = LivenessProbe(ask)
+    assert await life.check("http://127.0.0.1:7001") is None
     await life.close()
     with pytest.raises(RuntimeError, match="closed"):
-        await life.why_silent("http://127.0.0.1:7002")
+        await life.check("http://127.0.0.1:7002")
     assert asked == ["http://127.0.0.1:7001"]

@@ -255,20 +255,20 @@ async def test_a_client_that_is_closed_while_it_looks_leaves_nothing_behind() ->
         client = kvstore.connect_async(urls)
         for number in range(LEARN_AFTER):
             await client.put(f"{number}", "v")
-        assert [task for task in asyncio.all_tasks() if "_look_at_all" in repr(task)]
+        assert [task for task in asyncio.all_tasks() if "_refresh" in repr(task)]
         await client.close()
         await client.close()
-        assert not [task for task in asyncio.all_tasks() if "_look_at_all" in repr(task)]
+        assert not [task for task in asyncio.all_tasks() if "_refresh" in repr(task)]
 
 
 async def test_every_endpoint_is_asked_once_however_they_are_ordered() -> None:
     members = {name: Member(name, ("n1", "n2", "n3"), 3, WRITTEN) for name in ("n1", "n2", "n3")}
     async with nodes(*members.values()) as urls, Nodes(urls, routing=True) as client:
         for number in range(LEARN_AFTER):
-            await client.ask(Request("PUT", f"/v1/kv/{number}", body=b"v"), 5)
+            await client.send(Request("PUT", f"/v1/kv/{number}", body=b"v"), 5)
         await _until_known(client)
         for number in range(30):
-            order = list(client.in_order(client.route_of(Request("PUT", f"/v1/kv/{number}"))))
+            order = list(client.endpoints_in_order(client.route_of(Request("PUT", f"/v1/kv/{number}"))))
             assert sorted(order) == sorted(urls)
 
 
@@ -277,7 +277,7 @@ async def test_the_plain_client_routes_when_it_is_told_to() -> None:
     async with nodes(*members.values()) as urls, Nodes(urls, routing=True) as client:
         keys = [f"key-{number}" for number in range(60)]
         for key in keys:
-            await client.ask(Request("PUT", f"/v1/kv/{key}", body=b"v"), 5)
+            await client.send(Request("PUT", f"/v1/kv/{key}", body=b"v"), 5)
         zones = dict.fromkeys(members, "")
         other = [key for key in keys if replica_set(partition_of(key.encode(), PARTITIONS), zones, 2)[0] == "n2"]
         assert set(members["n2"].asked) <= {f"/v1/kv/{key}" for key in other}

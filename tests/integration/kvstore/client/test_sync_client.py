@@ -278,7 +278,7 @@ lock.release()
 
 async def test_a_store_that_asks_each_node_once_still_does_so_after_pickling(serve: Serve) -> None:
     node = Node(UNAVAILABLE, VALUE)
-    async with kvstore.AsyncClient(pickle.loads(pickle.dumps(HttpStore(serve(node), is_patient=False)))) as client:
+    async with kvstore.AsyncClient(pickle.loads(pickle.dumps(HttpStore(serve(node), retry=False)))) as client:
         with pytest.raises(kvstore.QuorumUnavailable):
             await client.get("k")
 

@@ -8,14 +8,20 @@ from random import Random
 import msgspec
 
 from kvstore.backends.cluster.routing.route import Destination
-from kvstore.backends.cluster.routing.table import LEARN_AFTER, LOOK_AGAIN_S, LOOK_EVERY_S, SPREAD, Router
+from kvstore.backends.cluster.routing.table import (
+    LEARN_AFTER,
+    REFRESH_INTERVAL_S,
+    REFRESH_JITTER,
+    REFRESH_RETRY_S,
+    Router,
+)
 from kvstore.cluster.membership.topology import initial_topology
 from tests.unit.kvstore.backends.cluster.routing.test_table import overview
 
 NAMES = ("n1", "n2", "n3")
 THREE = initial_topology("c", {name: (name, 1) for name in NAMES}, {}, 3, 64)
 FOUR = initial_topology("c", {name: (name, 1) for name in (*NAMES, "n4")}, {}, 3, 64)
-LATEST_S = LOOK_AGAIN_S * (1 + SPREAD) + 0.01
+LATEST_S = REFRESH_RETRY_S * (1 + REFRESH_JITTER) + 0.01
 
 
 class Cluster:
@@ -40,7 +46,7 @@ class Cluster:
 
     def first(self, key: bytes, to_primary: bool = True) -> str | None:
         """Whom the router names."""
-        found = self.router.first(Destination(key, to_primary))
+        found = self.router.first_endpoint(Destination(key, to_primary))
         return found and found.removeprefix("http://")
 
     async def first_soon(self, key: bytes, to_primary: bool = True) -> str | None:
@@ -71,7 +77,7 @@ async def test_who_asks_little_pays_nothing() -> None:
     cluster = Cluster()
     for _ in range(LEARN_AFTER - 1):
         assert cluster.first(b"k") is None
-    await asyncio.sleep(LOOK_EVERY_S)
+    await asyncio.sleep(REFRESH_INTERVAL_S)
 
     assert cluster.asked == []
 
@@ -86,7 +92,7 @@ async def test_then_each_endpoint_is_asked_once_and_every_key_has_its_primary() 
 
 async def test_reads_are_left_where_they_are_while_all_nodes_are_replicas_and_nothing_is_looked_at_for_them() -> None:
     cluster = await Cluster().learnt()
-    await asyncio.sleep(10 * LOOK_EVERY_S)
+    await asyncio.sleep(10 * REFRESH_INTERVAL_S)
 
     assert cluster.first(b"k", to_primary=False) is None
     await asyncio.sleep(0.01)
@@ -104,7 +110,7 @@ async def test_a_client_asks_the_same_replica_of_a_key_again_and_again() -> None
 
 async def test_while_it_is_used_it_is_looked_at_now_and_then() -> None:
     cluster = await Cluster().learnt()
-    await asyncio.sleep(LOOK_EVERY_S * (1 + SPREAD))
+    await asyncio.sleep(REFRESH_INTERVAL_S * (1 + REFRESH_JITTER))
     assert len(cluster.asked) == 3, "nobody asked for it"
     cluster.first(b"k")
     await asyncio.sleep(0.001)
@@ -116,7 +122,7 @@ async def test_an_endpoint_that_failed_is_dropped_at_once_and_back_when_it_answe
     cluster = await Cluster().learnt()
     key = cluster.keys_of("n1")[0]
     cluster.away.add("n1")
-    cluster.router.failed("http://n1")
+    cluster.router.note_failure("http://n1")
     second = cluster.first(key)
     assert second == cluster.topology.by_node_id[cluster.topology.replicas_of(key)[1]].name
     await asyncio.sleep(LATEST_S)
@@ -135,7 +141,7 @@ async def test_an_endpoint_that_failed_is_dropped_at_once_and_back_when_it_answe
 async def test_an_endpoint_that_stays_away_is_looked_for_ever_more_seldom() -> None:
     cluster = await Cluster().learnt()
     cluster.away.add("n1")
-    cluster.router.failed("http://n1")
+    cluster.router.note_failure("http://n1")
     for _ in range(1000):
         cluster.first(b"k")
         await asyncio.sleep(0.3)
@@ -147,7 +153,7 @@ async def test_many_failures_in_a_moment_are_one_look() -> None:
     cluster = await Cluster().learnt()
     for _ in range(100):
         for name in NAMES:
-            cluster.router.failed(f"http://{name}")
+            cluster.router.note_failure(f"http://{name}")
         assert cluster.first(b"k") is None
     await asyncio.sleep(LATEST_S)
     cluster.first(b"k")
@@ -160,7 +166,7 @@ async def test_an_answer_as_expected_changes_nothing() -> None:
     cluster = await Cluster().learnt()
     for name in NAMES:
         for headers in (receipt(name), receipt(name, more=", age=0.012"), {}, {"Connection": "keep-alive"}):
-            cluster.router.answered(f"http://{name}", headers)
+            cluster.router.note_response(f"http://{name}", headers)
     await asyncio.sleep(LATEST_S)
 
     assert {cluster.first(key) for key in cluster.keys_of("n1")} == {"n1"}
@@ -172,7 +178,7 @@ async def test_through_epochs_in_quick_succession_it_keeps_routing_and_looks_onc
     cluster = await Cluster().learnt()
     key = cluster.keys_of("n1")[0]
     for epoch in range(2, 7):
-        cluster.router.answered("http://n1", receipt("n1", epoch))
+        cluster.router.note_response("http://n1", receipt("n1", epoch))
         assert cluster.first(key) == "n1"
     cluster.topology = msgspec.structs.replace(THREE, epoch=6, placement=((2, 1, 0),) * 64)
 
@@ -183,7 +189,7 @@ async def test_through_epochs_in_quick_succession_it_keeps_routing_and_looks_onc
 async def test_who_only_reads_learns_that_not_all_are_replicas_any_more() -> None:
     cluster = await Cluster().learnt()
     cluster.topology = msgspec.structs.replace(THREE, epoch=6, placement=((1,),) * 64)
-    cluster.router.answered("http://n1", receipt("n1", 6))
+    cluster.router.note_response("http://n1", receipt("n1", 6))
 
     assert await cluster.first_soon(b"k", to_primary=False) == "n2"
 
@@ -202,24 +208,24 @@ async def test_a_node_that_replaced_another_at_its_address_is_not_taken_for_a_lo
     cluster = await Cluster().learnt()
     cluster.topology = msgspec.structs.replace(FOUR, epoch=6, members=FOUR.members[1:], placement=((3, 1, 2),) * 64)
     cluster.pages["n1"] = msgspec.json.encode(overview(cluster.topology, "n4", frozenset({1, 2, 3})))
-    cluster.router.answered("http://n1", receipt("n4", 6))
+    cluster.router.note_response("http://n1", receipt("n4", 6))
 
     assert await cluster.first_soon(b"k") == "n1"
 
 
 async def test_an_endpoint_behind_which_several_nodes_stand_is_none_of_them() -> None:
     cluster = await Cluster().learnt()
-    cluster.router.answered("http://n1", receipt("n2"))
+    cluster.router.note_response("http://n1", receipt("n2"))
     for _ in range(5):
         assert cluster.first(cluster.keys_of("n1")[0]) != "n1"
-        await asyncio.sleep(LOOK_EVERY_S * 2)
+        await asyncio.sleep(REFRESH_INTERVAL_S * 2)
 
     assert cluster.asked.count("n1") == 1, "it is not asked who it is any more"
 
 
 async def test_a_node_that_is_about_to_stop_is_left_alone() -> None:
     cluster = await Cluster().learnt()
-    cluster.router.answered("http://n1", {"Connection": "close"})
+    cluster.router.note_response("http://n1", {"Connection": "close"})
 
     assert cluster.first(cluster.keys_of("n1")[0]) not in (None, "n1")
 
@@ -251,7 +257,7 @@ async def test_closed_it_asks_nobody_any_more() -> None:
     await cluster.learnt()
     await cluster.router.close()
     assert len(asyncio.all_tasks()) == 1
-    await asyncio.sleep(LOOK_EVERY_S)
+    await asyncio.sleep(REFRESH_INTERVAL_S)
     cluster.first(b"k")
     await asyncio.sleep(0.001)
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from kvstore.api.paths import key_path
 from kvstore.backends.cluster.routing.route import Destination, route_of
-from kvstore.backends.cluster.routing.table import MemberTold, Overview, RoutingTable, decode_overview
+from kvstore.backends.cluster.routing.table import RoutingMember, RoutingOverview, RoutingTable, decode_overview
 from kvstore.cluster.membership.health import HealthFlag, NodeHealth, PeerHealth
 from kvstore.cluster.membership.topology import Topology, initial_topology
 from kvstore.cluster.model.locks.state import lock_key
@@ -38,7 +38,7 @@ def clusters(draw: st.DrawFn) -> tuple[Topology, frozenset[int]]:
     return topology, draw(st.frozensets(st.sampled_from(range(len(names)))))
 
 
-def overview(topology: Topology, node: str, fit: frozenset[int], **changes: object) -> Overview:
+def overview(topology: Topology, node: str, fit: frozenset[int], **changes: object) -> RoutingOverview:
     """What that node tells. Who is not fit is down for the others, and tells of itself what stands against it."""
     told = {
         "cluster_id": topology.cluster_id,
@@ -58,7 +58,7 @@ def overview(topology: Topology, node: str, fit: frozenset[int], **changes: obje
             for member in topology.members
         ],
     }
-    return msgspec.convert(told | changes, Overview)
+    return msgspec.convert(told | changes, RoutingOverview)
 
 
 def endpoint(name: str) -> str:
@@ -68,7 +68,7 @@ def endpoint(name: str) -> str:
 def table_of(topology: Topology, fit: frozenset[int], turn: int = 0) -> RoutingTable:
     """Of a client that was given all nodes."""
     names = [member.name for member in topology.members]
-    table = RoutingTable.of({endpoint(name): overview(topology, name, fit) for name in names}, turn)
+    table = RoutingTable.from_overviews({endpoint(name): overview(topology, name, fit) for name in names}, turn)
     assert table is not None
     return table
 
@@ -139,7 +139,7 @@ def test_a_node_that_only_itself_calls_fit_is_no_primary() -> None:
     cut_off = frozenset({0})
     rest = frozenset({1, 2})
     told = {endpoint(name): overview(THREE, name, fit) for name, fit in (("n1", cut_off), ("n2", rest), ("n3", rest))}
-    table = RoutingTable.of(told, 0)
+    table = RoutingTable.from_overviews(told, 0)
     assert table is not None
 
     assert {table.endpoint_for(Destination(b"%d" % number, True)) for number in range(100)} == {
@@ -155,7 +155,7 @@ def test_the_newest_topology_counts_and_who_knows_an_older_one_is_not_asked_firs
         endpoint("n2"): overview(newer, "n2", ALL),
         endpoint("n3"): overview(newer, "n3", ALL),
     }
-    table = RoutingTable.of(told, 0)
+    table = RoutingTable.from_overviews(told, 0)
     assert table is not None
 
     assert set(table.signatures.values()) == {'coordinator="n2", epoch=2,', 'coordinator="n3", epoch=2,'}
@@ -168,7 +168,7 @@ def test_of_two_clusters_that_of_the_first_endpoint_counts() -> None:
         "http://b": overview(other, "n2", ALL, epoch=9),
         "http://c": overview(THREE, "n3", ALL),
     }
-    table = RoutingTable.of(told, 0)
+    table = RoutingTable.from_overviews(told, 0)
     assert table is not None
 
     assert set(table.signatures) == {"http://a", "http://c"}
@@ -181,7 +181,7 @@ def test_who_waits_to_be_admitted_or_has_left_has_no_say_and_is_not_named() -> N
         "http://a": overview(THREE, "n1", ALL),
         "http://b": overview(THREE, "n2", ALL),
     }
-    table = RoutingTable.of(told, 0)
+    table = RoutingTable.from_overviews(told, 0)
     assert table is not None
 
     assert set(table.signatures) == {"http://a", "http://b"}
@@ -190,23 +190,23 @@ def test_who_waits_to_be_admitted_or_has_left_has_no_say_and_is_not_named() -> N
 def test_two_names_for_one_node_are_one_node() -> None:
     told = {"http://localhost": overview(THREE, "n1", ALL), "http://127.0.0.1": overview(THREE, "n1", ALL)}
 
-    assert RoutingTable.of(told, 0) is None
+    assert RoutingTable.from_overviews(told, 0) is None
 
 
 @pytest.mark.parametrize("told", [{}, {"http://a": overview(THREE, "n1", ALL)}])
-def test_where_there_is_nothing_to_choose_there_is_no_table(told: Mapping[str, Overview]) -> None:
-    assert RoutingTable.of(told, 0) is None
+def test_where_there_is_nothing_to_choose_there_is_no_table(told: Mapping[str, RoutingOverview]) -> None:
+    assert RoutingTable.from_overviews(told, 0) is None
 
 
 def test_while_the_first_topology_is_forming_nobody_knows_the_zones() -> None:
     told = {endpoint(name): overview(THREE, name, ALL, epoch=0) for name in NAMES[:3]}
 
-    assert RoutingTable.of(told, 0) is None
+    assert RoutingTable.from_overviews(told, 0) is None
 
 
 def test_a_member_that_was_not_given_is_never_named() -> None:
     told = {endpoint(name): overview(THREE, name, ALL) for name in ("n1", "n3")}
-    table = RoutingTable.of(told, 0)
+    table = RoutingTable.from_overviews(told, 0)
     assert table is not None
 
     for number in range(100):
@@ -236,7 +236,7 @@ def test_what_a_node_tells_beyond_that_is_left_alone() -> None:
     told = msgspec.to_builtins(overview(THREE, "n1", ALL)) | {"convergence": {"hints": 1}, "moving": []}
 
     assert decode_overview(msgspec.json.encode(told)) == overview(THREE, "n1", ALL)
-    assert MemberTold("n", "", "suspect").is_fit is False
+    assert RoutingMember("n", "", "suspect").is_healthy is False
 
 
 @pytest.mark.parametrize(
