@@ -19,7 +19,7 @@ from locust.contrib.fasthttp import FastHttpSession
 from locust.exception import CatchResponseError
 
 from kvstore.backends.arguments import normalize_operation
-from kvstore.backends.cluster.requests import JSON, request_of
+from kvstore.backends.cluster.encoding.requests import JSON, request_of
 from kvstore.backends.store import CallOptions
 from kvstore.client.background_loop import BackgroundLoop
 from kvstore.client.stores import store_for_address

@@ -135,7 +135,7 @@ def get_command(
 
 def _from_nodes(choices: CliOptions, get: Get, terms: CallOptions) -> tuple[Value | None, dict[str, str]]:
     """The value, None where it is no newer, and what only nodes tell of it. Raises CommandFailed for no value."""
-    from kvstore.backends.cluster import requests, responses  # noqa: PLC0415 - see cli/opening.py
+    from kvstore.backends.cluster.encoding import requests, responses  # noqa: PLC0415 - see cli/opening.py
 
     request = requests.request_of(normalize_operation(get), terms)
     timeout_s = TIMEOUT_S if terms.timeout_s is None else terms.timeout_s

@@ -199,8 +199,8 @@ def whoami_command(options: CliOptions) -> None:
 
 def _send_change(options: CliOptions, description: str, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
     """Send a request that creates or revokes a token, and return the JSON response. `description` names the change."""
+    from kvstore.backends.cluster.encoding.responses import decode_response  # noqa: PLC0415 - `--help` must not load the client
     from kvstore.backends.cluster.nodes import Request  # noqa: PLC0415
-    from kvstore.backends.cluster.responses import decode_response  # noqa: PLC0415 - `--help` must not load the client
 
     async def work(nodes: Nodes) -> dict[str, Any]:
         headers = {"Content-Type": "application/json"} if body else {}

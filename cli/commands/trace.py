@@ -45,9 +45,9 @@ def trace_command(choices: CliOptions, /, *, key: str, write: str | None) -> Non
 
     The first endpoint that answers is asked. A request that fails is drawn too; a key without a value is no failure.
     """
+    from kvstore.backends.cluster.encoding.requests import request_of  # noqa: PLC0415
     from kvstore.backends.cluster.nodes import Nodes, Request  # noqa: PLC0415 - see cli/opening.py
     from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes  # noqa: PLC0415
-    from kvstore.backends.cluster.requests import request_of  # noqa: PLC0415
 
     terms = terms_of(choices)
     timeout_s = choices.timeout or TIMEOUT_S

@@ -126,7 +126,7 @@ def show_receipt(choices: CliOptions, receipt: Receipt | None, expires_in: float
     """On stderr, if it is wished."""
     if not choices.receipt:
         return
-    from kvstore.backends.cluster.responses import receipt_text  # noqa: PLC0415 - see cli/opening.py
+    from kvstore.backends.cluster.encoding.responses import receipt_text  # noqa: PLC0415 - see cli/opening.py
 
     note("receipt: " + ("none was given" if receipt is None else receipt_text(receipt)))
     if expires_in is not None:

@@ -14,8 +14,8 @@ from typing import TypeVar
 
 import msgspec
 
+from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.backends.cluster.responses import decode_response
 from kvstore.cli.common.admin_client import AdminClient, NodeFailure, all_failed_error
 from kvstore.cli.common.cluster_overview import ClusterOverview
 from kvstore.cli.common.errors import CommandFailed, ExitCode

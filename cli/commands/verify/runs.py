@@ -16,8 +16,8 @@ from msgspec import structs
 from kvstore.api.addresses import backend_kind, without_user
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import WHOAMI
+from kvstore.backends.cluster.encoding.operation_bodies import transaction_of
 from kvstore.backends.cluster.nodes import GET_JSON_TIMEOUT_S, Nodes
-from kvstore.backends.cluster.operation_bodies import transaction_of
 from kvstore.backends.store import CallOptions
 from kvstore.cli.commands.verify.render import check_with_progress, print_result
 from kvstore.cli.common.admin_client import AdminClient, all_failed_error

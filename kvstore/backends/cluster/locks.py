@@ -22,9 +22,9 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from kvstore.api.durations import duration_text
-from kvstore.backends.cluster import responses
+from kvstore.backends.cluster.encoding import responses
+from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.nodes import RELEASE_TIMEOUT_S, AlreadyApplied, Nodes, Request
-from kvstore.backends.cluster.requests import JSON
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX
 from kvstore.errors import KvstoreError, LockHeld, LockLost
 from kvstore.values import LockLease

@@ -11,12 +11,12 @@ import random
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from kvstore.backends.cluster.attempts import RELEASE_TIMEOUT_S, RequestAttempts
-from kvstore.backends.cluster.connections import NodeResponse
-from kvstore.backends.cluster.node_pool import NodePool
+from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.node_request import AlreadyApplied, Request
-from kvstore.backends.cluster.responses import decode_response
-from kvstore.backends.cluster.retry_policy import rejects_idempotency_key
+from kvstore.backends.cluster.pool.node_pool import NodePool
+from kvstore.backends.cluster.retries.attempts import RELEASE_TIMEOUT_S, RequestAttempts
+from kvstore.backends.cluster.retries.retry_policy import rejects_idempotency_key
+from kvstore.backends.cluster.transport.connections import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.errors import Overloaded, ReadTimedOut
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.backends.cluster.connections import NodeResponse
 from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.backends.cluster.transport.connections import NodeResponse
 from kvstore.errors import KvstoreError
 
 

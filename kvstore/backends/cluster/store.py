@@ -19,12 +19,12 @@ from kvstore import values
 from kvstore.api.addresses import parse_endpoints
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.paths import BATCH, COUNT, HELD_LOCKS, LISTING
-from kvstore.backends.cluster import responses, sessions
-from kvstore.backends.cluster.connections import NodeResponse
+from kvstore.backends.cluster.encoding import responses, sessions
+from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_of, with_idempotency_key
+from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result, error_of_fields
 from kvstore.backends.cluster.locks import HttpLocks
 from kvstore.backends.cluster.nodes import Nodes, Request, rejects_idempotency_key
-from kvstore.backends.cluster.requests import JSON, query_of, request_of, with_idempotency_key
-from kvstore.backends.cluster.responses import ResponseDecoder, Result, error_of_fields
+from kvstore.backends.cluster.transport.connections import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch
 from kvstore.backends.store import CALLER, TIMEOUT_S, BatchResults, CallOptions, PageCount
@@ -144,7 +144,7 @@ class HttpStore:
         self, compare: Sequence[values.Compare], steps: Sequence[values.TxnStep], options: CallOptions
     ) -> list[Any]:
         """All or nothing."""
-        from kvstore.backends.cluster.operation_bodies import transaction_of  # noqa: PLC0415 - for a fast CLI start
+        from kvstore.backends.cluster.encoding.operation_bodies import transaction_of  # noqa: PLC0415 - for a fast CLI start
 
         request = transaction_of(compare, steps, options)
         only_reads = request.may_repeat
@@ -188,7 +188,7 @@ class HttpStore:
 
     async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
         """One result for each, in order."""
-        from kvstore.backends.cluster.operation_bodies import batch_body  # noqa: PLC0415 - for a fast CLI start
+        from kvstore.backends.cluster.encoding.operation_bodies import batch_body  # noqa: PLC0415 - for a fast CLI start
 
         reads = [isinstance(operation, values.Get) for operation in operations]
         body = batch_body(operations)

@@ -14,10 +14,10 @@ import orjson
 
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import EVENT_STREAM, WATCH
-from kvstore.backends.cluster.connections import NodeResponse
+from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backends.cluster.responses import error_of_fields, problem_fields_of
-from kvstore.backends.cluster.retry_policy import BACKOFF
+from kvstore.backends.cluster.retries.retry_policy import BACKOFF
+from kvstore.backends.cluster.transport.connections import NodeResponse
 from kvstore.backends.events import Event, EventBatch
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable
 

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from kvstore.api.paths import ACCEPT_PARTIAL, RESTORE, SNAPSHOTS
 from kvstore.api.snapshot_pages import SnapshotIntentResolver, SnapshotPage
+from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
-from kvstore.backends.cluster.responses import decode_response
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.cluster.snapshots.restore import ENTRIES_MAX, RestorePart

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore.backends.cluster import blocking
+from kvstore.backends.cluster.transport import blocking
 from kvstore.cli.common.errors import ExitCode
 from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli

@@ -80,7 +80,7 @@ class Application:
 
 @dataclass
 class Client:
-    """Issues request ids as kvstore/backends/cluster/request_ids.py does."""
+    """Issues request ids as kvstore/backends/cluster/pool/request_ids.py does."""
 
     name: int
     count: int = 0

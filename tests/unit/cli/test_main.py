@@ -12,7 +12,7 @@ import pytest
 from click.shell_completion import BashComplete
 from click.testing import CliRunner
 
-from kvstore.backends.cluster.responses import error_of_fields
+from kvstore.backends.cluster.encoding.responses import error_of_fields
 from kvstore.cli import main as program
 from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of
 from kvstore.cli.common.local_ports import BASE_PORT_MAX, NODES_MAX

@@ -13,7 +13,7 @@ import pytest
 
 import kvstore
 from kvstore.api import request_ids
-from kvstore.backends.cluster import blocking, known_addresses
+from kvstore.backends.cluster.transport import blocking, known_addresses
 from kvstore.client import background_loop
 from tests.integration.kvstore.client import test_sync_client
 from tests.support.scripted_node import VALUE, WRITTEN, HangsUp, KeepsSilent, Node, Says, nodes, problem

@@ -12,8 +12,8 @@ import pytest
 
 import kvstore
 from kvstore.api.durations import parse_duration
-from kvstore.backends.cluster import attempts, retry_policy
 from kvstore.backends.cluster import nodes as asking
+from kvstore.backends.cluster.retries import attempts, retry_policy
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError
 from tests.support.scripted_node import (

@@ -8,7 +8,7 @@ import pytest
 
 import kvstore
 from kvstore.api.durations import parse_duration
-from kvstore.backends.cluster import attempts
+from kvstore.backends.cluster.retries import attempts
 from tests.support.scripted_node import (
     UNAVAILABLE,
     UNKNOWN,

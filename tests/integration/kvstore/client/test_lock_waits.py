@@ -12,7 +12,7 @@ import pytest
 
 import kvstore
 from kvstore.api.durations import parse_duration
-from kvstore.backends.cluster import retry_policy
+from kvstore.backends.cluster.retries import retry_policy
 from tests.support.lock_waiters import until
 from tests.support.scripted_node import KeepsSilent, Node, Says, nodes, problem
 

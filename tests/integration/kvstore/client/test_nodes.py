@@ -15,10 +15,11 @@ import pytest
 
 from kvstore.api.durations import duration_text
 from kvstore.api.paths import LIVE, key_path
-from kvstore.backends.cluster import attempts, connections
-from kvstore.backends.cluster.connections import NodeResponse
-from kvstore.backends.cluster.liveness_probe import LivenessProbe
 from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
+from kvstore.backends.cluster.retries import attempts
+from kvstore.backends.cluster.transport import connections
+from kvstore.backends.cluster.transport.connections import NodeResponse
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
 
 NOBODY = "http://127.0.0.1:1"

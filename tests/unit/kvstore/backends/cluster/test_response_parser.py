@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.backends.cluster.response_parser import ResponseParser
+from kvstore.backends.cluster.transport.response_parser import ResponseParser
 
 OK = b"HTTP/1.1 200 OK\r\nETag:  x \r\n"
 

@@ -18,8 +18,8 @@ import math
 from kvstore.api import request_ids
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import APPEND, BATCH, GENERATED_KEY_PREFIX, LISTING, TXN
-from kvstore.backends.cluster.node_pool import NodePool
 from kvstore.backends.cluster.node_request import AlreadyApplied, Request
+from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import (

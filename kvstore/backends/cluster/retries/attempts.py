@@ -22,16 +22,16 @@ from kvstore.api import request_ids
 from kvstore.api.connection_problems import PROTOCOL
 from kvstore.api.paths import APPEND, BATCH, COUNT, GETSET, INCR, KEYS, LISTING, LOCKS, TOUCH, TXN
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.blocking import BlockingExchange
-from kvstore.backends.cluster.calls import build_call
-from kvstore.backends.cluster.connections import NodeResponse
-from kvstore.backends.cluster.liveness_probe import QUIET_S
-from kvstore.backends.cluster.node_pool import MISDIRECTED, NodePool
+from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
 from kvstore.backends.cluster.node_request import Request
-from kvstore.backends.cluster.pipeline import Exchange, Pending
-from kvstore.backends.cluster.request_ids import IssuedRequestId
-from kvstore.backends.cluster.responses import error_of_fields, problem_fields_of
-from kvstore.backends.cluster.retry_policy import ATTEMPT_S_MIN, RetryPolicy, rejects_idempotency_key
+from kvstore.backends.cluster.pool.liveness_probe import QUIET_S
+from kvstore.backends.cluster.pool.node_pool import MISDIRECTED, NodePool
+from kvstore.backends.cluster.pool.request_ids import IssuedRequestId
+from kvstore.backends.cluster.retries.call_builder import build_call
+from kvstore.backends.cluster.retries.retry_policy import ATTEMPT_S_MIN, RetryPolicy, rejects_idempotency_key
+from kvstore.backends.cluster.transport.blocking import BlockingExchange
+from kvstore.backends.cluster.transport.connections import NodeResponse
+from kvstore.backends.cluster.transport.pipeline import Exchange, Pending
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, NotApplied, OutcomeUnknown, ReadTimedOut
 
 QUEUED_S_MIN = 1.0

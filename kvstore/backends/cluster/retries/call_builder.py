@@ -10,9 +10,9 @@ from kvstore.api.durations import duration_text
 from kvstore.api.limits import TTL_S_MIN
 from kvstore.api.paths import BATCH, GENERATED_KEY_PREFIX, LISTING
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.connections import trace_headers
 from kvstore.backends.cluster.node_request import Request
-from kvstore.backends.cluster.retry_policy import RetryPolicy
+from kvstore.backends.cluster.retries.retry_policy import RetryPolicy
+from kvstore.backends.cluster.transport.connections import trace_headers
 
 MARGIN_SHARE = 0.1
 MARGIN_S_MAX = 0.5

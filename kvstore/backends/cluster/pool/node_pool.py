@@ -14,12 +14,12 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from kvstore.api.paths import CLUSTER, LIVE
-from kvstore.backends.cluster.blocking import BlockingPool
-from kvstore.backends.cluster.connections import Connections, NodeResponse
-from kvstore.backends.cluster.liveness_probe import LivenessProbe
 from kvstore.backends.cluster.node_request import Request
-from kvstore.backends.cluster.pipeline import Pipeline
-from kvstore.backends.cluster.request_ids import RequestIds
+from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
+from kvstore.backends.cluster.pool.request_ids import RequestIds
+from kvstore.backends.cluster.transport.blocking import BlockingPool
+from kvstore.backends.cluster.transport.connections import Connections, NodeResponse
+from kvstore.backends.cluster.transport.pipeline import Pipeline
 from kvstore.backends.credentials import Credentials
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, ReadTimedOut
 

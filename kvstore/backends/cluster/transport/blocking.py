@@ -14,10 +14,10 @@ import time
 from urllib.parse import urlsplit
 
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster import connections
-from kvstore.backends.cluster.connections import IDLE_TIMEOUT_S, Connections, NodeResponse
-from kvstore.backends.cluster.pipeline import SLOW_S, ExchangeResult, Pending, Pipeline, encode_request
-from kvstore.backends.cluster.response_parser import ResponseParser
+from kvstore.backends.cluster.transport import connections
+from kvstore.backends.cluster.transport.connections import IDLE_TIMEOUT_S, Connections, NodeResponse
+from kvstore.backends.cluster.transport.pipeline import SLOW_S, ExchangeResult, Pending, Pipeline, encode_request
+from kvstore.backends.cluster.transport.response_parser import ResponseParser
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 
 CONNECT_S = 0.1

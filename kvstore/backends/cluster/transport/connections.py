@@ -34,7 +34,7 @@ import msgspec
 from kvstore.api.addresses import parse_endpoints, without_user
 from kvstore.api.connection_problems import CERTIFICATE, PROTOCOL
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.known_addresses import KnownAddresses
+from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.tls_errors import certificate_failure, handshake_failure
 from kvstore.backends.unpatched import unpatched
@@ -43,8 +43,8 @@ from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFa
 if TYPE_CHECKING:
     import aiohttp
 
-    from kvstore.backends.cluster.aiohttp_session import AiohttpSession
-    from kvstore.backends.cluster.pipeline import Pipeline
+    from kvstore.backends.cluster.transport.aiohttp_session import AiohttpSession
+    from kvstore.backends.cluster.transport.pipeline import Pipeline
 
 CONNECT_TIMEOUT_S = 1.0
 FAILOVER_CONNECT_TIMEOUT_S = 0.6
@@ -193,7 +193,7 @@ class Connections:
         if self._pools.is_closed:
             raise RuntimeError("this client is closed")
         if self._pools.session is None:
-            from kvstore.backends.cluster.aiohttp_session import AiohttpSession  # noqa: PLC0415 - slow to import
+            from kvstore.backends.cluster.transport.aiohttp_session import AiohttpSession  # noqa: PLC0415 - slow to import
 
             self._pools.session = AiohttpSession(self.credentials)
         return self._pools.session

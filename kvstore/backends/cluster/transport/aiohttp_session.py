@@ -18,7 +18,7 @@ import aiohttp
 from yarl import URL
 
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.connections import (
+from kvstore.backends.cluster.transport.connections import (
     CLOSED_BEFORE_REQUEST,
     IDLE_TIMEOUT_S,
     NOT_HTTP,

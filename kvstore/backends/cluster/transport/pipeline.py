@@ -28,9 +28,9 @@ import msgspec
 from kvstore.api import shared_calls
 from kvstore.api.paths import CALLS
 from kvstore.api.shared_calls import Call, CallResponse
-from kvstore.backends.cluster import connections
-from kvstore.backends.cluster.connections import IDLE_TIMEOUT_S, Connections, NodeResponse
-from kvstore.backends.cluster.response_parser import ResponseParser, parse_headers
+from kvstore.backends.cluster.transport import connections
+from kvstore.backends.cluster.transport.connections import IDLE_TIMEOUT_S, Connections, NodeResponse
+from kvstore.backends.cluster.transport.response_parser import ResponseParser, parse_headers
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import KvstoreError, NoNodeReachable
 
