@@ -1,6 +1,8 @@
-"""What a request may say: checked once, and refused in the same words, over HTTP and over a file.
+"""Validates the parameters of a request. The HTTP server and the file and engine backends share these checks.
 
-All raise a BadRequest, or one of the errors below it.
+Each function raises BadRequest, or a subclass of BadRequest, if its input is invalid. Most functions return the
+validated value. A check that can reject one operation of a batch also attaches the message that an older release used,
+because that message is part of a stored fingerprint (see idempotency/legacy_messages.py).
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from typing import get_args
 
 from kvstore.api import limits
 from kvstore.api.durations import shortest_duration_text
+from kvstore.api.idempotency import legacy_messages
 from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, quorum_size
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import state
@@ -20,211 +23,247 @@ from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
 from kvstore.values import Count
 
 NAMED_COUNTS = get_args(get_args(Count)[1])
+"""The words that `r` and `w` accept in place of a number: one, quorum and all."""
 
-_BEYOND_COUNTERS = 10**DIGITS_MAX
-
-
-def invalid_parameter(name: str, why: str, code: str = "bad-parameter") -> BadRequest:
-    """A parameter, a header or a field that can't be used."""
-    return BadRequest(f"{name}: {why}.", code=code, parameter=str(name))  # of a header it is more than a text
+_COUNTER_BOUND = 10**DIGITS_MAX
+"""The smallest number that has too many digits for a counter."""
 
 
-# -- texts -------------------------------------------------------------------------------------------------------------
+def invalid_parameter(name: str, reason: str, code: str = "bad-parameter") -> BadRequest:
+    """Return the error for an invalid parameter, header or field. `reason` is a clause without a final full stop."""
+    # A header name can be a subclass of str, which the JSON encoder would reject.
+    return BadRequest(f"Invalid {name}: {reason}.", code=code, parameter=str(name))
 
 
-def text(name: str, said: bytes, bytes_max: int, *, bytes_min: int = 1, code: str = "bad-parameter") -> bytes:
-    """The bytes themselves, if they are UTF-8 without NUL, and as many as there may be."""
-    if (why := _why_no_text(said, bytes_min, bytes_max)) is not None:
-        raise invalid_parameter(name, f"{why}; it is {bytes_min} to {bytes_max:,} bytes of UTF-8 without NUL", code)
-    return said
+# -- text --------------------------------------------------------------------------------------------------------------
 
 
-def _why_no_text(said: bytes, bytes_min: int, bytes_max: int) -> str | None:
-    if not bytes_min <= len(said) <= bytes_max:
-        return f"it has {len(said):,} bytes"
-    if b"\0" in said:
-        return "there is a NUL in it"
+def text(name: str, encoded: bytes, bytes_max: int, *, bytes_min: int = 1, code: str = "bad-parameter") -> bytes:
+    """Check that `encoded` is UTF-8 without NUL and has an allowed length, and return it unchanged."""
+    if (problem := _text_problem(encoded, bytes_min, bytes_max)) is not None:
+        rule = f"must be {bytes_min} to {bytes_max:,} bytes of UTF-8 without NUL"
+        raise invalid_parameter(name, f"it {rule}, but it {problem}", code)
+    return encoded
+
+
+def _text_problem(encoded: bytes, bytes_min: int, bytes_max: int) -> str | None:
+    if not bytes_min <= len(encoded) <= bytes_max:
+        return f"has {len(encoded):,} bytes"
+    if b"\0" in encoded:
+        return "contains a NUL character"
     try:
-        said.decode()
+        encoded.decode()
     except UnicodeDecodeError:
-        return "it is not UTF-8"
+        return "is not UTF-8"
     return None
 
 
-def key(said: bytes) -> bytes:
-    """A key."""
-    return text("key", said, KEY_BYTES_MAX, code="bad-key")
+def key(encoded: bytes) -> bytes:
+    """Validate a key, and return it unchanged."""
+    try:
+        return text("key", encoded, KEY_BYTES_MAX, code="bad-key")
+    except BadRequest as error:
+        legacy_messages.attach(error, legacy_messages.invalid_key(encoded))
+        raise
 
 
-def lock_name(said: bytes) -> str:
-    """The name of a lock, a vote or an election."""
-    return text("name", said, state.NAME_BYTES_MAX, code="bad-key").decode()
+def lock_name(encoded: bytes) -> str:
+    """Validate the name of a lock, a vote or an election, and return it as text."""
+    return text("name", encoded, state.NAME_BYTES_MAX, code="bad-key").decode()
 
 
-def owner(name: str, said: str) -> str:
-    """Who holds a lock, or wants to; a candidate."""
-    return text(name, said.encode(), state.OWNER_BYTES_MAX).decode()
+def owner(name: str, value: str) -> str:
+    """Validate the owner of a lock or the candidate of a vote or an election. `name` is the parameter's name."""
+    return text(name, value.encode(), state.OWNER_BYTES_MAX).decode()
 
 
-def content_type(said: str) -> str:
-    """The type to keep with a value."""
-    return _line("Content-Type", said, 0, limits.CONTENT_TYPE_CHARACTERS_MAX)
+def content_type(value: str) -> str:
+    """Validate the content type that is stored with a value."""
+    try:
+        return _header_value("Content-Type", value, 0, limits.CONTENT_TYPE_CHARACTERS_MAX)
+    except BadRequest as error:
+        legacy_messages.attach(error, legacy_messages.INVALID_CONTENT_TYPE)
+        raise
 
 
-def token(said: str, name: str = "token") -> str:
-    """What proves the holder of a lock."""
-    return _line(name, said, 1, limits.TOKEN_CHARACTERS_MAX)
+def token(value: str, name: str = "token") -> str:
+    """Validate the secret token with which the holder of a lock renews or releases the lock."""
+    return _header_value(name, value, 1, limits.TOKEN_CHARACTERS_MAX)
 
 
-def _line(name: str, said: str, least: int, most: int) -> str:
-    """What can stand in a header. It may be a secret, so no refusal repeats it."""
-    if least <= len(said) <= most and said.isascii() and said.isprintable():
-        return said
-    raise invalid_parameter(name, f"it must be {least} to {most} printable characters of ASCII")
+def _header_value(name: str, value: str, length_min: int, length_max: int) -> str:
+    """Check that text is safe to send in an HTTP header. The text may be a secret, so the error does not quote it."""
+    if length_min <= len(value) <= length_max and value.isascii() and value.isprintable():
+        return value
+    raise invalid_parameter(name, f"it must be {length_min} to {length_max} printable ASCII characters")
 
 
 # -- numbers -----------------------------------------------------------------------------------------------------------
 
 
-def whole_number(name: str, said: float, least: int, most: int) -> int:
-    """A number of things. 2.0 is a whole number, too, says JSON Schema."""
-    if least <= said <= most and said == int(said):
-        return int(said)
-    raise invalid_parameter(name, f"{said!a:.40} is out of range; it is a whole number from {least} to {most:,}")
+def whole_number(name: str, number: float, minimum: int, maximum: int) -> int:
+    """Check that a number is an integer within a range. As in JSON Schema, 2.0 counts as an integer."""
+    if minimum <= number <= maximum and number == int(number):
+        return int(number)
+    allowed = f"a whole number from {minimum} to {maximum:,}"
+    raise invalid_parameter(name, f"{number!a:.40} is out of range; it must be {allowed}")
 
 
-def permits(said: float) -> int:
-    """How many may hold a lock at once."""
-    return whole_number("permits", said, 1, state.PERMITS_MAX)
+def permits(count: float) -> int:
+    """Validate the number of holders that a lock may have at the same time."""
+    return whole_number("permits", count, 1, state.PERMITS_MAX)
 
 
-def limit(said: int) -> int:
-    """Of a page."""
-    return whole_number("limit", said, 1, limits.LIST_LIMIT_MAX)
+def limit(count: int) -> int:
+    """Validate the number of keys that one page of a listing may have."""
+    return whole_number("limit", count, 1, limits.LIST_LIMIT_MAX)
 
 
-def time_ms(name: str, said_ms: float, least_s: float, most_s: float) -> int:
-    """A time in milliseconds."""
-    if least_s * 1000 <= round(said_ms) <= most_s * 1000:
-        return round(said_ms)
-    allowed = f"{shortest_duration_text(least_s)} to {shortest_duration_text(most_s)}"
-    raise invalid_parameter(
-        name,
-        f"{said_ms / 1000:g}s is out of range; it is {allowed}",
-    )
+def time_ms(name: str, duration_ms: float, min_s: float, max_s: float) -> int:
+    """Check that a duration is within a range, and return it rounded to whole milliseconds."""
+    if min_s * 1000 <= round(duration_ms) <= max_s * 1000:
+        return round(duration_ms)
+    allowed = f"{shortest_duration_text(min_s)} to {shortest_duration_text(max_s)}"
+    raise invalid_parameter(name, f"{duration_ms / 1000:g}s is out of range; it must be from {allowed}")
 
 
-def ttl_ms(said_ms: float) -> int:
-    """How long a value lasts."""
-    return time_ms("ttl", said_ms, limits.TTL_S_MIN, limits.TTL_S_MAX)
+def ttl_ms(duration_ms: float) -> int:
+    """Validate the TTL of a value, and return it in whole milliseconds."""
+    try:
+        return time_ms("ttl", duration_ms, limits.TTL_S_MIN, limits.TTL_S_MAX)
+    except BadRequest as error:
+        legacy_messages.attach(error, legacy_messages.invalid_ttl(duration_ms))
+        raise
 
 
-def lease_ms(said_ms: float) -> int:
-    """How long a grant of a lock lasts without a renewal."""
-    return time_ms("ttl", said_ms, state.TTL_S_MIN, state.TTL_S_MAX)
+def lease_ms(duration_ms: float) -> int:
+    """Validate the lease duration of a lock, and return it in whole milliseconds."""
+    return time_ms("ttl", duration_ms, state.TTL_S_MIN, state.TTL_S_MAX)
 
 
-def wait_s(said_ms: float) -> float:
-    """Check how long one HTTP request may wait for a lock, and return it in seconds."""
-    return time_ms("wait", said_ms, 0, state.WAIT_S_MAX) / 1000
+def wait_s(duration_ms: float) -> float:
+    """Check how long one HTTP request may wait for a lock, and return that time in seconds."""
+    return time_ms("wait", duration_ms, 0, state.WAIT_S_MAX) / 1000
 
 
 def total_wait_s(seconds: float) -> float:
-    """Check how long a caller waits for a lock. There is no upper limit."""
+    """Check how long a caller waits for a lock in total. There is no upper limit."""
     if not seconds >= 0:
-        raise invalid_parameter("wait", f"{seconds:g}s is out of range; it is 0 or more")
+        raise invalid_parameter("wait", f"{seconds:g}s is out of range; it must be 0 or more")
     return seconds
 
 
 def value_size(size: int, bytes_max: int) -> None:
-    """Of a value."""
+    """Raise TooLarge if a value of `size` bytes exceeds the limit `bytes_max`."""
     if size > bytes_max:
-        raise TooLarge(f"The value is larger than {bytes_max:,} bytes; it was not written.", limit=bytes_max)
+        error = TooLarge(f"Value too large: the limit is {bytes_max:,} bytes. Nothing was written.", limit=bytes_max)
+        raise legacy_messages.attach(error, legacy_messages.VALUE_TOO_LARGE)
 
 
 def proposal(candidate: str, value: bytes) -> Proposal:
-    """For a vote, with a value of JSON."""
+    """Check the size of the JSON value that is proposed in a vote, and return the proposal."""
     if len(value) > VALUE_BYTES_MAX:
-        detail = f"The value is larger than {VALUE_BYTES_MAX:,} bytes of JSON; nothing was proposed. Store it as a key."
-        raise TooLarge(detail, limit=VALUE_BYTES_MAX)
+        raise TooLarge(
+            f"Value too large: the value of a vote is limited to {VALUE_BYTES_MAX:,} bytes of JSON. Nothing was "
+            "proposed. Store the data under a key, and propose the name of that key.",
+            limit=VALUE_BYTES_MAX,
+        )
     return Proposal(candidate, value)
 
 
 def operations(count: int) -> None:
-    """Of a batch or a transaction."""
-    if count > (most := limits.OPERATIONS_MAX):
-        raise TooLarge(f"A request has {most:,} operations at most, not {count:,}; nothing was done.", limit=most)
-
-
-# -- levels, and what needs the strong one -----------------------------------------------------------------------------
-
-
-def addition(by: int, least: int | None, most: int | None) -> AddAction:
-    """What an increment adds, and its limits."""
-    for name, number in (("by", by), ("min", least), ("max", most)):
-        if number is not None and abs(number) >= _BEYOND_COUNTERS:
-            raise invalid_parameter(name, f"it has more than {DIGITS_MAX:,} digits")
-    if least is not None and most is not None and least > most:
-        raise invalid_parameter("min", "it is above max")
-    return AddAction(str(by), None if least is None else str(least), None if most is None else str(most))
-
-
-def transaction(edits: Sequence[tuple[bytes, AtomicOperation]]) -> None:
-    """The comparisons and operations of one."""
-    operations(len(edits))
-    if not edits:
-        raise invalid_parameter("operations", "a transaction compares, reads or changes one key at least")
-    if (count := len({key for key, edit in edits if edit.writes})) > limits.TRANSACTION_KEYS_MAX:
-        detail = f"A transaction changes {limits.TRANSACTION_KEYS_MAX} keys at most, not {count}; nothing was done."
-        raise TooLarge(detail, limit=limits.TRANSACTION_KEYS_MAX)
-
-
-def level(said: str) -> Level:
-    """How much agreement is asked for."""
-    try:
-        return Level(said)
-    except ValueError:
-        raise invalid_parameter("consistency", f"{said!a:.40} is no level; choose strong, weak or eventual") from None
-
-
-def replicas(name: str, said: int | str | None, wanted: Level, n: int) -> int:
-    """How many of n replicas have to answer; None is the level's own count."""
-    if isinstance(said, str) and said not in NAMED_COUNTS:
-        raise invalid_parameter(name, f"{said!a:.40} is no count; write a whole number, one, quorum or all")
-    try:
-        return quorum_size(wanted, n, said)
-    except QuorumTooSmall as fault:
-        needed = quorum_size(wanted, n, None)
-        raise BadRequest(f"{fault}.", code="quorum-too-small", needed=needed, level=str(wanted)) from None
-    except QuorumTooLarge as fault:
-        needed = quorum_size(wanted, n, None)
-        raise BadRequest(f"{fault}.", code="quorum-too-large", needed=needed, limit=n) from None
-
-
-def condition(said: Condition, wanted: Level) -> Condition:
-    """The condition of a write."""
-    if said is not ALWAYS:
-        require_strong("condition", wanted, "written")
-    return said
-
-
-def fence(lock: bytes, number: object, wanted: Level, done: str) -> FencingToken:
-    """The fence of a request. done: what it would have, read or written."""
-    why = _why_no_text(lock, 1, state.NAME_BYTES_MAX)
-    if why is not None:
-        why = f"the name of its lock can't be one: {why}"
-    elif isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= limits.FENCE_MAX:
-        why = f"it is a number from 1 to {limits.FENCE_MAX}, not {number!a:.40}"
-    else:
-        require_strong("fence", wanted, done)
-        return FencingToken(lock.decode(), number)
-    raise BadFence(f"The fence can't be used: {why}. Nothing was {done}.")
-
-
-def require_strong(what: str, wanted: Level, done: str) -> None:
-    """Of what no other level can do."""
-    if wanted is not Level.STRONG:
-        raise NeedsStrong(
-            f"A {what} holds only where a majority is asked, and this request is {wanted}. Nothing was {done}; send it "
-            f"at the strong level{f', or without the {what}' if what in ('condition', 'fence') else ''}."
+    """Raise TooLarge if a batch or a transaction has too many operations."""
+    if count > (maximum := limits.OPERATIONS_MAX):
+        raise TooLarge(
+            f"Too many operations: a batch or a transaction can have at most {maximum:,}, but this one has {count:,}. "
+            "Nothing was done.",
+            limit=maximum,
         )
+
+
+def addition(by: int, minimum: int | None, maximum: int | None) -> AddAction:
+    """Validate the amount and the bounds of an increment, and return the action that performs the increment."""
+    for name, number in (("by", by), ("min", minimum), ("max", maximum)):
+        if number is not None and abs(number) >= _COUNTER_BOUND:
+            raise invalid_parameter(name, f"the number has more than {DIGITS_MAX:,} digits")
+    if minimum is not None and maximum is not None and minimum > maximum:
+        raise invalid_parameter("min", "it must not be greater than max")
+    return AddAction(str(by), None if minimum is None else str(minimum), None if maximum is None else str(maximum))
+
+
+def transaction(steps: Sequence[tuple[bytes, AtomicOperation]]) -> None:
+    """Check the number of comparisons and operations in a transaction, and the number of keys that it changes."""
+    operations(len(steps))
+    if not steps:
+        raise invalid_parameter("operations", "a transaction must have at least one comparison or operation")
+    if (count := len({key for key, operation in steps if operation.writes})) > limits.TRANSACTION_KEYS_MAX:
+        raise TooLarge(
+            f"Transaction too large: a transaction can change at most {limits.TRANSACTION_KEYS_MAX} keys, but this one "
+            f"changes {count}. Nothing was done.",
+            limit=limits.TRANSACTION_KEYS_MAX,
+        )
+
+
+# -- consistency levels, and the features that require the strong level ------------------------------------------------
+
+
+def level(name: str) -> Level:
+    """Parse the name of a consistency level."""
+    try:
+        return Level(name)
+    except ValueError:
+        reason = f"{name!a:.40} is not a consistency level; use strong, weak or eventual"
+        raise invalid_parameter("consistency", reason) from None
+
+
+def replicas(name: str, count: int | str | None, consistency: Level, n: int) -> int:
+    """Validate the parameter `r` or `w`, and return how many of the `n` replicas must respond.
+
+    If `count` is None, the result is the default for the consistency level.
+    """
+    if isinstance(count, str) and count not in NAMED_COUNTS:
+        raise invalid_parameter(name, f"{count!a:.40} is not a replica count; use a whole number, one, quorum or all")
+    try:
+        return quorum_size(consistency, n, count)
+    except QuorumTooSmall as error:
+        needed = quorum_size(consistency, n, None)
+        raise BadRequest(f"{error}.", code="quorum-too-small", needed=needed, level=str(consistency)) from None
+    except QuorumTooLarge as error:
+        needed = quorum_size(consistency, n, None)
+        raise BadRequest(f"{error}.", code="quorum-too-large", needed=needed, limit=n) from None
+
+
+def condition(precondition: Condition, consistency: Level) -> Condition:
+    """Return the condition of a write. Raise NeedsStrong if a conditional write is not at the strong level."""
+    if precondition is not ALWAYS:
+        require_strong("condition", consistency, "written")
+    return precondition
+
+
+def fence(lock: bytes, number: object, consistency: Level, verb: str) -> FencingToken:
+    """Validate the fencing token of a request. `verb` is "read" or "written", for the error message."""
+    if (problem := _text_problem(lock, 1, state.NAME_BYTES_MAX)) is not None:
+        reason = f"the lock name must be 1 to {state.NAME_BYTES_MAX} bytes of UTF-8 without NUL, but it {problem}"
+        legacy_message = legacy_messages.invalid_fence_lock(lock, verb)
+    elif isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= limits.FENCE_MAX:
+        reason = f"it must be a number from 1 to {limits.FENCE_MAX}, not {number!a:.40}"
+        legacy_message = legacy_messages.invalid_fence_number(number, verb)
+    else:
+        require_strong("fence", consistency, verb)
+        return FencingToken(lock.decode(), number)
+    raise legacy_messages.attach(BadFence(f"Invalid fencing token: {reason}. Nothing was {verb}."), legacy_message)
+
+
+def require_strong(feature: str, consistency: Level, verb: str) -> None:
+    """Raise NeedsStrong unless the consistency level is strong.
+
+    `feature` names what requires that level, such as "transaction". `verb` is "read" or "written". Both appear in the
+    error message.
+    """
+    if consistency is not Level.STRONG:
+        alternative = f", or without the {feature}" if feature in ("condition", "fence") else ""
+        error = NeedsStrong(
+            f"Strong consistency required: a {feature} works only at the strong level, but this request is "
+            f"{consistency}. Nothing was {verb}. Retry at the strong level{alternative}."
+        )
+        raise legacy_messages.attach(error, legacy_messages.needs_strong(feature, consistency.value, verb))

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from kvstore import values
 from kvstore.api import limits, size_limits, validation
 from kvstore.api.error_mapping import conflict_error, expires_in_s, operation_error, outcome_verb, rfc3339
+from kvstore.api.idempotency import legacy_messages
 from kvstore.backends.arguments import to_bytes
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.changes import LOWEST_BALLOT, highest_fence_seen
@@ -140,8 +141,8 @@ def parse_version_argument(name: str, text: str | None) -> int:
     try:
         return NONE if text is None else parse_version(text)
     except ValueError as error:
-        # Keep this text unchanged: the legacy fingerprint of a batch includes the messages of its invalid operations.
-        raise validation.invalid_parameter(name, f"{error}; give the version as it came") from None
+        invalid = validation.invalid_parameter(name, f"{error}; pass the version that a read or a write returned")
+        raise legacy_messages.attach(invalid, legacy_messages.invalid_version(name, text or "")) from None
 
 
 def _parse_fence(fence: values.Fence | values.Fencing | None, level: Level, verb: str) -> FencingToken | None:

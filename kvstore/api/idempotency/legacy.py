@@ -3,6 +3,8 @@
 That release hashed the msgpack or repr() form of its internal objects. This module spells out those forms as literals,
 so that renaming a class or adding a field cannot change a fingerprint. The class and field names inside the string
 literals are therefore data, and must not be renamed. tests/contracts/formats has samples from that release.
+
+The fingerprint of a batch also includes error messages, which are frozen in legacy_messages.py.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from typing import Any, NamedTuple
 
 from msgspec import msgpack
 
+from kvstore.api.idempotency.legacy_messages import message_of
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, SetAction, TouchAction
 from kvstore.cluster.model.requests import Condition, ConditionKind, FencingToken
 from kvstore.errors import BadFence, KvstoreError, NeedsStrong, TooLarge
@@ -126,9 +129,10 @@ def engine_steps(steps: Sequence[Step]) -> bytes:
 
 
 def engine_batch(steps: Sequence[Step | KvstoreError]) -> bytes:
-    """Return the legacy fingerprint of a batch on an engine, which includes the message of each invalid operation."""
+    """Return the legacy fingerprint of a batch on an engine, which includes the error of each invalid operation."""
     arrays = (
-        [step.code, step.detail, step.fields] if isinstance(step, KvstoreError) else _step_array(step) for step in steps
+        [step.code, message_of(step), step.fields] if isinstance(step, KvstoreError) else _step_array(step)
+        for step in steps
     )
     return _hash_msgpack(["batch", *arrays])
 
@@ -200,7 +204,7 @@ def file_prefix_delete(prefix: bytes, after: bytes | None) -> bytes:
 
 def _operation_text(step: Step | KvstoreError, level: str) -> str:
     if isinstance(step, KvstoreError):
-        return f"{_ERROR_NAMES.get(type(step), 'BadRequest')}({step.detail!a})"
+        return f"{_ERROR_NAMES.get(type(step), 'BadRequest')}({message_of(step)!a})"
     key, edit, _ = step
     delivery = f"level=<Level.{level.upper()}: '{level}'>, needed=1, timeout_s=0.0"
     fence = _fence_text(edit.fence)

@@ -18,6 +18,7 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from kvstore.api import validation
+from kvstore.api.idempotency import legacy_messages
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.backends import local_ops
 from kvstore.backends.engines.engine import Cell
@@ -91,9 +92,11 @@ def digest(data: bytes) -> str:
 def check_not_reserved(key: bytes) -> None:
     """Raise Unsupported if an application's key starts with the reserved prefix."""
     if key.startswith(RESERVED):
-        # Keep this text unchanged: the legacy fingerprint of a batch includes the messages of its invalid operations.
-        detail = f"On an engine, keys below {RESERVED.decode()} are reserved; nothing was done. Choose another key."
-        raise Unsupported(detail, feature="reserved-prefix")
+        detail = (
+            f"Unsupported key: on an engine such as etcd, the prefix {RESERVED.decode()} is reserved for kvstore's own "
+            "data. Nothing was done. Choose another key."
+        )
+        raise legacy_messages.attach(Unsupported(detail, feature="reserved-prefix"), legacy_messages.RESERVED_KEY)
 
 
 def is_visible(key: bytes) -> bool:

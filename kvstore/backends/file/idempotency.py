@@ -69,7 +69,8 @@ def recorded_results(idempotency_key: str, request: Fingerprints, file: ReadTran
 def with_legacy_fingerprints(versioned: bytes, items: Sequence[BatchItem], level: Level) -> Fingerprints:
     """Add the legacy fingerprints of a put, a delete or a batch, which depend on the consistency level."""
     at_level = partial(legacy.file_operations, items)
-    # The legacy fingerprint includes the message of each invalid operation, and its wording varies between releases.
+    # The legacy fingerprint includes the error of each invalid operation. An older release may have found a different
+    # error, because it ran the checks in another order or at another consistency level.
     has_errors = any(isinstance(item, KvstoreError) for item in items)
     return Fingerprints(versioned, at_level(level.value), lambda: map(at_level, legacy.LEVELS), not has_errors)
 

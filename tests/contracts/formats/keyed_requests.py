@@ -53,6 +53,27 @@ def send_calls(address):
                 call(idempotency_key=f"call {number}")
 
 
+def send_invalid_batches(address):
+    """Send each kind of invalid operation, because a file and etcd hash the error of such an operation."""
+    operations = [
+        Put("k" * 1_025, "v"),
+        Get("nul\0"),
+        Put("k", "v", content_type="tëxt"),
+        Put("k", "v", ttl=0.01),
+        Put("k", "v", ttl=0.25),  # too short only for etcd
+        Put("__kvstore/k", "v"),  # reserved only on etcd
+        Delete("k", "latest"),
+        Delete("k", "f" * 16),
+        Delete("k", fence=Fence("", 1)),
+        Get("k", Fence("nul\0", 1)),
+        Delete("k", fence=Fence("l", "seven")),
+    ]
+    with kvstore.connect(address, timeout=30) as db:
+        db.batch(operations, idempotency_key="invalid")
+        fenced = [Put("k", "v"), Get("k", Fence("l", 1)), Delete("k", fence=Fence("l", 1))]
+        db.batch(fenced, consistency="weak", idempotency_key="invalid at the weak level")
+
+
 def send_http_requests(address):
     requests = [
         ("PUT", "/v1/kv/k", b"v", {"If-Match": f'"{VERSION}", "0000000000000def"', "If-None-Match": "*"}),
@@ -69,6 +90,7 @@ def send_http_requests(address):
 
 def recorded_by_a_file(folder):
     send_calls(f"file:{folder / 'app.db'}")
+    send_invalid_batches(f"file:{folder / 'app.db'}")
     with closing(sqlite3.connect(folder / "app.db")) as database:
         rows = database.execute("SELECT key, beside FROM registers").fetchall()
     return {key[8:].hex(): fingerprint.hex() for key, fingerprint in rows if key.startswith(b"\0answer/")}
@@ -90,6 +112,7 @@ def recorded_by_a_node(folder):
 def recorded_by_etcd(folder):
     with EtcdCluster(folder, 1) as etcd:
         send_calls(etcd.address)
+        send_invalid_batches(etcd.address)
         first, end = (b64encode(key).decode() for key in (b"__kvstore/once/", b"__kvstore/once0"))
         cells = etcd.ask("kv/range", key=first, range_end=end)["kvs"]
     marks = {b64decode(cell["key"]).decode(): json.loads(b64decode(cell["value"])) for cell in cells}
