@@ -1,6 +1,7 @@
-"""HOST:PORT, the endpoints of a client and the list of members, as people write them.
+"""Parses network addresses: HOST:PORT, the endpoints of a client, and the member list of a new cluster.
 
-Raises ValueError whose text says what would be right; it stands behind the text that was wrong.
+The parsers raise ValueError. Except for parse_endpoints() and parse_file_address(), the message is a noun phrase that
+describes valid input, so that the caller can append it to its own text, as in "X is invalid: it must be ...".
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from typing import Literal
 from urllib.parse import unquote
 
 NAME_CHARACTERS_MAX = 63
-"""As a label of a host name: short enough for a header that lists a few of them."""
+"""The maximum length of a node, cluster or zone name. It equals a DNS label, so a header can list several names."""
 HOST_CHARACTERS_MAX = 253
-"""The longest host name that DNS knows."""
+"""The maximum length of a host name in DNS."""
 
 _NAME_FIRST = frozenset("abcdefghijklmnopqrstuvwxyz0123456789")
 _NAME_REST = _NAME_FIRST | frozenset(".-")
@@ -26,18 +27,44 @@ _HOST = _NAME_REST | frozenset("_")
 
 _ENDPOINT_SEPARATOR = re.compile(r"[,\s]+")
 _QUOTES_AND_BOM = "\"'\ufeff"
-"""What a file of settings leaves around a value: quotes, and a byte order mark."""
+"""Characters that a settings file can leave around a value: quotes and the byte order mark."""
 _PADDING = " \t\r\n\"'\ufeff"
-_FILE = re.compile(r"file:(?!\d+(,|$))", re.IGNORECASE)  # file:7001 is a host of that name
+_FILE = re.compile(r"file:(?!\d+(,|$))", re.IGNORECASE)  # "file:7001" is a host named file, with a port.
 _ENGINE = re.compile(r"(?!https?:)[a-z][a-z0-9+.-]*://", re.IGNORECASE)
+
+
+class InvalidSyntax(ValueError):
+    """A part of an address is invalid. The message is a noun phrase that describes valid input."""
+
+    def __init__(self, expected: str, example: str = "") -> None:
+        super().__init__(expected, example)
+        self.expected = expected
+        self.example = example
+
+    def __str__(self) -> str:
+        return f"{self.expected}, such as {self.example}" if self.example else self.expected
+
+
+class InvalidEndpoint(ValueError):
+    """An address that was given to a client is invalid or missing. The message is a full sentence."""
+
+    def __init__(self, problem: str, example: str = "") -> None:
+        super().__init__(problem, example)
+        self.problem = problem
+        """The message without its example and final full stop. It applies to the address of any backend."""
+        self.example = example
+        """A valid address of a kvstore node, or an empty string if an example would not help."""
+
+    def __str__(self) -> str:
+        return f"{self.problem}, such as {self.example}." if self.example else f"{self.problem}."
 
 
 @dataclass(frozen=True, slots=True)
 class HostPort:
-    """A host, by name or number, and a TCP port."""
+    """A host name or IP address, and a TCP port."""
 
     host: str
-    """Lower case, IPv6 without its brackets."""
+    """The host in lower case. An IPv6 address has no brackets."""
     port: int
 
     def __str__(self) -> str:
@@ -45,7 +72,7 @@ class HostPort:
 
     @property
     def is_loopback(self) -> bool:
-        """Whether only this machine can reach it. A name other than localhost may point anywhere, so: no."""
+        """True if only this machine can reach the address. Host names other than localhost are not resolved."""
         if self.host == "localhost" or self.host.endswith(".localhost"):
             return True
         try:
@@ -55,55 +82,55 @@ class HostPort:
 
     @property
     def is_wildcard(self) -> bool:
-        """Whether it stands for all addresses of this machine, to listen on."""
+        """True if listening on this address means listening on all network interfaces."""
         return self.host in {"0.0.0.0", "::"}
 
 
 @dataclass(frozen=True, slots=True)
 class MemberAddress:
-    """A member of the first topology: where its peers reach it and where it stands."""
+    """The name, peer address and zone of one member of a new cluster, as given in `--members`."""
 
     name: str
     host: str
     port: int
     zone: str = ""
-    """Empty when zones are not used."""
+    """The member's availability zone, or an empty string if the cluster does not use zones."""
 
     @property
     def peer(self) -> HostPort:
-        """Where its peers reach it."""
+        """The address at which the other nodes reach this member."""
         return HostPort(self.host, self.port)
 
 
 def parse_name(text: str) -> str:
-    """The name of a node, a cluster or a zone."""
+    """Validate the name of a node, a cluster or a zone, and return it."""
     if 0 < len(text) <= NAME_CHARACTERS_MAX and text[0] in _NAME_FIRST and _NAME_REST.issuperset(text):
         return text
-    raise ValueError("1 to 63 of a-z, 0-9, '.' and '-', beginning with a letter or digit")
+    raise ValueError("1 to 63 characters from a-z, 0-9, '.' and '-', beginning with a letter or digit")
 
 
 def parse_address(text: str, port_min: int = 1) -> HostPort:
-    """HOST:PORT, an IPv6 host in brackets."""
+    """Parse HOST:PORT. An IPv6 host must be in brackets."""
     host, colon, port = text.rpartition(":")
     if not colon or not (port.isascii() and port.isdigit() and len(port) <= 5 and port_min <= int(port) <= 65535):
-        raise ValueError(f"HOST:PORT with a port from {port_min} to 65535, such as 127.0.0.1:7001")
+        raise InvalidSyntax(f"HOST:PORT with a port from {port_min} to 65535", "127.0.0.1:7001")
     return HostPort(parse_host(host), int(port))
 
 
 def backend_kind(address: str | Iterable[str]) -> Literal["cluster", "file", "engine"]:
-    """By how the address begins; the rest is not checked."""
+    """Return the kind of backend that an address refers to. Only the beginning of the address is examined."""
     first = str(next(iter(as_address_list(address)), "")).lstrip(_PADDING)
     return "file" if _FILE.match(first) else "engine" if _ENGINE.match(first) else "cluster"
 
 
 def parse_file_address(address: str | Iterable[str]) -> str:
-    """Of `file:PATH`, or of a URL such as `file:///var/app.db`. Raises ValueError."""
+    """Return the path in `file:PATH` or in a URL such as `file:///var/app.db`. Raise ValueError if there is none."""
     first, *others = as_address_list(address)
     if others:
-        raise ValueError(f"{first!r} is a file, and stands alone; leave the other addresses out")
+        raise ValueError(f"Invalid address: the file {first!r} cannot be combined with other addresses.")
     path = first.strip(_PADDING)[len("file:") :]
     if path in ("", "//", ":memory:"):
-        raise ValueError(f"{first!r} names no file; write file:PATH, such as file:app.db")
+        raise ValueError(f"Invalid address {first!r}: it does not name a file. Use file:PATH, such as file:app.db.")
     if path.startswith("//"):
         path = unquote(re.sub("^//(localhost(?=/))?", "", path))
         if sys.platform == "win32":
@@ -112,52 +139,53 @@ def parse_file_address(address: str | Iterable[str]) -> str:
 
 
 def as_address_list(address: str | Iterable[str]) -> list[str]:
-    """One, or several."""
+    """Return one address, or an iterable of addresses, as a list."""
     return list(address) if isinstance(address, Iterable) and not isinstance(address, str | bytes) else [address]
 
 
 def parse_endpoints(addresses: str | Iterable[str], scheme: str = "http") -> tuple[str, ...]:
-    """Where a client finds nodes, each once, as `http://HOST:PORT`: of a text with commas, or of several texts.
+    """Parse the addresses of a cluster's nodes, and return them as `SCHEME://HOST:PORT` without duplicates.
 
-    scheme: of those that name none. Raises ValueError where one is no address, or none is left; TypeError for
-    what is no text.
+    `addresses` is one string or several, and each string may list addresses separated by commas or spaces. `scheme` is
+    the default for an address without one. Raise InvalidEndpoint if an address is invalid or none is given, and
+    TypeError if an address is not a string.
     """
     found: dict[str, None] = {}
     for text in as_address_list(addresses):
         if not isinstance(text, str):
-            raise TypeError(f"a node's address is text, such as 'http://127.0.0.1:7001', not {type(text).__name__}")
+            raise TypeError(f"An address must be a str, such as 'http://127.0.0.1:7001', not {type(text).__name__}.")
         parts = (part.strip(_QUOTES_AND_BOM) for part in _ENDPOINT_SEPARATOR.split(text))
         found |= dict.fromkeys(_parse_endpoint(part, scheme) for part in parts if part)
     if not found:
-        raise ValueError("no node's address was given; write http://HOST:PORT, such as http://127.0.0.1:7001")
+        raise InvalidEndpoint("No address was given. Specify at least one HOST:PORT", "http://127.0.0.1:7001")
     return tuple(found)
 
 
 def _parse_endpoint(text: str, scheme: str) -> str:
     scheme, rest = text.split("://", 1) if "://" in text else (scheme, text)
-    user, at, address = rest.rpartition("@")  # for a proxy that asks for it; not shown, for a password may stand there
+    user, at, address = rest.rpartition("@")  # USER:PASSWORD for a proxy. Error messages must not show it.
     authority, _, path = address.partition("/")
     try:
         if scheme.lower() not in {"http", "https"}:
-            raise ValueError(f"https:// or http:// before the host, not {scheme}://")
+            raise InvalidSyntax(f"a URL that starts with https:// or http://, not {scheme}://")
         if any(sign in user for sign in "/?#"):
-            raise ValueError("the signs / ? # of a password as %2F %3F %23")
+            raise InvalidSyntax("a URL in whose password the characters / ? # are written as %2F %3F %23")
         if path.strip("/") or any(sign in address for sign in "?#%"):
-            raise ValueError("http://HOST:PORT and no path, query, fragment or percent sign")
+            raise InvalidSyntax("HOST:PORT without a path, query, fragment or percent sign")
         return f"{scheme.lower()}://{user}{at}{_parse_authority(authority)}"
-    except ValueError as error:
-        shown = re.sub(r"(?<=[?#]).+", "...", text.replace(f"{user}{at}", "", 1))  # a query may hold a token
-        raise ValueError(f"{shown!r} is no node's address; write {error}") from None
+    except InvalidSyntax as error:
+        redacted = re.sub(r"(?<=[?#]).+", "...", text.replace(f"{user}{at}", "", 1))  # A query may contain a token.
+        raise InvalidEndpoint(f"Invalid address {redacted!r}: it must be {error.expected}", error.example) from None
 
 
 def without_user(endpoint: str) -> str:
-    """The same endpoint, to be shown."""
+    """Return an endpoint URL without its user name and password, so that it is safe to display."""
     scheme, slashes, rest = endpoint.partition("://")
     return scheme + slashes + rest.rpartition("@")[2]
 
 
 def _parse_authority(text: str) -> str:
-    """HOST:PORT, or HOST for the port of its scheme. IPv6 may lack its brackets where that leaves one reading."""
+    """Parse HOST:PORT, or HOST alone for the scheme's default port. IPv6 needs brackets only if it is ambiguous."""
     if text.count(":") < 2 or text.startswith("["):
         if ":" in text.rpartition("]")[2] or text.isdigit():
             return str(parse_address(text))
@@ -169,28 +197,30 @@ def _parse_authority(text: str) -> str:
             candidates.append(_parse_authority(candidate))
     if len(candidates) == 1:
         return candidates[0]
-    raise ValueError(" or ".join(candidates) or "an IPv6 address in brackets, such as [::1]:7001")
+    if candidates:
+        raise InvalidSyntax(" or ".join(candidates))
+    raise InvalidSyntax("an IPv6 address in brackets", "[::1]:7001")
 
 
 def parse_host(text: str) -> str:
-    """A host name or an IP address; IPv6 in brackets, which the result goes without."""
+    """Parse a host name or an IP address. An IPv6 address must be in brackets, and is returned without them."""
     if text.startswith("[") and text.endswith("]"):
         try:
             return str(ipaddress.IPv6Address(text[1:-1]))
         except ValueError:
-            raise ValueError("an IPv6 address in the brackets, such as [::1]") from None
+            raise InvalidSyntax("a valid IPv6 address inside the brackets", "[::1]") from None
     host = text.lower()
     if not 0 < len(host) <= HOST_CHARACTERS_MAX or not _HOST.issuperset(host):
-        raise ValueError("a host name or an IP address, IPv6 in brackets ([::1]), and a port behind it")
+        raise InvalidSyntax("a valid host name or IP address (IPv6 goes in brackets, like [::1])")
     return host
 
 
 def parse_members(text: str) -> tuple[MemberAddress, ...]:
-    """`n1=HOST:PORT,n2=HOST:PORT@zone,...`: each name and each address once."""
+    """Parse a member list such as `n1=HOST:PORT,n2=HOST:PORT@zone`. Names and addresses must be unique."""
     members = tuple(_parse_member(part.strip()) for part in text.split(","))
-    for what, seen in (("name", [m.name for m in members]), ("address", [str(m.peer) for m in members])):
-        for one in sorted({one for one in seen if seen.count(one) > 1}):
-            raise ValueError(f"each {what} once; {one} stands there {seen.count(one)} times")
+    for field, values in (("name", [m.name for m in members]), ("address", [str(m.peer) for m in members])):
+        for duplicate in sorted({value for value in values if values.count(value) > 1}):
+            raise ValueError(f"a list with each {field} once, but {duplicate} appears {values.count(duplicate)} times")
     return members
 
 
@@ -198,9 +228,9 @@ def _parse_member(text: str) -> MemberAddress:
     name, equals, rest = map(str.strip, text.partition("="))
     address, at, zone = map(str.strip, rest.partition("@"))
     if not equals:
-        raise ValueError(f"NAME=HOST:PORT or NAME=HOST:PORT@ZONE for each member, joined by commas; not {text!r}")
+        raise ValueError(f"NAME=HOST:PORT or NAME=HOST:PORT@ZONE for each member, separated by commas, not {text!r}")
     try:
         peer = parse_address(address)
         return MemberAddress(parse_name(name), peer.host, peer.port, parse_name(zone) if at else "")
     except ValueError as error:
-        raise ValueError(f"{error}; not {text!r}") from None
+        raise ValueError(f"{error} (the invalid member is {text!r})") from None

@@ -1,30 +1,33 @@
-"""Durations as people write them and nodes read them: `250ms`, `2s`, `1.5m`, `7d`."""
+"""Parses and formats durations such as `250ms`, `2s`, `1.5m` and `7d`."""
 
 from __future__ import annotations
 
 import re
 
 UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
-"""Of each unit."""
+"""The length of each duration unit in seconds."""
 _UNIT_MS = {unit: round(seconds * 1000) for unit, seconds in reversed(UNIT_SECONDS.items())}
 _DURATION = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h|d)", re.ASCII)
 
 
 def parse_duration(text: str) -> float:
-    """`10s` in seconds. Raises ValueError."""
+    """Parse a duration with a unit, such as `10s`, and return it in seconds. Raise ValueError if it is invalid."""
     parts = _DURATION.fullmatch(text)
     if parts is None:
-        raise ValueError(f"{text!r} is no duration; write 250ms, 2s or 1m")
+        raise ValueError(f"{text!r} is not a duration; use a number and a unit, such as 250ms, 2s or 1m")
     return float(parts[1]) * UNIT_SECONDS[parts[2]]
 
 
 def shortest_duration_text(seconds: float) -> str:
-    """`7d`: in the largest unit of which it is a whole number."""
+    """Format a duration for people, in the largest unit that gives a whole number, such as `7d`."""
     ms = round(seconds * 1000)
     return next(f"{ms // size}{unit}" for unit, size in _UNIT_MS.items() if ms >= size and not ms % size) if ms else "0"
 
 
 def duration_text(seconds: float) -> str:
-    """`2s` or `250ms`: whole seconds where it can be or must be, for nodes read no number of more than nine digits."""
+    """Format a duration for a request to a node, in whole seconds (`2s`) or milliseconds (`250ms`).
+
+    A node accepts at most nine digits, so a duration of 10**9 milliseconds or more is rounded down to seconds.
+    """
     ms = round(seconds * 1000)
     return f"{ms}ms" if ms % 1000 and ms < 10**9 else f"{ms // 1000}s"

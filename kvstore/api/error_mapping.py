@@ -1,4 +1,7 @@
-"""What became of a request, in the words in which it is told over HTTP and over a file alike."""
+"""Converts the outcome of a failed operation into the error that users see, and formats times for responses.
+
+The HTTP server and the file and engine backends share this module, so that they all report a failure in the same words.
+"""
 
 from __future__ import annotations
 
@@ -15,91 +18,115 @@ from kvstore.storage.record import Record
 
 
 def lock_lost_error() -> errors.LockLost:
-    """Of a token that holds nothing."""
+    """Return the error for a renewal or a release whose token does not hold the lock."""
     return errors.LockLost(
-        "This token holds nothing here: it never did, was released, or its lease ran out and was taken over. "
-        "Nothing was changed; stop what the lock protects, and acquire it anew."
+        "Lock lost: this token does not hold the lock. The lock was released, was taken over after its lease expired, "
+        "or never had this token. Nothing was changed. Stop the work that the lock protects, and acquire it again."
     )
 
 
 def lock_held_error(owner: str | None, permits_held: int, permits: int, retry_after_s: float) -> errors.LockHeld:
-    """Others hold what was asked for, with so many permits."""
+    """Return the error for a lock that could not be acquired.
+
+    `owner` is a current holder, or None if the lock is free but reserved for earlier waiters. `permits_held` is the
+    number of permits that the holders acquired the lock with, and `permits` is the number in this request.
+    """
     if permits_held != permits:
-        held, asked = (f"{count} permit{'' if count == 1 else 's'}" for count in (permits_held, permits))
-        detail = f"It is held with {held}, and this asks for {asked}"
+        held, requested = (f"{count} permit{'' if count == 1 else 's'}" for count in (permits_held, permits))
+        problem = f"Lock held with {held}, but this request specifies {requested}"
     else:
-        detail = "Others hold it" if owner else "Others have waited for it before this, and have the turn"
-    again_s = max(1, math.ceil(retry_after_s))
-    return errors.LockHeld(f"{detail}; nothing was granted.", holder=owner, permits=permits_held, retry_after=again_s)
+        problem = "Lock held by another owner" if owner else "Lock reserved for clients that started waiting earlier"
+    retry_after = max(1, math.ceil(retry_after_s))
+    detail = f"{problem}. The lock was not acquired."
+    return errors.LockHeld(detail, holder=owner, permits=permits_held, retry_after=retry_after)
 
 
 def conflict_error(outcome: Conflict | InvalidFence, verb: str, condition: Condition = ALWAYS) -> errors.NotApplied:
-    """Of a write, or a read under a fence. done: what was not, `read` or `written`."""
+    """Return the error for a request whose condition or fencing token was rejected.
+
+    `verb` is "read" or "written", and completes the sentence "Nothing was ..." in the message.
+    """
     if isinstance(outcome, InvalidFence) and outcome.is_before_restore:
-        detail = f"The fence is from before the cluster was restored; nothing was {verb}. Take the lock anew."
+        detail = (
+            f"Stale fencing token: it was issued before the cluster was restored from a backup. Nothing was {verb}. "
+            "Acquire the lock again."
+        )
         return errors.Fenced(detail, version=None, fence=outcome.highest)
     if isinstance(outcome, InvalidFence):
         highest = outcome.highest
-        granted = f"has never granted it; its last was {highest}" if highest else "has never granted one"
-        detail = f"The lock {granted}; nothing was {verb}. Give the fence that came with the lock, as it came."
+        problem = f"has never issued this token (its latest is {highest})" if highest else "has never been acquired"
+        detail = (
+            f"Invalid fencing token: the lock {problem}. Nothing was {verb}. "
+            "Use the fencing token that you received when you acquired the lock."
+        )
         return errors.BadFence(detail, fence=highest)
     version = None if outcome.version is None else version_text(outcome.version)
     if outcome.fence is not None:
         detail = (
-            f"The key has seen the higher fence {outcome.fence} of this lock, so somebody has held it since; nothing "
-            f"was {verb}. Give up what was done under the old one, and take the lock anew."
+            f"Stale fencing token: a later holder of the lock has already used this key with the token {outcome.fence}. "
+            f"Nothing was {verb}. Stop the work that you began under the old token, and acquire the lock again."
         )
         return errors.Fenced(detail, version=version, fence=outcome.fence)
     if outcome.too_many_fences:
         detail = (
-            f"The key bears the fences of {FENCES_MAX} locks already, and takes none of another; nothing was {verb}. "
-            "Guard a key with one lock, or a few that keep their names."
+            f"Too many locks for one key: the key already stores the fencing tokens of {FENCES_MAX} different locks. "
+            f"Nothing was {verb}. Protect each key with one lock, or with a few locks whose names do not change."
         )
         return errors.BadFence(detail, limit=FENCES_MAX)
     if condition.kind == ConditionKind.IF_ABSENT:
-        return errors.Exists(f"The key has a value already, version {version}; nothing was {verb}.", version=version)
-    found = "has no value" if version is None else f"has version {version} now"
-    detail = f"The key {found}; nothing was {verb}. Read it, decide anew, and name that version."
+        return errors.Exists(f"Key already exists, with version {version}. Nothing was {verb}.", version=version)
+    state = "does not exist" if version is None else f"has version {version} now"
+    detail = f"Version mismatch: the key {state}. Nothing was {verb}. Read the key again, and retry with the result."
     return errors.VersionMismatch(detail, version=version)
 
 
 def outcome_verb(operations: Iterable[AtomicOperation]) -> str:
-    """Return the verb for "nothing was ..." in an error about a transaction of these edits."""
+    """Return "written" or "read", to complete "Nothing was ..." in an error about a transaction of these operations."""
     return "written" if any(operation.writes for operation in operations) else "read"
 
 
 def operation_error(
     operation: AtomicOperation, reason: Conflict | InvalidValue, verb: str = "written"
 ) -> errors.NotApplied:
-    """Of an edit, alone or in a transaction."""
+    """Return the error for an atomic operation that failed, either on its own or within a transaction."""
     if isinstance(reason, Conflict):
         return conflict_error(reason, verb, operation.condition)
     version = None if reason.version is None else version_text(reason.version)
     match reason.reason:
         case "not-found":
-            return errors.NotFound("The key has no value that could live longer; nothing was written.", version=None)
+            return errors.NotFound(
+                "Not found: cannot set a TTL, because the key does not exist. Nothing was written.", version=None
+            )
         case "value-mismatch":
-            detail = f"The key has another value, or none; nothing was {verb}. Read it, and decide anew."
+            detail = (
+                f"Value mismatch: the key has a different value than expected, or does not exist. Nothing was {verb}. "
+                "Read the key again before you retry."
+            )
             return errors.ValueMismatch(detail, version=version)
         case "not-a-number":
-            detail = "The value is no whole number in decimal digits; nothing was written. Put one there, or delete it."
+            detail = (
+                "Not a number: cannot increment the key, because its value is not a decimal integer. Nothing was "
+                "written. Overwrite the key with an integer, or delete it."
+            )
             return errors.NotANumber(detail, version=version)
         case "out-of-range":
             detail = (
-                f"The sum would be beyond its limits; nothing was written, and the counter stays at {reason.number}."
+                "Out of range: the increment would take the counter beyond its minimum or maximum. "
+                f"Nothing was written, and the counter stays at {reason.number}."
             )
             return errors.OutOfRange(detail, version=version, value=int(reason.number or 0))
     return too_large_error(operation, reason)
 
 
 def expires_in_s(record: Record, now_ms: int) -> float | None:
-    """How many seconds the value lasts, in whole tenths, rounded down; None is for ever."""
+    """Return the seconds until a value expires, rounded down to tenths, or None if the value has no TTL."""
     if not record.expires_at_ms:
         return None
-    return max(0, record.expires_at_ms - now_ms) // 100 / 10  # another's clock, which decided, may be behind
+    # The difference can be negative if the node that judged the value to be alive has a slower clock.
+    return max(0, record.expires_at_ms - now_ms) // 100 / 10
 
 
 def rfc3339(unix_ms: int) -> str:
-    """A moment as people and programs read it."""
+    """Format a Unix time in milliseconds as an RFC 3339 timestamp in UTC."""
     seconds, ms = divmod(unix_ms, 1_000)
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"

@@ -1,34 +1,43 @@
-"""What one request may have, the same over HTTP and over a file. Of keys, names and locks: kvstore/cluster."""
+"""The size and time limits of one request, which are the same for a cluster, a file and an engine.
+
+The limits on keys, lock names and leases are in cluster/model.
+"""
 
 from __future__ import annotations
 
 VALUE_BYTES_MAX = 1 << 20
-"""Of a value, where nobody has set another limit."""
+"""The default size limit of a value. A node's `--value-bytes-max` setting overrides it."""
 VALUE_BYTES_CEILING = 16 << 20
-"""A value travels whole, in one frame to each replica: beyond this one request would hold up all others."""
+"""The highest allowed `--value-bytes-max`. A value is sent to a replica in one frame, which delays other requests."""
 TTL_S_MIN = 0.1
-"""Less than that would often be over before the answer to the write is there."""
+"""The shortest TTL. With a shorter one, the value would often expire before the client gets the write's response."""
 TTL_S_MAX = 315_360_000.0
-"""Ten years; a moment further away is more likely a slip than a wish."""
+"""The longest TTL, ten years. A longer one is probably a mistake."""
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
-"""Of a value that is given none."""
+"""The content type of a value that is written without one."""
 CONTENT_TYPE_CHARACTERS_MAX = 256
-"""It is kept beside every value and sent with every read of it."""
+"""The maximum length of a content type. It is short, because it is stored with each value and sent with each read."""
 LIST_LIMIT_MAX = 1_000
-"""A page is merged in memory from as many replicas as are asked."""
+"""The most keys in one page of a listing. A node merges the pages of several replicas in memory."""
 OPERATIONS_MAX = 1_000
+"""The most operations in one batch, and the most comparisons and operations together in one transaction."""
 BATCH_BYTES_MAX = 16 << 20
-"""The bytes of values that one batch or transaction may contain, and also the bytes of values that it may return."""
+"""The maximum total size of the values that one batch or transaction sends, and also of those that it returns."""
 BATCH_BODY_BYTES_MAX = 6 * BATCH_BYTES_MAX + (8 << 20)
-"""The JSON body of a batch or a transaction. An escape takes up to six bytes for each byte of a value or a key."""
+"""The maximum size of the JSON body of a batch or a transaction. JSON escapes can take six bytes per byte of data."""
 TRANSACTION_STORED_BYTES_MAX = 32 << 20
-"""The current values of all keys that one transaction names. A node holds several copies of them while it runs."""
+"""The maximum total size of the current values of a transaction's keys. A node holds several copies in memory."""
 TRANSACTION_APPENDED_BYTES_MAX = 1 << 30
-"""The sizes of the values after each append of one transaction, added up. Copying them blocks the node."""
+"""The most bytes that the appends of one transaction may copy. Each append copies its whole value, blocking the node.
+"""
 TRANSACTION_KEYS_MAX = 100
-"""That one changes. All are held until its end; it may compare and read more, up to OPERATIONS_MAX."""
+"""The most keys that one transaction may change. Each of these keys stays locked until the transaction ends.
+
+A transaction may compare and read more keys, up to OPERATIONS_MAX.
+"""
 TOKEN_CHARACTERS_MAX = 256
-"""Ours have 32; a longer one is none of ours, and not worth more of a look."""
+"""The maximum length of a lock token. Generated tokens are much shorter, so a longer one is rejected unchecked."""
 FENCE_MAX = (1 << 63) - 1
+"""The largest fencing token, which is the largest signed 64-bit integer."""
 PARTITIONS_MAX = 4_096
 """The most partitions that a cluster can have. Every node keeps the replica set of each partition in memory."""

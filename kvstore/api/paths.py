@@ -1,4 +1,7 @@
-"""Where things are in the HTTP API, and how its JSON has values: for nodes, and for those who call them."""
+"""The URL paths of the HTTP API and a few other protocol constants, shared by the server and its clients.
+
+A path that ends with a slash is followed by a key, or by the name of a lock, a vote or an election.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,6 @@ INCR = "/v1/incr/"
 APPEND = "/v1/append/"
 TOUCH = "/v1/touch/"
 GETSET = "/v1/getset/"
-"""What stands before a key or a name."""
 LISTING = "/v1/kv"
 HELD_LOCKS = "/v1/locks"
 BATCH = "/v1/batch"
@@ -39,8 +41,11 @@ LIVE = "/livez"
 EVENT_STREAM = "text/event-stream"
 CALLS = "/v1/calls"
 GENERATED_KEY_PREFIX = "kv-auto-"
-"""What an idempotency key begins with that a client library has drawn. A node remembers such a key beside what it
-writes, and others apart: so it has to know one again when a caller repeats the request with it."""
+"""The prefix of the idempotency keys that a client library generates.
+
+A node stores the record of a generated key together with the written data, and the record of a user's own key
+separately. The prefix tells the node where to look when a caller retries with the key.
+"""
 
 UNKNOWN_PATH_DETAIL = "Nothing is served under this path; see /openapi.json."
 """The `detail` of the 404 response to a path that the node does not serve. This text is part of the protocol.
@@ -51,12 +56,12 @@ so it must stay byte for byte.
 
 
 def key_path(key: str | bytes) -> str:
-    """The percent-encoded path of a key: `/` stays, everything else that is not plain is escaped."""
+    """Return the URL path of a key. Special characters are percent-encoded, except for `/`."""
     return KEYS + quote(key, safe="/")
 
 
 def value_fields(value: bytes) -> dict[str, str]:
-    """A value as JSON can carry it: `value` where it is text, `value_base64` where it is not."""
+    """Return the JSON field for a value: `value` if the value is valid UTF-8, and `value_base64` otherwise."""
     try:
         return {"value": value.decode()}
     except UnicodeDecodeError:

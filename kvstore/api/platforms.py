@@ -1,4 +1,4 @@
-"""Tells Windows from the POSIX systems (Linux and macOS) that can run a node."""
+"""Distinguishes Windows from the POSIX systems (Linux and macOS) that can run a node."""
 
 from __future__ import annotations
 

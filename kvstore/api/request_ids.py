@@ -1,4 +1,7 @@
-"""The text form of a request id, which clients send as an Idempotency-Key (cluster/protocol/retries.py)."""
+"""Formats and parses request ids, which a client sends in the Idempotency-Key header.
+
+cluster/protocol/retries.py explains how a request id makes a write safe to retry.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,10 @@ from kvstore.storage.request_log import RequestId
 
 PREFIX = f"{GENERATED_KEY_PREFIX}id-"
 LOGGED = "logged"
-"""The value of the `idempotency` parameter for such a key. Older nodes refuse it instead of treating the key as new."""
+"""The value of the `idempotency` query parameter that goes with a request id.
+
+An older node rejects this value. It would otherwise treat the request id as a new key, and apply the write again.
+"""
 CLUSTER_TIME = "KV-Time"
 """The response header with the node's clock in Unix milliseconds. It is sent once all members support request ids."""
 _FIELDS = re.compile(re.escape(PREFIX) + "-".join(["([0-9a-f]{1,15})"] * 4))
@@ -19,12 +25,12 @@ _CREATED_MS = range(EPOCH_MS + 1, EPOCH_MS + (1 << 40))
 
 
 def to_idempotency_key(client: int, number: int, created_ms: int, finished_below: int) -> str:
-    """Return the idempotency key for these fields of a RequestId."""
+    """Return the idempotency key that encodes the fields of a RequestId."""
     return f"{PREFIX}{client:x}-{number:x}-{created_ms:x}-{finished_below:x}"
 
 
 def parse(text: str, checksum: int) -> RequestId | None:
-    """Return the id that an idempotency key stands for, or None if it is an ordinary key."""
+    """Return the request id that an idempotency key encodes, or None if the key is an ordinary idempotency key."""
     if (fields := _FIELDS.fullmatch(text)) is None:
         return None
     client, number, created_ms, finished_below = map(int, fields.groups(), _HEXADECIMAL)

@@ -1,7 +1,8 @@
-"""Sessions: which version of which key somebody has written or seen, small enough to be a header or a cookie. Pure.
+"""The state of a session, which guarantees read-your-writes and monotonic reads at any consistency level.
 
-A session that is full can't note another key. So requests for those are made at the strong level, where nothing has to
-be remembered: its promise holds however many keys it meets, and only gets dearer.
+A session records the newest version of each key that its user has written or read. The state is small enough for an
+HTTP header or a cookie. Once a session is full, requests for further keys run at the strong level, which needs no
+recorded version. The guarantee therefore holds for any number of keys, and only becomes more expensive.
 """
 
 from __future__ import annotations
@@ -15,44 +16,49 @@ from kvstore.storage.ballot import NONE, version_text
 
 HEADER = "KV-Session"
 NEW = "new"
+"""The value of the KV-Session header that starts a new session."""
 KEYS_MAX = 128
-"""About 2,400 characters: a cookie holds 4,096, and so do the headers of an answer behind nginx."""
+"""The most keys that a session records. They take about 2,400 characters; cookies and nginx's header buffer hold 4,096.
+"""
 _ENTRY = struct.Struct(">6sQ")
-"""48 bits of the key's digest, and the version."""
+"""One entry of the encoded session: a 48-bit digest of the key, and the version."""
 _FORMAT_PREFIX = "v1."
 
 
 class SessionVersions:
-    """Those of one session."""
+    """The newest version of each key that one session has written or read."""
 
     def __init__(self, text: str = NEW) -> None:
-        """text: what str() gave. Raises ValueError."""
-        coded = "" if text == NEW else text.removeprefix(_FORMAT_PREFIX)
+        """Decode a session from the text that str() returned, or start a new one. Raise ValueError if it is invalid."""
+        encoded = "" if text == NEW else text.removeprefix(_FORMAT_PREFIX)
         try:
-            packed = b64decode(coded + "=" * (-len(coded) % 4), b"-_", validate=True)
+            packed = b64decode(encoded + "=" * (-len(encoded) % 4), b"-_", validate=True)
             self._by_digest: dict[bytes, int] = dict(_ENTRY.iter_unpack(packed))
         except (ValueError, struct.error):
-            raise ValueError(f"it is no session; hand on what the last answer gave, or begin with `{NEW}`") from None
+            raise ValueError(
+                f"the text is not a session; send the {HEADER} value of the last response, or `{NEW}` to start a session"
+            ) from None
 
     def __str__(self) -> str:
-        """Any thread may ask."""
+        """Encode the session for the KV-Session header. Any thread may call this method."""
         packed = b"".join(_ENTRY.pack(digest, version) for digest, version in self._by_digest.copy().items())
         return _FORMAT_PREFIX + urlsafe_b64encode(packed).decode().rstrip("=")
 
     def reserve(self, key: bytes) -> int | None:
-        """Before a request below the strong level: the version that it must not fall behind, NONE for any.
+        """Reserve an entry for a key before a weak or eventual request, and return the oldest version it may see.
 
-        None where there is no room for the key: the request must be strong.
+        The result is NONE if any version is acceptable. It is None if the session is full, in which case the request
+        must run at the strong level.
         """
         self.record(key, NONE)
         return self._by_digest.get(_key_digest(key))
 
     def record(self, key: bytes, version: int) -> None:
-        """That version was written or seen, at any level; a deletion's, too."""
+        """Record that the session has written or read a version of a key. The version may be that of a deletion."""
         self._record_digest(_key_digest(key), version)
 
     def merge(self, other: SessionVersions) -> None:
-        """Notes what a copy of this session has come to."""
+        """Add the versions from another copy of this session, such as the copy in a response."""
         for digest, version in other._by_digest.items():
             self._record_digest(digest, version)
 
@@ -62,11 +68,12 @@ class SessionVersions:
 
 
 def version_lost_error(version: int) -> VersionLost:
-    """The error for a read that requires a version of its key which the store does not have."""
+    """Return the error for a read that requires a version of its key that the store does not have."""
     text = version_text(version)
     return VersionLost(
-        f"The store has nothing as new as version {text} of the key. It was restored to an earlier state, the write "
-        "failed, or the version belongs to another key or store. A retry will not help: start a new session "
+        f"Version lost: the store does not have version {text} of the key, or a newer one. The store was restored to "
+        "an earlier state, the write failed, or the version belongs to another key or store. "
+        "A retry will not help: start a new session "
         f"(`{HEADER}: {NEW}`), or read without at-least.",
         lost_version=text,
     )

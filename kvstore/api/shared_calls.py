@@ -1,4 +1,4 @@
-"""The wire format of POST /v1/calls, in which concurrent calls of a client share one HTTP request."""
+"""The wire format of POST /v1/calls, which carries several concurrent calls of a client in one HTTP request."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ from msgspec import Struct
 from kvstore.api.paths import APPEND, GETSET, INCR, KEYS, LOCKS, TOUCH, TXN
 
 CALLS_MAX = 128
+"""The most calls in one shared request."""
 CALL_BODY_BYTES_MAX = 16 << 10
-"""A larger call is sent alone, so that the others do not wait for its bytes."""
+"""The largest body of a call in a shared request. A larger call is sent alone, so that it does not delay others."""
 RESPONSE_BYTES_MAX = 64 << 10
-"""A node does not put a larger value into a shared response. That bounds the memory that the response takes."""
+"""The largest value that a node puts into a shared response. This limit bounds the memory that the response takes."""
 SEND_ALONE = 0
-"""The status of a read whose value is larger. The client repeats that read in a request of its own."""
+"""The status of a read whose value exceeds RESPONSE_BYTES_MAX. The client repeats that read in a separate request."""
 HEADERS = frozenset(
     {"Content-Type", "If-Match", "If-None-Match", "Idempotency-Key", "KV-Turn", "KV-Lock-Token", "KV-New-Token"}
     | {"traceparent", "tracestate"}
@@ -24,7 +25,7 @@ PATHS = {
     "DELETE": (KEYS, LOCKS),
     "POST": (INCR, APPEND, TOUCH, GETSET, TXN, LOCKS),
 }
-"""The routes that a call may have, by method."""
+"""The path prefixes of the routes that a call in a shared request may use, by HTTP method."""
 
 
 class Call(Struct, array_like=True, gc=False):
@@ -38,15 +39,16 @@ class Call(Struct, array_like=True, gc=False):
 
 
 class CallResponse(Struct, array_like=True, gc=False):
-    """The response to one call. Responses are sent one per line, in the order in which the calls end."""
+    """The response to one call of a shared request. Responses are sent one per line, in order of completion."""
 
     index: int
+    """The position of the call in the shared request."""
     status: int
     headers: str
-    """Header lines, each ending with CRLF."""
+    """The response headers, as lines that each end with CRLF."""
     body: bytes
 
 
 def may_share(method: str, target: str) -> bool:
-    """Return True if a request to this route may be a call. A call for a lock must not ask to wait."""
+    """Return True if a shared request may carry a call to this route. A lock request must also not ask to wait."""
     return target.startswith(PATHS.get(method, ()))

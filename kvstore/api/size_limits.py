@@ -1,6 +1,6 @@
-"""The size limits of batches and transactions. A cluster, a file and etcd share these checks.
+"""Checks the size limits of batches and transactions, in the same way for a cluster, a file and an engine.
 
-All of them count the bytes of values, whatever encoding carries them.
+The limits count the bytes of the values, not the bytes of their JSON or base64 encoding.
 """
 
 from __future__ import annotations
@@ -21,30 +21,35 @@ from kvstore.errors import TooLarge
 _EXCEEDED = {
     "stored": (
         limits.TRANSACTION_STORED_BYTES_MAX,
-        "The keys of this transaction hold more than {:,} bytes of values together; nothing was written. "
+        "Transaction too large: its keys hold more than {:,} bytes of values together. Nothing was written. "
         "Split it into transactions with fewer keys.",
     ),
     "read": (
         limits.BATCH_BYTES_MAX,
-        "This transaction would return more than {:,} bytes of values; nothing was written. Read fewer values at once.",
+        "Transaction too large: it would return more than {:,} bytes of values. Nothing was written. "
+        "Read fewer values at once.",
     ),
     "appended": (
         limits.TRANSACTION_APPENDED_BYTES_MAX,
-        "Each append copies its whole value, and those of this transaction would copy more than {:,} bytes; nothing "
-        "was written. Combine the appends to each key into one.",
+        "Transaction too large: its appends would copy more than {:,} bytes, because each append copies the whole "
+        "value. Nothing was written. Combine the appends to each key into one.",
     ),
 }
+"""The limit and the error message for each total that check_transaction() computes. Nodes exchange these keys."""
 
 
 def check_sent(size: int) -> None:
-    """Raise TooLarge if the values that a batch or a transaction contains have too many bytes together."""
+    """Raise TooLarge if `size`, the total size of the values in a batch or a transaction, exceeds the limit."""
     if size > (limit := limits.BATCH_BYTES_MAX):
-        detail = f"A batch or a transaction has {limit:,} bytes of values at most, not {size:,}; nothing was done."
+        detail = (
+            f"Request too large: a batch or a transaction can contain at most {limit:,} bytes of values, but this one "
+            f"has {size:,}. Nothing was done."
+        )
         raise TooLarge(detail, limit=limit)
 
 
 def bytes_sent(operations: Iterable[AtomicOperation]) -> int:
-    """Return the size of the values that these edits write, append or compare with."""
+    """Return the total size of the values that the operations write, append or compare with."""
     return sum(
         len(getattr(operation.action, "value", None) or b"") + len(operation.equals or b"") for operation in operations
     )
@@ -53,9 +58,11 @@ def bytes_sent(operations: Iterable[AtomicOperation]) -> int:
 def check_transaction(
     operations: Iterable[tuple[bytes, AtomicOperation]], stored_size: Callable[[bytes], int]
 ) -> OperationFailed | int:
-    """Return the first edit that exceeds a limit, or else the bytes of values that the transaction returns.
+    """Check the size limits of a transaction before it runs.
 
-    stored_size(key) is the size of the key's current value. It is not called again once a limit is exceeded.
+    Return a failure for the first operation that exceeds a limit. Otherwise return the total size of the values that
+    the transaction will return. `stored_size(key)` returns the size of a key's current value, and is not called again
+    once a limit is exceeded.
     """
     sizes: dict[bytes, int] = {}
     used = dict.fromkeys(_EXCEEDED, 0)
@@ -79,10 +86,10 @@ def check_transaction(
 
 
 def too_large_error(operation: AtomicOperation, reason: InvalidValue) -> TooLarge:
-    """Describe a too-large failure. Where check_transaction found it, `why.number` is the name of the limit."""
+    """Return the error for a "too-large" failure. After check_transaction(), `reason.number` names the limit."""
     if reason.number is None and isinstance(operation.action, AppendAction):
         limit = operation.action.bytes_max
-        detail = "The value would have more than {:,} bytes; nothing was written."
+        detail = "Value too large: after the append, the value would have more than {:,} bytes. Nothing was written."
     else:
         limit, detail = _EXCEEDED.get(reason.number or "read", _EXCEEDED["read"])
     return TooLarge(detail.format(limit), limit=limit)

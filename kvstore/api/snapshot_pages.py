@@ -1,4 +1,4 @@
-"""A snapshot as it travels, and what its reader makes of transactions that were under way. Pure."""
+"""The pages in which a node sends a snapshot, and the resolution of transactions that the snapshot caught midway."""
 
 from __future__ import annotations
 
@@ -12,27 +12,32 @@ from kvstore.storage.record import INTENT_TYPE
 
 
 class SnapshotPage(Struct, frozen=True):
-    """Entries in the order of their keys."""
+    """One page of a snapshot, as returned by POST /v1/snapshots/{name}."""
 
     entries: list[SnapshotEntry]
+    """The entries of the page, sorted by key."""
     next: bytes | None
-    """Behind which key to go on; None after the last."""
+    """The key after which the next page starts, or None on the last page."""
     values: int
-    """How many of Snapshot.values it has passed."""
+    """How many stored values the page covers, including those that the caller may not read. Used to report progress."""
     lacks: list[str]
-    """What was left out, in words."""
+    """A description, for people, of each kind of data that was omitted from the page."""
 
 
 class SnapshotIntentResolver:
-    """Ends each intent as its register says. Registers come first, and each is read once: asked again, other replicas
-    might tell otherwise of a verdict that was on its way, and half a transaction would be saved."""
+    """Replaces each transaction intent in a snapshot with the old or the new value, according to the outcome.
+
+    Transaction records sort before user keys, so the resolver has seen a transaction's record by the time it meets the
+    intents. Each record must be read only once. A second read could reach other replicas and see an outcome that was
+    still being written, and the backup would then contain half of a transaction.
+    """
 
     def __init__(self, snapshot_ms: int) -> None:
         self._snapshot_ms = snapshot_ms
         self._outcomes: dict[bytes, TxnOutcome | None] = {}
 
     def resolve(self, entries: Iterable[SnapshotEntry]) -> Iterator[SnapshotEntry]:
-        """What is left of them, without what had expired."""
+        """Yield the entries with their intents resolved, leaving out transaction records and expired values."""
         for found in entries:
             if found.key.startswith(TXN_RECORD_PREFIX):
                 self._outcomes[found.key] = txn_record_of(found.to_record(found.version)).outcome

@@ -1,4 +1,4 @@
-"""The answer to `GET /v1/stats`, for nodes and for those who call them."""
+"""The JSON response of `GET /v1/stats`, shared by the server and its clients."""
 
 from __future__ import annotations
 
@@ -9,31 +9,38 @@ import msgspec
 from kvstore.cluster.model.stats import StatsSample
 
 StatsStatus = Literal["ok", "silent", "down", "older", "changing"]
-"""It has told its figures; did not answer in time; is not connected; has a version without them; has another epoch."""
+"""Whether a member reported its statistics.
+
+`ok`: it did. `silent`: it did not reply in time. `down`: it is not connected. `older`: it runs a release without
+statistics. `changing`: it has a different topology epoch.
+"""
 SlowCause = Literal["process", "busy", "disk", "link", "silent"]
+"""The reason why a member is considered slow."""
 
 
 class MemberStats(msgspec.Struct, frozen=True):
-    """What became of the question to one member."""
+    """The statistics of one member, or the reason why they are missing."""
 
     name: str
     zone: str
     state: StatsStatus
     figures: StatsSample | None = None
+    """The member's statistics, or None if the member did not report them."""
 
 
 class SlowMember(msgspec.Struct, frozen=True):
-    """A member that is slow, and why."""
+    """The diagnosis for a member that is slow."""
 
     member: str
     cause: SlowCause
     detail: str
-    """What was measured, as a sentence."""
+    """A sentence that states the measurement behind the diagnosis."""
     advice: str
+    """What an operator can do about the cause."""
 
 
 class StatsReport(msgspec.Struct, frozen=True):
-    """All members, as `node` has found them."""
+    """The statistics of all members of a cluster, as collected by the node named in `node`."""
 
     node: str
     members: list[MemberStats]

@@ -1,6 +1,8 @@
-"""Values as people type them, and as shells, Docker and systemd hand them on: the same rules wherever they stand.
+"""Parsers for the values of settings, whether they come from flags, environment variables or files.
 
-What has one meaning is understood. For everything else a parser raises ValueError, whose text says what would be right.
+The parsers accept any spelling that is unambiguous, including the stray quotes and whitespace that shells, Docker and
+systemd pass on. For other input they raise ValueError. The message is a noun phrase that describes valid input, so that
+the caller can append it to its own text, as in "X is invalid: it must be ...".
 """
 
 from __future__ import annotations
@@ -15,28 +17,28 @@ from pathlib import Path
 from kvstore.api.durations import UNIT_SECONDS
 
 BYTE_ORDER_MARK = "\ufeff"
-"""The byte order mark, once it is text."""
+"""The byte order mark as a decoded character."""
 SECRET_BYTES_MIN = 16
-"""128 bits: what can't be guessed."""
+"""The minimum length of a secret. 128 bits cannot be guessed."""
 SECRET_BYTES_MAX = 4_096
-"""A secret is a line, not somebody's disk image given by mistake."""
+"""The maximum length of a secret. A larger file was probably given by mistake."""
 
 _BYTES = {"": 1, "b": 1} | {
     f"{prefix}{unit}": base**power
     for power, prefix in enumerate("kmgt", 1)
     for unit, base in (("b", 1_000), ("i", 1_024), ("ib", 1_024))
 }
-"""By unit. 64M is none: to some programs that is 64 MB, to others 64 MiB."""
+"""The number of bytes in each size unit. A bare "M" is not accepted, because it could mean MB or MiB."""
 _BYTES_EXAMPLES = {"65536": 1 << 16, "64KiB": 1 << 16, "8MiB": 8 << 20, "128MiB": 128 << 20, "1GiB": 1 << 30}
-"""Of each range of bytes at least two lie in it."""
+"""Example sizes for error messages. The range of every size setting must contain at least two of them."""
 _SWITCH = dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True)
 _SWITCH |= dict.fromkeys(("false", "f", "no", "n", "off", "0"), False)
 _SUSPICIOUS_IN_PATH = re.compile(r"""^~|["“”„]|(?:^|/)'|'(?:/|$)|[$\\<>{}\x00-\x1f\x7f]|://|\s#|[,;]$""")
-"""Nobody's home, quotes that were left there, a variable or template without its value, an address, a comment."""
+"""Matches likely mistakes in a path: an unknown `~user`, quotes, an unexpanded variable, a URL or a comment."""
 
 
 def strip_quotes(text: str) -> str:
-    """The text without what was left around it: blanks, a carriage return, a byte order mark, quotes."""
+    """Remove whitespace, byte order marks and matching quotes from around a value."""
     text = text.strip().strip(BYTE_ORDER_MARK).strip()
     if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" and text[0] not in text[1:-1]:
         return strip_quotes(text[1:-1])
@@ -44,12 +46,12 @@ def strip_quotes(text: str) -> str:
 
 
 def split_list(text: str) -> list[str]:
-    """The parts of a list, which stand between commas; one more comma may end it."""
+    """Split a comma-separated list, and strip each item. A trailing comma is allowed."""
     return [strip_quotes(part) for part in strip_quotes(text).removesuffix(",").split(",")]
 
 
 def whole_number(lowest: int, highest: int) -> Callable[[str], int]:
-    """A parser of counts."""
+    """Return a parser for integers from `lowest` to `highest`."""
 
     def parse(text: str) -> int:
         if re.fullmatch(r"\d+(_\d+)*", text, re.ASCII) and len(text) <= 15 and lowest <= int(text) <= highest:
@@ -60,7 +62,7 @@ def whole_number(lowest: int, highest: int) -> Callable[[str], int]:
 
 
 def size(lowest: int, highest: int) -> Callable[[str], int]:
-    """A parser of bytes, with a unit or without."""
+    """Return a parser for sizes from `lowest` to `highest` bytes, with an optional unit such as KiB or MB."""
 
     def parse(text: str) -> int:
         found = re.fullmatch(r"(\d+(?:_\d+)*(?:\.\d+)?)\s*([a-z]*)", text.lower(), re.ASCII)
@@ -69,13 +71,13 @@ def size(lowest: int, highest: int) -> Callable[[str], int]:
             if count == int(count) and lowest <= count <= highest:
                 return int(count)
         examples = [example for example, count in _BYTES_EXAMPLES.items() if lowest <= count <= highest][:3]
-        raise ValueError(f"bytes from {lowest} to {highest}, such as {_join_with_or(examples)}")
+        raise ValueError(f"a size from {lowest} to {highest} bytes, such as {_join_with_or(examples)}")
 
     return parse
 
 
 def seconds(lowest: float, highest: float) -> Callable[[str], float]:
-    """A parser of times: seconds, or a number with a unit."""
+    """Return a parser for durations from `lowest` to `highest` seconds. A number without a unit means seconds."""
 
     def parse(text: str) -> float:
         number = text.lower().rstrip("mshd").rstrip()
@@ -94,7 +96,7 @@ def seconds(lowest: float, highest: float) -> Callable[[str], float]:
 
 
 def one_of(*words: str) -> Callable[[str], str]:
-    """A parser that knows these words, in capitals too."""
+    """Return a parser that accepts any of the given words, ignoring case."""
 
     def parse(text: str) -> str:
         if text.lower() in words:
@@ -105,41 +107,45 @@ def one_of(*words: str) -> Callable[[str], str]:
 
 
 def switch(text: str) -> bool:
-    """On or off."""
+    """Parse a boolean, written for example as true or false, yes or no, on or off, or 1 or 0."""
     if text.lower() in _SWITCH:
         return _SWITCH[text.lower()]
     raise ValueError("true or false")
 
 
 def any_path(text: str) -> Path:
-    """Return the path that is meant, which may contain any character but NUL. `~` is the home directory.
+    """Parse a path, which may contain any character except NUL. `~` stands for the home directory.
 
-    What is there under just this name, quotes and all, is taken: an earlier start may have made it.
+    If a file exists under the literal text, including any quotes, that file is used. An earlier run may have created
+    it.
     """
     if text and os.path.exists(text):
         return Path(text)
     expanded = os.path.expanduser(strip_quotes(text))
     if not expanded or "\0" in expanded:
-        raise ValueError("the path of a file or folder")
+        raise ValueError("the path of a file or directory")
     return Path(expanded)
 
 
 def path(text: str) -> Path:
-    """Like any_path, but refuse a new path that looks like a mistake in a settings file."""
+    """Parse a path like any_path(), but reject a path that does not exist and looks like a mistake in a settings file."""
     expanded = any_path(text)
     if (sign := suspicious_path_part(text)) is not None:
-        raise ValueError(f"a path without {sign!r}, or one that is there")
+        raise ValueError(f"a path without {sign!r}, or a path that already exists")
     return expanded
 
 
 def suspicious_path_part(text: str) -> str | None:
-    """Return what makes a path that does not exist look like a mistake, such as the `$` of an unexpanded variable."""
+    """Return the part of a path that looks like a mistake, such as the `$` of an unexpanded variable.
+
+    Return None if the path exists or has no such part.
+    """
     found = None if os.path.exists(text) else _SUSPICIOUS_IN_PATH.search(os.path.expanduser(strip_quotes(text)))
     return None if found is None else found[0].strip()
 
 
 def secret(text: str) -> bytes:
-    """The secret that the file of that name holds, without white space around it; b"" for no file."""
+    """Read the secret from the file at the given path, and strip whitespace. Return b"" if the path is empty."""
     if not strip_quotes(text):
         return b""
     try:

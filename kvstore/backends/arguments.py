@@ -1,7 +1,8 @@
-"""What a call is given, in the form that stores take it: one way for a cluster and for a file.
+"""Checks the types of the arguments of client calls, and converts them to the form that every backend expects.
 
-What is of another type is a TypeError that says what to pass, before anything is sent: what Python would make of it is
-rarely what was meant (bytes(5) is five NULs). How long a key may be, say, is for the store to check.
+An argument of the wrong type raises TypeError before anything is sent. Python's own conversion would rarely do what the
+caller meant: `bytes(5)`, for example, is five NUL bytes. Limits such as the length of a key are checked later, by the
+backend. A parameter called `name` is the argument's name, for the error message.
 """
 
 from __future__ import annotations
@@ -30,14 +31,15 @@ T = TypeVar("T")
 S = TypeVar("S", bound=TxnStep)
 
 IDEMPOTENCY_KEY_CHARACTERS_MAX = 255
+"""The maximum length of an idempotency key, which is also what a node accepts."""
 SECONDS_MAX = 999_999_999.0
-"""More is as good as for ever, and nodes read no longer number."""
+"""Longer durations are reduced to this one. It is about 31 years, and the largest number that a node can parse."""
 _FIELD_NAMES = re.compile(":[^:]*:")
 """Matches the names of fields in the format string of a structured buffer."""
 
 
 def to_bytes(value: object) -> bytes:
-    """Return the bytes of a value: text as UTF-8, an object with `__bytes__`, or a buffer such as a bytearray."""
+    """Convert a value to bytes. It may be a str (encoded as UTF-8), an object with `__bytes__`, or a buffer."""
     if isinstance(value, bytes):
         return value
     if isinstance(value, str):
@@ -50,136 +52,143 @@ def to_bytes(value: object) -> bytes:
         if not is_number and "O" not in _FIELD_NAMES.sub("", view.format):  # "O" stands for references to objects
             return bytes(view)
     raise TypeError(
-        f"a value is bytes or text (str), not {type(value).__name__}; say how it becomes one, as str(number) or "
-        "json.dumps(data) do"
+        f"A value must be bytes or str, not {type(value).__name__}. Convert it first, for example with str(number) or "
+        "json.dumps(data)."
     )
 
 
 def to_text(name: str, argument: object) -> str:
-    """A key, a name: what is text, or its bytes. Raises BadRequest for what no UTF-8 has."""
+    """Convert a key or a name, given as str or UTF-8 bytes, to str. Raise BadRequest if it is not valid Unicode."""
     try:
         if isinstance(argument, bytes | bytearray):
             return argument.decode()
         if not isinstance(argument, str):
-            raise TypeError(f"{name} is text (str), not {type(argument).__name__}")
+            raise TypeError(f"Invalid {_label(name)}: it must be a str, not {type(argument).__name__}.")
         argument.encode()
     except UnicodeDecodeError:
-        raise _invalid_argument(name, "these bytes are no UTF-8") from None
+        raise _invalid_argument(name, "the bytes are not valid UTF-8") from None
     except UnicodeEncodeError:
-        raise _invalid_argument(name, "half of a surrogate pair is no character") from None
+        raise _invalid_argument(name, "it contains a lone surrogate, which cannot be encoded as UTF-8") from None
     return argument
 
 
 def to_owner(name: str, argument: object) -> str:
-    """Return the name of an owner or a candidate. It may also be given as a UUID or as a member of an enum."""
+    """Convert the name of a lock owner or a candidate to str. It may also be a UUID or a member of an enum."""
     if isinstance(argument, Enum):
         argument = argument.value
     return to_text(name, str(argument) if isinstance(argument, UUID) else argument)
 
 
 def to_prefix(name: str, argument: object) -> str:
-    """Return the prefix of a listing, or the key after which it starts. None, False and 0 mean the empty text."""
+    """Convert the prefix of a listing, or the key after which it starts, to str. None, False and 0 become ""."""
     if isinstance(argument, int | UUID | PurePath) and not isinstance(argument, bool) and argument:
         return to_text(name, str(argument))
     return to_text(name, argument or "")
 
 
 def to_header_text(name: str, argument: object) -> str:
-    """Text that travels as a header: a content type, a version."""
+    """Convert text that is sent in an HTTP header, such as a content type. Raise BadRequest for a control character."""
     if not (text := to_text(name, argument)).isprintable():
-        raise _invalid_argument(name, "there is a control character in it")
+        raise _invalid_argument(name, "it contains a control character")
     return text
 
 
 def to_seconds(name: str, argument: object) -> float:
-    """A time. Raises BadRequest for NaN."""
+    """Convert a duration in seconds to float. Raise BadRequest for NaN and for negative infinity."""
     if isinstance(argument, bool | str) or not hasattr(argument, "__float__"):
-        raise TypeError(f"{name} is a number of seconds, such as 2.5, not {type(argument).__name__}")
+        raise TypeError(f"Invalid {name}: it must be a number of seconds, such as 2.5, not {type(argument).__name__}.")
     seconds = min(float(argument), SECONDS_MAX)
     if not seconds > -math.inf:
-        raise _invalid_argument(name, f"{argument} is no number of seconds")
+        raise _invalid_argument(name, f"{argument} is not a number of seconds")
     return seconds
 
 
 def to_wait_seconds(argument: object) -> float | None:
-    """Return how long to wait for a lock. False, or a deadline that has passed, means a single attempt."""
+    """Convert the time to wait for a lock to float. False or a negative time becomes 0, which means a single attempt."""
     if argument is None:
         return None
     return 0.0 if argument is False else max(to_seconds("wait", argument), 0.0)
 
 
 def to_limit(argument: object) -> int | None:
-    """Return the most entries that a listing may have. Infinity means no limit."""
+    """Convert the maximum number of entries of a listing to int. Infinity becomes None, which means no limit."""
     return None if argument is None or argument == math.inf else to_int("limit", argument)
 
 
 def to_int(name: str, argument: object) -> int:
-    """Return a whole number, which may also be written as 2.0."""
+    """Convert an integer argument to int. A float such as 2.0 is accepted, and a bool is not."""
     if isinstance(argument, float) and argument.is_integer():
         return int(argument)
     if isinstance(argument, bool) or not hasattr(argument, "__index__"):
-        raise TypeError(f"{name} is a whole number (int), not {type(argument).__name__}")
+        raise TypeError(f"Invalid {name}: it must be a whole number (int), not {type(argument).__name__}.")
     return operator.index(argument)
 
 
 def to_replica_count(name: str, argument: Count) -> Count:
-    """How many replicas: a number, or a word for it."""
+    """Convert the argument `r` or `w`, which is a number of replicas or a word such as "quorum"."""
     return argument if isinstance(argument, str) else to_int(name, argument)
 
 
 def optional(convert: Callable[[str, Any], T], name: str, argument: object) -> T | None:
-    """The same for what may be left out."""
+    """Apply `convert` to an optional argument. None stays None."""
     return None if argument is None else convert(name, argument)
 
 
 def to_fence(argument: Fence | Fencing | None) -> Fence | None:
-    """The fence itself. Raises LockLost for a lock that is not held any more."""
+    """Convert a held lock or election to its Fence. Raise LockLost if the lock is no longer held."""
     if argument is None:
         return None
     fence = argument if isinstance(argument, Fence) else getattr(argument, "fenced", None)
     if not isinstance(fence, Fence):
-        raise TypeError(f"fence is a lock that is held, as in fence=lock, or a Fence, not {type(argument).__name__}")
+        raise TypeError(
+            f"Invalid fence: it must be a held lock, as in fence=lock, or a Fence, not {type(argument).__name__}."
+        )
     return Fence(to_text("the lock of a fence", fence.lock), fence.fence)
 
 
 def to_json_value(value: object) -> Any:
-    """Return the value of a proposal as every reader will get it. Raises ValueError for NaN, which JSON lacks."""
+    """Convert the value of a vote to what it will be after a JSON round trip. Raise ValueError for NaN or infinity."""
     try:
-        json.dumps(value, allow_nan=False, skipkeys=True, default=lambda _: None)  # the encoders make null of NaN
+        json.dumps(value, allow_nan=False, skipkeys=True, default=lambda _: None)  # The others turn NaN into null.
         with suppress(TypeError):
             return orjson.loads(orjson.dumps(value))
         # msgspec also encodes numbers above 64 bits, keys that are not text, sets, bytes, decimals and named tuples.
         return msgspec.json.decode(msgspec.json.encode(value))
     except TypeError as error:
         raise TypeError(
-            f"a proposal's value is what JSON has: text, numbers, True, None, lists, dictionaries by text; {error}"
+            f"The value of a vote must be serializable as JSON (str, numbers, bool, None, list, dict): {error}"
         ) from None
 
 
 def to_condition(if_match: MaybeVersioned | str | UnsetType, create: bool = False) -> str | UnsetType | None:
-    """What a write may go over: this version, `*` for any, None for nothing. Raises BadRequest for two conditions."""
+    """Combine the arguments `if_match` and `create` into one condition. Raise BadRequest if both are given.
+
+    The result is a version, "*" if the key must exist, None if the key must not exist, or UNSET for no condition.
+    """
     if if_match is None or if_match is UNSET:
         return None if create else if_match
     if create:
-        raise BadRequest("A write has one condition: if_match or create; nothing was written.", code="bad-parameter")
+        raise BadRequest(
+            "Invalid condition: if_match and create cannot be combined. Nothing was written.", code="bad-parameter"
+        )
     return to_version("if_match", if_match)
 
 
 def to_version(name: str, argument: object) -> str:
-    """A version, or that of what was read or written."""
+    """Return the version from a version string, or from the result of a read or a write."""
     if isinstance(argument, str):
         return to_header_text(name, argument)
     if not isinstance(version := getattr(argument, "version", None), str):
-        raise TypeError(f"{name} is what get() returned, or a version, not {type(argument).__name__}")
+        raise TypeError(f"Invalid {name}: it must be a version or the result of get(), not {type(argument).__name__}.")
     return to_header_text(name, version)
 
 
 def to_idempotency_key(name: str, argument: object) -> str:
-    """What names a write, without the spaces and quotes that a header loses."""
+    """Validate an idempotency key, and strip the surrounding spaces and quotes that an HTTP header would lose."""
     text = to_header_text(name, argument).strip(' "')
     if not (text.isascii() and 0 < len(text) <= IDEMPOTENCY_KEY_CHARACTERS_MAX):
         raise _invalid_argument(
-            name, f"it is 1 to {IDEMPOTENCY_KEY_CHARACTERS_MAX} characters of ASCII, such as a UUID"
+            name, f"it must be 1 to {IDEMPOTENCY_KEY_CHARACTERS_MAX} ASCII characters, such as a UUID"
         )
     return text
 
@@ -197,18 +206,18 @@ _CONVERTERS: dict[str, Callable[[Any], object]] = {
     "min": partial(optional, to_int, "min"),
     "max": partial(optional, to_int, "max"),
 }
-"""By the field of an operation."""
+"""The function that converts each field of an operation, by the field's name."""
 _VALID_DEFAULTS = {"if_match": UNSET, "create": False, "keep_ttl": False} | dict.fromkeys(
     ("fence", "ttl", "content_type", "min", "max")
 )
-"""The values that the checks would return unchanged. Most fields have them, so skipping those checks saves time."""
+"""Field values that need no conversion. Most fields have these values, so skipping their converters saves time."""
 
 
 def normalize_operation(operation: S) -> S:
-    """An operation as stores take it: of text, bytes, seconds, a Fence, and a condition as condition_of() has it."""
+    """Return a copy of an operation with each field converted, and with `create` merged into `if_match`."""
     kind = type(operation)
     if not issubclass(kind, TxnStep):
-        raise TypeError(f"an operation is a Put, Get, Delete, Incr, Append, Touch or GetSet, not {kind.__name__}")
+        raise TypeError(f"An operation must be a Put, Get, Delete, Incr, Append, Touch or GetSet, not {kind.__name__}.")
     fields = asdict(operation)
     for name, argument in fields.items():
         if argument is not _VALID_DEFAULTS.get(name, NODEFAULT):
@@ -219,11 +228,13 @@ def normalize_operation(operation: S) -> S:
 
 
 def normalize_batch_operation(operation: object) -> Operation | BadRequest:
-    """The same, or why it means nothing, which leaves the rest of its batch alone."""
+    """Normalize one operation of a batch. Return a BadRequest instead of raising it, so that the others still run."""
     if not isinstance(operation, Operation):
-        raise TypeError(f"an operation is a Put, a Get or a Delete, not {type(operation).__name__}; txn() takes more")
+        raise TypeError(
+            f"A batch operation must be a Put, Get or Delete, not {type(operation).__name__}. Use txn() for the others."
+        )
     if isinstance(operation, Put) and operation.keep_ttl:
-        return _invalid_argument("keep_ttl", "put() and txn() take it, a batch does not")
+        return _invalid_argument("keep_ttl", "a batch does not support it; use put() or txn()")
     try:
         return normalize_operation(operation)
     except BadRequest as error:
@@ -231,12 +242,12 @@ def normalize_batch_operation(operation: object) -> Operation | BadRequest:
 
 
 def normalize_comparison(argument: object) -> Compare:
-    """A comparison as stores take it: with a value, or with a version as condition_of() has it."""
+    """Return an equivalent comparison that has either a value, or a version in the form that to_condition() returns."""
     if not isinstance(argument, Compare):
-        raise TypeError(f"a comparison is a Compare, not {type(argument).__name__}")
+        raise TypeError(f"A comparison must be a Compare, not {type(argument).__name__}.")
     key = to_text("a key", argument.key)
     if [argument.version is not UNSET, argument.exists is not None, argument.value is not None].count(True) != 1:
-        raise _invalid_argument("compare", "each has one of version, exists and value")
+        raise _invalid_argument("compare", "each comparison must have exactly one of version, exists and value")
     if argument.value is not None:
         return Compare(key, value=to_bytes(argument.value))
     if argument.exists is not None:
@@ -245,4 +256,10 @@ def normalize_comparison(argument: object) -> Compare:
 
 
 def _invalid_argument(name: str, reason: str) -> BadRequest:
-    return BadRequest(f"{name}: {reason}; nothing was sent.", code="bad-parameter", parameter=name)
+    detail = f"Invalid {_label(name)}: {reason}. Nothing was sent."
+    return BadRequest(detail, code="bad-parameter", parameter=name)
+
+
+def _label(name: str) -> str:
+    """Drop the article from a name such as "a key". The error's field `parameter` keeps the full name."""
+    return re.sub("^(a|an|the) ", "", name)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from importlib.metadata import EntryPoint, entry_points
 from urllib.parse import quote, unquote, urlsplit
 
-from kvstore.api.addresses import parse_endpoints
+from kvstore.api.addresses import InvalidEndpoint, parse_endpoints
 from kvstore.backends.credentials import Credentials
 from kvstore.backends.engines.engine import Engine
 
@@ -95,5 +95,5 @@ def _invalid_address_message(scheme: str, text: str, error: ValueError) -> str:
             f"Invalid address. Use the form {scheme}://USER:PASSWORD@HOST:PORT, and percent-encode "
             "special characters in the password (for example %2C for a comma)."
         )
-    # The parser's message is written for kvstore nodes, so replace its scheme and drop its example address.
-    return str(error).replace("http://", f"{scheme}://").partition(", such as")[0]
+    # Leave out the parser's example, which is the address of a kvstore node.
+    return f"{error.problem}." if isinstance(error, InvalidEndpoint) else str(error)
