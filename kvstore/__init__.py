@@ -21,8 +21,9 @@ from __future__ import annotations
 _EXPORTS_BY_MODULE = {
     "kvstore.client.connect": ("connect", "connect_async"),
     "kvstore.client.open_file": ("open", "open_async"),
-    "kvstore.client.sync_client": ("Client", "Election", "Lock", "Session"),
-    "kvstore.client.keys": ("AsyncSession",),
+    "kvstore.client.sync_client": ("Client", "Session"),
+    "kvstore.client.sync_locks": ("Election", "Lock"),
+    "kvstore.client.session": ("AsyncSession",),
     "kvstore.client.async_client": ("AsyncClient",),
     "kvstore.client.locks": ("AsyncElection", "AsyncLock"),
     "kvstore.client.watch": ("AsyncWatch", "Watch"),

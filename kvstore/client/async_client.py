@@ -6,9 +6,9 @@ import asyncio
 import os
 import time
 import weakref
-from collections.abc import AsyncIterator, Callable, Sequence
-from functools import partial, wraps
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from collections.abc import AsyncIterator, Sequence
+from functools import partial
+from typing import Any, Self, TypeVar
 
 from kvstore.backends import prefixes
 from kvstore.backends.arguments import (
@@ -23,69 +23,18 @@ from kvstore.backends.arguments import (
     to_text,
     to_wait_seconds,
 )
-from kvstore.backends.store import BatchResults, CallOptions, Store, StoreOpener
-from kvstore.client.keys import AsyncKeys, AsyncSession, exists_as_version_mismatch
+from kvstore.backends.store import BatchResults, Store
+from kvstore.client.keys import AsyncKeys, exists_as_version_mismatch
+from kvstore.client.lease_holder import AsyncLeaseHolder
 from kvstore.client.lease_renewer import Clock
-from kvstore.client.locks import AsyncElection, AsyncLeaseHolder, AsyncLock
+from kvstore.client.listing import KeyPager
+from kvstore.client.locks import AsyncElection, AsyncLock
+from kvstore.client.session import AsyncSession
 from kvstore.client.watch import AsyncWatch
 from kvstore.errors import BadRequest
 from kvstore.values import Consistency, Count, Decision, Entry, LockInfo, LockInfos, Operation
 
 HolderType = TypeVar("HolderType", bound=AsyncLeaseHolder)
-Params = ParamSpec("Params")
-
-PAGE_KEYS = 1_000
-PAGE_KEYS_WITH_VALUES = 100
-"""A page is read whole into memory: a hundred values of 1 MiB are as much as that should take."""
-
-
-class KeyPager:
-    """One way through the keys with a prefix. A listing is no snapshot: each page is read when it is come to."""
-
-    def __init__(
-        self,
-        open_store: StoreOpener,
-        prefix: str,
-        after: str | None,
-        limit: int | None,
-        options: CallOptions,
-        *,
-        values: bool,
-    ) -> None:
-        self._open_store = open_store
-        self._prefix = prefix
-        self._after = after
-        self._options = options
-        self._values = values
-        self._remaining = limit
-        self._page_keys = PAGE_KEYS_WITH_VALUES if values else PAGE_KEYS
-        self.is_over = limit is not None and limit <= 0
-
-    async def next_page(self) -> tuple[Entry, ...]:
-        """The next entries, maybe none; not to be called when is_over."""
-        limit = self._page_keys if self._remaining is None else min(self._remaining, self._page_keys)
-        store = await self._open_store()
-        page = await store.page(self._prefix, self._after, limit, self._options, with_values=self._values)
-        if self._remaining is not None:
-            self._remaining -= len(page.entries)
-        self._after = page.next
-        self.is_over = page.next is None or self._remaining == 0
-        return page.entries
-
-
-def _iterate_entries(
-    pages: Callable[Concatenate[AsyncClient, Params], KeyPager],
-) -> Callable[Concatenate[AsyncClient, Params], AsyncIterator[Entry]]:
-    """The same listing, entry by entry."""
-
-    @wraps(pages)
-    async def entries(client: AsyncClient, /, *args: Params.args, **kwargs: Params.kwargs) -> AsyncIterator[Entry]:
-        found = pages(client, *args, **kwargs)
-        while not found.is_over:
-            for entry in await found.next_page():
-                yield entry
-
-    return entries
 
 
 class AsyncClient(AsyncKeys):
@@ -105,7 +54,8 @@ class AsyncClient(AsyncKeys):
         self._opening = asyncio.Lock()
         self._opened_in: tuple[int, asyncio.AbstractEventLoop] | None = None
         """The process and the loop that the store was opened for."""
-        self._is_open = self._is_closed = False
+        self._is_open = False
+        self._is_closed = False
         self._lease_holders: weakref.WeakSet[AsyncLeaseHolder] = weakref.WeakSet()
         self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()
 
@@ -164,7 +114,24 @@ class AsyncClient(AsyncKeys):
             values=values,
         )
 
-    list = _iterate_entries(pages)
+    async def list(
+        self,
+        prefix: str = "",
+        *,
+        values: bool = False,
+        after: str | None = None,
+        limit: int | None = None,
+        consistency: Consistency | None = None,
+        r: Count | None = None,
+        timeout: float | None = None,
+    ) -> AsyncIterator[Entry]:
+        """x"""
+        pager = self.pages(
+            prefix, values=values, after=after, limit=limit, consistency=consistency, r=r, timeout=timeout
+        )
+        while not pager.is_over:
+            for entry in await pager.next_page():
+                yield entry
 
     async def count(
         self,
@@ -331,7 +298,9 @@ class AsyncClient(AsyncKeys):
         """Where the loop before has ended, or is a parent process's, all is opened anew. Raises RuntimeError."""
         if self._opened_in is not None and self._opened_in[0] == os.getpid() and self._opened_in[1].is_running():
             raise RuntimeError("this client is in use on another event loop; make one for each loop that runs")
-        self._is_open, self._opening, self._opened_in = False, asyncio.Lock(), (os.getpid(), loop)
+        self._is_open = False
+        self._opening = asyncio.Lock()
+        self._opened_in = (os.getpid(), loop)
 
     def _new_lease_holder(
         self, kind: type[HolderType], name: str, owner: str | None, ttl: float, wait: float | None, permits: int = 1

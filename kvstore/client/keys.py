@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import Any, TypeVar
@@ -10,7 +9,7 @@ from typing import Any, TypeVar
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from kvstore.api.sessions import NEW, SessionVersions
+from kvstore.api.sessions import SessionVersions
 from kvstore.backends.arguments import (
     normalize_comparison,
     normalize_operation,
@@ -23,9 +22,10 @@ from kvstore.backends.arguments import (
     to_text,
     to_version,
 )
-from kvstore.backends.store import CallOptions, Store, StoreOpener
+from kvstore.backends.store import CallOptions, Store
+from kvstore.client.compare_and_set import compare_and_write, write_if_value_equals
 from kvstore.client.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
-from kvstore.errors import BadRequest, Exists, NotFound, ValueMismatch, VersionMismatch
+from kvstore.errors import Exists, NotFound, VersionMismatch
 from kvstore.values import (
     Append,
     AtomicUpdate,
@@ -49,9 +49,6 @@ from kvstore.values import (
 )
 
 Result = TypeVar("Result")
-
-MIN_TIMEOUT_S = 0.001
-"""For a step whose time is over: it is the store that says so."""
 
 
 class AsyncKeys(ABC):
@@ -168,9 +165,9 @@ class AsyncKeys(ABC):
         if expected_bytes is None:
             return await store.write(write, options)
         if idempotency_key is not None:
-            return await _compare_and_write(store, write, expected_bytes, options)
+            return await compare_and_write(store, write, expected_bytes, options)
         with without_idempotency_key():
-            return await _write_if_value_equals(store, write, expected_bytes, options)
+            return await write_if_value_equals(store, write, expected_bytes, options)
 
     async def update(
         self,
@@ -368,59 +365,6 @@ class AsyncKeys(ABC):
     @abstractmethod
     async def _open_store(self) -> Store:
         """The store, opened if it was not."""
-
-
-class AsyncSession(AsyncKeys):
-    """Calls whose reads never show less than they have written or seen. It lasts as long as its client."""
-
-    def __init__(self, open_store: StoreOpener, consistency: Consistency | None, header: str | None) -> None:
-        try:
-            versions = SessionVersions(optional(to_text, "header", header) or NEW)
-        except ValueError as error:
-            raise BadRequest(f"header: {error}.", code="bad-parameter", parameter="header") from None
-        super().__init__(consistency, versions)
-        self._open_client_store = open_store
-
-    @property
-    def header(self) -> str:
-        """The session as it stands, for a cookie, for session() of any client, or for the header KV-Session."""
-        return str(self._session)
-
-    async def _open_store(self) -> Store:
-        return await self._open_client_store()
-
-
-async def _compare_and_write(store: Store, write: Put | Delete, expected: bytes, options: CallOptions) -> Written:
-    """Writes if the value equals this one, by one request, as an idempotency key needs it. Raises VersionMismatch."""
-    try:
-        results: list[Written] = await store.txn([Compare(write.key, value=expected)], [write], options)
-    except ValueMismatch as error:
-        raise VersionMismatch(error.detail, version=error.version) from None
-    return results[0]
-
-
-async def _write_if_value_equals(store: Store, write: Put | Delete, expected: bytes, options: CallOptions) -> Written:
-    """Writes if the value equals this one, whatever its version. Raises VersionMismatch."""
-    now_s = time.monotonic
-    deadline_s = now_s() + (store.timeout_s if options.timeout_s is None else options.timeout_s)
-    while True:
-        found = await store.read(Get(write.key), replace(options, timeout_s=max(deadline_s - now_s(), MIN_TIMEOUT_S)))
-        if found is None:
-            raise VersionMismatch("The key has no value, which is not what was expected; nothing was written.")
-        if found.value != expected:
-            raise VersionMismatch(
-                f"The value is another than expected, version {found.version} now; nothing was written.",
-                version=found.version,
-            )
-        conditional_write = replace(write, if_match=found.version)
-        try:
-            return await store.write(
-                conditional_write, replace(options, timeout_s=max(deadline_s - now_s(), MIN_TIMEOUT_S))
-            )
-        except VersionMismatch:
-            # Somebody wrote in between: the same value maybe, under another version.
-            if now_s() >= deadline_s:
-                raise
 
 
 def exists_as_version_mismatch(operation: TxnStep, result: Result) -> Result | VersionMismatch:

@@ -139,7 +139,8 @@ class LeaseRenewer:
             return 0.0
         except NotAllowed as error:  # asking again won't help
             self.is_refused = True
-            self._permission_error, self._lost_because = error, f"its renewal was refused ({error.detail.rstrip('.')})"
+            self._permission_error = error
+            self._lost_because = f"its renewal was refused ({error.detail.rstrip('.')})"
             return 0.0
         except KvstoreError as error:
             log.info("the lock %r was not renewed and is tried again: %s", self.lease.name, error)

@@ -9,7 +9,6 @@ fenced by it), and in any case when the body is left: all of them raise LockLost
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import weakref
 from abc import ABC, abstractmethod
@@ -21,145 +20,30 @@ from msgspec import UNSET
 
 from kvstore.backends.store import CALLER, DirectReads, Store
 from kvstore.backends.unpatched import is_patched
-from kvstore.client.async_client import AsyncClient, KeyPager
+from kvstore.client.async_client import AsyncClient
 from kvstore.client.background_loop import BackgroundLoop
 from kvstore.client.calling_thread import CallingThread
-from kvstore.client.keys import AsyncKeys, AsyncSession
-from kvstore.client.locks import Acquisition, AsyncElection, AsyncLeaseHolder, AsyncLock
+from kvstore.client.keys import AsyncKeys
+from kvstore.client.session import AsyncSession
+from kvstore.client.sync_locks import Election, Lock
 from kvstore.client.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
 from kvstore.client.watch import Watch
-from kvstore.errors import KvstoreError, LockLost, VersionMismatch
-from kvstore.values import Consistency, Entry, Fence, Fencing, Leader, Value, Written
+from kvstore.errors import VersionMismatch
+from kvstore.values import Consistency, Entry, Fence, Fencing, Value, Written
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")
-
-RunOnLoop = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
-"""Carries work out on the client's own loop."""
+Method = TypeVar("Method", bound=Callable[..., Any])
 
 
-class LeaseHolder:
-    """What locks and elections have in common: taking, keeping and giving back a lease. A context manager.
+def _documented_by(async_method: Callable[..., Any]) -> Callable[[Method], Method]:
+    """Return a decorator that gives a method the full docstring of its asynchronous counterpart, for help()."""
 
-    One object holds one grant at a time. It can be used again after a release, or after the lock was lost.
-    """
+    def decorate(method: Method) -> Method:
+        method.__doc__ = async_method.__doc__
+        return method
 
-    def __init__(self, run: RunOnLoop, holder: AsyncLeaseHolder) -> None:
-        self._run = run
-        self._holder = holder
-        self.name = holder.name
-
-    @property
-    def is_held(self) -> bool:
-        """Whether it is surely held now: taken, and its lease not over."""
-        return self._holder.is_held
-
-    @property
-    def fenced(self) -> Fence:
-        """The fence, for writes that only the holder may make. Raises LockLost when it is not held any more."""
-        return self._holder.fenced
-
-    @property
-    def token(self) -> str:
-        """The secret that proves the holder. Raises LockLost when it is not held any more."""
-        return self._holder.token
-
-    def check(self) -> None:
-        """Raises LockLost when it is not held any more."""
-        self._holder.check()
-
-    def renew(self) -> None:
-        """Begins the lease anew, now. The background does so by itself. Raises LockLost."""
-        self._run(self._holder.renew)
-
-    def _acquire(self, *, is_block: bool = False) -> None:
-        acquisition = Acquisition(threading.current_thread(), is_block)
-        self._run_or_undo(partial(self._holder._acquire, acquisition), acquisition)
-
-    def _release(self) -> None:
-        current = self._holder._current
-        is_granted = current is not None and current.renewer is not None
-        self._run_or_undo(self._holder.give_back, current if is_granted else None)
-
-    def _run_or_undo(self, work: Callable[[], Coroutine[Any, Any, None]], acquisition: Acquisition | None) -> None:
-        """Run the work. If this thread is interrupted, by Ctrl-C for example, release what the acquisition holds."""
-        try:
-            self._run(work)
-        except (KvstoreError, RuntimeError):
-            raise
-        except BaseException:
-            if acquisition is not None:
-                with contextlib.suppress(KvstoreError, RuntimeError):
-                    self._run(partial(self._holder._undo, acquisition))
-            raise
-
-    def __enter__(self) -> Self:
-        self._acquire(is_block=True)
-        return self
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        block = self._holder._block
-        try:
-            self._run_or_undo(partial(self._holder._exit_block, block), block)
-        except LockLost as lost:
-            if error is None:
-                raise
-            error.add_note(f"Meanwhile: {lost.detail}")
-
-
-class Lock(LeaseHolder):
-    """A lock that several may want and one holds, or as many as it has permits."""
-
-    def __init__(self, run: RunOnLoop, lock: AsyncLock) -> None:
-        super().__init__(run, lock)
-        self.owner = lock.owner
-        """Who it is, for people who look."""
-
-    @property
-    def fence(self) -> int:
-        """The number of this grant; it grows with each. Raises LockLost when it is not held any more."""
-        return self.fenced.fence
-
-    def acquire(self) -> None:
-        """Takes it and renews it in the background until release(). Raises LockHeld when the wait is over."""
-        self._acquire()
-
-    def release(self) -> None:
-        """Gives it back. Raises LockLost if it was lost."""
-        self._release()
-
-
-class Election(LeaseHolder):
-    """Who leads: the lock of the same name, seen as leadership. Its fence is the term."""
-
-    def __init__(self, run: RunOnLoop, election: AsyncElection) -> None:
-        super().__init__(run, election)
-        self.candidate = election.candidate
-        """Who stands."""
-        self._election = election
-
-    @property
-    def term(self) -> int:
-        """The number of this leadership; it grows with each. Raises LockLost when it is over."""
-        return self.fenced.fence
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this one surely leads now."""
-        return self.is_held
-
-    def campaign(self) -> None:
-        """Wait to become the leader, and lead until resign(). Raises LockHeld if a limited wait ends first."""
-        self._acquire()
-
-    def resign(self) -> None:
-        """Leads no more. Raises LockLost if that was so already."""
-        self._release()
-
-    def leader(self) -> Leader | None:
-        """Who leads, whoever it is; None while nobody does."""
-        found: Leader | None = self._run(self._election.leader)
-        return found
+    return decorate
 
 
 def _blocking(
@@ -211,20 +95,6 @@ def _direct_first(
     return call
 
 
-def _iterate_entries(
-    pages: Callable[Concatenate[AsyncClient, Params], KeyPager],
-) -> Callable[Concatenate[Client, Params], Iterator[Entry]]:
-    """The same listing, entry by entry."""
-
-    @wraps(pages)
-    def entries(client: Client, /, *args: Params.args, **kwargs: Params.kwargs) -> Iterator[Entry]:
-        found = pages(client._async, *args, **kwargs)
-        while not found.is_over:
-            yield from client._run(found.next_page)
-
-    return entries
-
-
 class SyncKeys(ABC):
     """The calls for single keys and transactions, which AsyncKeys describes."""
 
@@ -241,6 +111,7 @@ class SyncKeys(ABC):
     txn = _key_call(AsyncKeys.txn)
     compare_and_set = _key_call(AsyncKeys.compare_and_set)
 
+    @_documented_by(AsyncKeys.update)
     def update(
         self,
         key: str,
@@ -338,12 +209,14 @@ class Client(SyncKeys):
     async def __aexit__(self, *_: object) -> None:
         await self._async.close()
 
+    @_documented_by(AsyncClient.close)
     def close(self) -> None:
         """Closes it, for good. Locks that are held are renewed no longer, and free themselves with their leases."""
         self._background.close()
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
+    @_documented_by(AsyncClient.session)
     def session(self, header: str | None = None, *, consistency: Consistency | None = None) -> Session:
         """The calls for keys, whose reads at any level never show less than they have written or seen."""
         return Session(self, self._async.session(header, consistency=consistency))
@@ -353,8 +226,26 @@ class Client(SyncKeys):
     delete_prefix = _blocking(AsyncClient.delete_prefix)
     batch = _blocking(AsyncClient.batch)
 
-    list = _iterate_entries(AsyncClient.pages)
+    @_documented_by(AsyncClient.list)
+    def list(
+        self,
+        prefix: str = "",
+        *,
+        values: bool = False,
+        after: str | None = None,
+        limit: int | None = None,
+        consistency: Consistency | None = None,
+        r: Count | None = None,
+        timeout: float | None = None,
+    ) -> Iterator[Entry]:
+        """x"""
+        pager = self._async.pages(
+            prefix, values=values, after=after, limit=limit, consistency=consistency, r=r, timeout=timeout
+        )
+        while not pager.is_over:
+            yield from self._run(pager.next_page)
 
+    @_documented_by(AsyncClient.watch)
     def watch(
         self,
         prefix: str = "",
@@ -370,6 +261,7 @@ class Client(SyncKeys):
 
     # -- locks, votes, elections -----------------------------------------------------------------------------------
 
+    @_documented_by(AsyncClient.lock)
     def lock(
         self, name: str, *, ttl: float = 10.0, wait: float | None = None, owner: str | None = None, permits: int = 1
     ) -> Lock:
@@ -381,6 +273,7 @@ class Client(SyncKeys):
     vote = _blocking(AsyncClient.vote)
     vote_result = _blocking(AsyncClient.vote_result)
 
+    @_documented_by(AsyncClient.election)
     def election(
         self, name: str, *, candidate: str | None = None, ttl: float = 10.0, wait: float | None = None
     ) -> Election:

@@ -170,7 +170,8 @@ class AsyncWatch:
         """Those that have come, and were not taken yet."""
         self.resets = 0
         """How often the prefix was read anew."""
-        self._has_begun = self.is_closed = False
+        self._has_begun = False
+        self.is_closed = False
 
     @property
     def is_connected(self) -> bool:

@@ -11,7 +11,7 @@ import pytest
 
 import kvstore
 from kvstore.backends import store
-from kvstore.client import locks
+from kvstore.client import lease_holder
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.repository import ROOT
 
@@ -67,7 +67,7 @@ def test_times_are_those_of_the_code() -> None:
     page = PAGE.read_text("utf-8")
     assert f"timeout={store.TIMEOUT_S}" in page
     assert f"waits up to {store.WAIT_S_MAX / 60:g} minutes" in page
-    assert inspect.signature(locks.AsyncLeaseHolder).parameters["permits"].default == 1
+    assert inspect.signature(lease_holder.AsyncLeaseHolder).parameters["permits"].default == 1
 
 
 def _is_leaf(name: str) -> bool:
