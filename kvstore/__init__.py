@@ -1,4 +1,4 @@
-"""kvstore: a replicated key-value store with tunable consistency, locks and votes.
+"""A replicated key-value store with tunable consistency, transactions, watches, locks and leader election.
 
     import kvstore
 
@@ -6,18 +6,18 @@
         client.put("greeting", "hello")
         print(client.get("greeting").text)
 
-    async with kvstore.connect([...]) as client:    # the same methods, awaited
+    async with kvstore.connect([...]) as client:    # the same methods, with await
         await client.put("greeting", "hello")
 
-    with kvstore.open("app.db") as db:              # the same again, over one file of this machine
+    with kvstore.open("app.db") as db:              # the same methods on a local file, without a server
         db.put("greeting", "hello")
 
-Names are imported when they are first used: a node that is started pays for no client. Type checkers find them in
-__init__.pyi.
+Start with `help(kvstore.connect)` and `help(kvstore.Client)`. The full reference is docs/reference/python.md.
 """
 
 from __future__ import annotations
 
+# Each public name is imported on first use, so that a node does not load the client. Type checkers read __init__.pyi.
 _EXPORTS_BY_MODULE = {
     "kvstore.client.connect": ("connect", "connect_async"),
     "kvstore.client.open_file": ("open", "open_async"),
@@ -40,16 +40,16 @@ _EXPORTS_BY_MODULE = {
         *("NotANumber", "NotFound", "OutOfRange", "Unsupported", "ValueMismatch", "VersionLost"),
     ),
 }
-_MODULE_BY_NAME = {name: home for home, names in _EXPORTS_BY_MODULE.items() for name in names}
+_MODULE_BY_NAME = {name: module for module, names in _EXPORTS_BY_MODULE.items() for name in names}
 
-__all__ = [*sorted(_MODULE_BY_NAME)]  # noqa: PLE0604 - all of them are texts
+__all__ = [*sorted(_MODULE_BY_NAME)]  # noqa: PLE0604 - the names are all strings
 
 
 def __getattr__(name: str) -> object:
     module = _MODULE_BY_NAME.get(name)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    import importlib  # noqa: PLC0415 - see above
+    import importlib  # noqa: PLC0415 - keeps `import kvstore` fast
 
     value = globals()[name] = getattr(importlib.import_module(module), name)
     return value

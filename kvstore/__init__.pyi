@@ -1,4 +1,4 @@
-"""What `import kvstore` offers, for type checkers."""
+"""The public names of the package, for type checkers. At run time, __init__.py imports each name on first use."""
 
 from kvstore.backends.events import Event as Event
 from kvstore.client.async_client import AsyncClient as AsyncClient

@@ -1,4 +1,4 @@
-"""`python -m kvstore` is `kvstore`."""
+"""Runs the `kvstore` command for `python -m kvstore`."""
 
 import sys
 

@@ -1,34 +1,34 @@
-"""What an application is told when something did not go as asked.
+"""The errors that the client raises.
 
-The first question after an error is whether the data changed, so that is what the tree is sorted by:
+The first question after an error is whether the data changed, so the hierarchy is organized by the answer:
 
 KvstoreError
-├── NotApplied                  surely nothing was changed, now or later
-│   ├── NoNodeReachable         no node could be asked
-│   ├── BadRequest              it can't mean anything; asking again won't help
-│   │   ├── NeedsStrong         a condition or fence at a level that can't keep it
-│   │   ├── BadFence            a fence that the lock never granted, or that can't be read
-│   │   ├── Unsupported         the engine behind the address can't do that
-│   │   └── TooLarge            a value, a batch, a name
-│   ├── NotAllowed              who asked may not
-│   ├── Unavailable             it could not be done now; later, or through another node, it may
-│   │   ├── QuorumUnavailable   too few replicas could be reached
+├── NotApplied                  nothing was changed, and nothing will be
+│   ├── NoNodeReachable         the client could not connect to any node
+│   ├── BadRequest              the request is invalid, so a retry will not help
+│   │   ├── NeedsStrong         the request requires the strong consistency level
+│   │   ├── BadFence            the fencing token is malformed or was never issued
+│   │   ├── Unsupported         the engine, such as etcd, lacks the requested feature
+│   │   └── TooLarge            a value, a batch or a transaction exceeds a size limit
+│   ├── NotAllowed              authentication failed, or a permission is missing
+│   ├── Unavailable             a temporary failure; a later retry may succeed
+│   │   ├── QuorumUnavailable   too few replicas are reachable
 │   │   │   └── VersionLost     no replica has the version that a session or `at_least` requires
-│   │   ├── Overloaded          too much to do
-│   │   └── DiskFull            no room on the node's disk
-│   ├── ConditionFailed         the key is not as the write wanted it, or the read under a fence
-│   │   ├── VersionMismatch     it has another version, or none
-│   │   ├── Exists              it has a value already
-│   │   ├── ValueMismatch       it has another value than a transaction compares it with
-│   │   ├── NotFound            it has none to be touched
-│   │   ├── NotANumber          it has one that can't be added to
-│   │   ├── OutOfRange          the sum would be beyond its limits
-│   │   └── Fenced              it has seen a higher fence of that lock: another holds the lock by now
-│   ├── LockHeld                others hold the lock, and the wait is over
-│   └── LockLost                the lock is no longer this holder's
-├── OutcomeUnknown              a write that may be applied, now or later: read before you repeat it
-└── ReadFailed                  a read without an answer; nothing was changed
-    └── ReadTimedOut            too few answered in time
+│   │   ├── Overloaded          the node has too many requests
+│   │   └── DiskFull            the node is out of disk space
+│   ├── ConditionFailed         the key is not in the state that the request requires
+│   │   ├── VersionMismatch     the key has a different version, or does not exist
+│   │   ├── Exists              the key already exists
+│   │   ├── ValueMismatch       a transaction's comparison found a different value
+│   │   ├── NotFound            the key to touch does not exist
+│   │   ├── NotANumber          the value to increment is not an integer
+│   │   ├── OutOfRange          an increment would exceed its minimum or maximum
+│   │   └── Fenced              a later holder of the lock has already used the key
+│   ├── LockHeld                others still held the lock when the wait ended
+│   └── LockLost                the caller no longer holds the lock
+├── OutcomeUnknown              the write may or may not be applied, now or later
+└── ReadFailed                  a read failed; nothing was changed
+    └── ReadTimedOut            too few replicas responded in time
 """
 
 from __future__ import annotations
@@ -40,16 +40,21 @@ if TYPE_CHECKING:
     from kvstore.values import Receipt
 
 Outcome = Literal["not-applied", "unknown", "none"]
-"""What became of the write; a read has `none`."""
+"""What happened to the write of a failed request. A failed read has the outcome "none"."""
 T = TypeVar("T")
 
 
 class KvstoreError(Exception):
-    """The root of what a client can be told."""
+    """The base class of all kvstore errors.
+
+    Each error belongs to one of three groups, which tell whether the data changed: `NotApplied`, `OutcomeUnknown` and
+    `ReadFailed`.
+    """
 
     code = "error"
-    """As the HTTP API has it: see the table of errors in docs/http.md."""
+    """A stable identifier of the error for programs, such as "version-mismatch". The HTTP API uses the same codes."""
     outcome: Outcome = "none"
+    """What happened to the write: "not-applied", "unknown", or "none" if the request was a read."""
 
     def __init__(
         self,
@@ -60,95 +65,104 @@ class KvstoreError(Exception):
         receipt: Receipt | None = None,
         **fields: Any,
     ) -> None:
-        """detail: in words a person can act on. fields: what else is known, such as `version` or `holder`."""
+        """Create an error.
+
+        Args:
+            detail: The message, which says what happened and what to do.
+            code: The error code, if it differs from the class's default.
+            status: The HTTP status of the node's response, if there was one.
+            receipt: The receipt in the node's response, if it had one.
+            **fields: Further data about the error, such as `version` or `holder`.
+        """
         super().__init__(detail)
         self.detail = detail
+        """The message for people. Its wording may change between releases, so programs should use `code` instead."""
         if code is not None:
             self.code = code
         self.status = status
-        """The HTTP status; None where no node said it."""
+        """The HTTP status of the node's response, or None if the error did not come from a node."""
         self.receipt = receipt
-        """Who was asked, where the answer said."""
+        """The receipt that says which replicas took part in the request, or None if the response had no receipt."""
         self.fields: Mapping[str, Any] = fields
-        """What else is known: the members of the problem object."""
+        """Further data about the error, such as `version` or `holder`, from the JSON body of the error response."""
 
     def _typed_field(self, name: str, kind: type[T]) -> T | None:
-        """One of the fields, where it is there and of that kind."""
+        """Return an entry of `fields`, or None if the entry is missing or has another type."""
         value = self.fields.get(name)
         return value if isinstance(value, kind) else None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles with its fields, so that a pool of processes may hand it on."""
+        """Pickle the error with all its fields, so that a process pool can pass it to the parent process."""
         return _unpickle_error, (type(self), self.detail, self.code, self.status, self.receipt, dict(self.fields))
 
 
 class NotApplied(KvstoreError):
-    """Surely nothing was changed, now or later."""
+    """The request failed and changed nothing. It cannot take effect later either."""
 
     code = "not-applied"
     outcome = "not-applied"
 
 
 class NoNodeReachable(NotApplied):
-    """No node could be asked."""
+    """The client could not connect to any node. Check the addresses, the network and the TLS settings."""
 
     code = "no-node-reachable"
 
 
 class BadRequest(NotApplied):
-    """It can't mean anything; asking again won't help."""
+    """The request is invalid. Retrying the same request will not help."""
 
     code = "bad-request"
 
 
 class NeedsStrong(BadRequest):
-    """A condition or a fence holds only at the strong level."""
+    """The request uses a feature that requires the strong consistency level, such as a condition or a fencing token."""
 
     code = "needs-strong"
 
 
 class BadFence(BadRequest):
-    """The lock never granted this fence, or it can't be read."""
+    """The fencing token is malformed or was never issued, or the key already has the tokens of too many locks."""
 
     code = "bad-fence"
 
 
 class Unsupported(BadRequest):
-    """The engine behind the address can't do that: see docs/engines.md."""
+    """The engine that holds the data, such as etcd, does not support the request. See docs/guides/engines.md."""
 
     code = "unsupported"
 
     @property
     def feature(self) -> str | None:
-        """What it can't do, such as `w` or `ttl`."""
+        """The name of the unsupported feature, such as "w" or "ttl"."""
         return self._typed_field("feature", str)
 
 
 class TooLarge(BadRequest):
-    """A value, a batch or a name has more than is taken."""
+    """A value, a batch or a transaction exceeds a size limit."""
 
     code = "too-large"
 
     @property
     def limit(self) -> int | None:
-        """How much is taken."""
+        """The limit that was exceeded, as a number of bytes, operations or keys."""
         return self._typed_field("limit", int)
 
 
 class NotAllowed(NotApplied):
-    """Who asked may not."""
+    """Permission denied: the API token is missing or invalid, or lacks the permission that the request needs."""
 
     code = "forbidden"
 
 
 class Unavailable(NotApplied):
-    """It could not be done now; later, or through another node, it may."""
+    """The store cannot serve the request at the moment. A later retry, or another node, may succeed."""
 
     code = "unavailable"
 
 
 class QuorumUnavailable(Unavailable):
-    """Too few replicas could be reached."""
+    """Too few replicas of the key are reachable for the requested consistency level."""
 
     code = "quorum-unavailable"
 
@@ -163,145 +177,152 @@ class VersionLost(QuorumUnavailable):
 
 
 class Overloaded(Unavailable):
-    """Too much to do right now."""
+    """The node rejected the request because it is overloaded. Retry later, or reduce the load."""
 
     code = "overloaded"
 
 
 class DiskFull(Unavailable):
-    """No room on the node's disk."""
+    """The write was rejected because the node is out of disk space."""
 
     code = "disk-full"
 
 
 class ConditionFailed(NotApplied):
-    """The key is not as the write wanted it."""
+    """The key is not in the state that the request requires, so nothing was changed."""
 
     code = "condition-failed"
 
     @property
     def key(self) -> str | None:
-        """Of a transaction: the key at which it failed."""
+        """The key at which a transaction failed. It may be None if the request was not a transaction."""
         return self._typed_field("key", str)
 
     @property
     def version(self) -> str | None:
-        """The version that the key has; None where it has no value."""
+        """The current version of the key, or None if the key does not exist."""
         return self._typed_field("version", str)
 
 
 class VersionMismatch(ConditionFailed):
-    """The key has another version than the write wanted, or no value."""
+    """A conditional write failed, because the key has changed since it was read or does not exist."""
 
     code = "version-mismatch"
 
 
 class Exists(ConditionFailed):
-    """The key has a value already."""
+    """A write that should only create a key failed, because the key already exists."""
 
     code = "exists"
 
 
 class ValueMismatch(ConditionFailed):
-    """The key has another value than a transaction compares it with, or none."""
+    """A comparison in a transaction failed, because the key has a different value or does not exist."""
 
     code = "value-mismatch"
 
 
 class NotFound(ConditionFailed):
-    """The key that was to be touched has no value."""
+    """A `Touch` in a transaction failed, because the key does not exist. `get()` returns None for a missing key."""
 
     code = "no-value"
 
 
 class NotANumber(ConditionFailed):
-    """The value that was to be added to is no whole number."""
+    """An increment failed, because the key's value is not a decimal integer."""
 
     code = "not-a-number"
 
 
 class OutOfRange(ConditionFailed):
-    """The sum would be below `min` or above `max`."""
+    """An increment failed, because the result would be below `min` or above `max`."""
 
     code = "out-of-range"
 
     @property
     def value(self) -> int | None:
-        """What the counter stays at."""
+        """The current value of the counter, which the failed increment did not change."""
         return self._typed_field("value", int)
 
 
 class Fenced(ConditionFailed):
-    """The key has seen a higher fence of that lock: who wrote held it once, and another has it by now."""
+    """The fencing token is stale, because a later holder of the lock has already used the key.
+
+    Stop the work that the lock protects, and acquire the lock again.
+    """
 
     code = "fenced"
 
     @property
     def fence(self) -> int | None:
-        """The highest that the key has seen."""
+        """The highest fencing token of the lock that has been used with the key."""
         return self._typed_field("fence", int)
 
 
 class LockHeld(NotApplied):
-    """Others hold the lock, and the wait is over."""
+    """The lock was not acquired, because others still held it when the wait ended."""
 
     code = "lock-held"
 
     @property
     def holder(self) -> str | None:
-        """The owner that holds it; one of them, where several do."""
+        """The owner name of one current holder, or None if the lock is free but reserved for earlier waiters."""
         return self._typed_field("holder", str)
 
     @property
     def retry_after(self) -> float | None:
-        """Seconds until it may be free, if nobody renews it."""
+        """The seconds until the lock may become free, if its holder does not renew it."""
         seconds = self.fields.get("retry_after")
         return float(seconds) if isinstance(seconds, int | float) else None
 
 
 class LockLost(NotApplied):
-    """The lock is no longer this holder's: released, or its lease is over."""
+    """The caller no longer holds the lock, because it was released or its lease expired."""
 
     code = "lock-lost"
 
 
 class OutcomeUnknown(KvstoreError):
-    """A write that may be applied, now or later: read before you repeat it."""
+    """The write may or may not have been applied, and may still be applied later.
+
+    Repeat the call with the error's `idempotency_key` to learn the outcome. If there is no such key, read the data
+    before you retry.
+    """
 
     code = "outcome-unknown"
     outcome = "unknown"
 
     @property
     def idempotency_key(self) -> str | None:
-        """Return the key with which a repeated call finds out the outcome, or None if the write had no key.
+        """The idempotency key to pass to a repeated call to learn the outcome, or None if the write had no such key.
 
-        Repeat the call at once. The result is kept for ten minutes at most, and if the client chose the key, later
-        writes can erase it sooner. The outcome then stays unknown.
+        Repeat the call at once. The result is kept for ten minutes at most, and if the client generated the key, later
+        writes can erase the result sooner. The outcome then stays unknown.
         """
         return self._typed_field("idempotency_key", str)
 
     @property
     def version(self) -> str | None:
-        """The version that the key has if the write is applied, where that is known."""
+        """The version that the key will have if the write is applied, or None if that version is not known."""
         return self._typed_field("version", str)
 
 
 class ReadFailed(KvstoreError):
-    """A read without an answer; nothing was changed. Reading again is safe."""
+    """A read failed without changing anything. It is safe to retry."""
 
     code = "read-failed"
 
 
 class ReadTimedOut(ReadFailed):
-    """Too few answered in time."""
+    """A read timed out, because too few replicas responded in time. It is safe to retry."""
 
     code = "timeout"
 
 
 def _class_and_subclasses(kind: type[KvstoreError]) -> Iterator[type[KvstoreError]]:
     yield kind
-    for below in kind.__subclasses__():
-        yield from _class_and_subclasses(below)
+    for subclass in kind.__subclasses__():
+        yield from _class_and_subclasses(subclass)
 
 
 ERROR_CLASS_BY_CODE: dict[str, type[KvstoreError]] = {
@@ -313,7 +334,7 @@ ERROR_CLASS_BY_CODE: dict[str, type[KvstoreError]] = {
     "idempotency-key-reused": BadRequest,
     **dict.fromkeys(("slow-body", "not-yet-supported", "restore-unfinished"), Unavailable),
 }
-"""Which error a code of the HTTP API is."""
+"""The exception class that the client raises for each error code of the HTTP API."""
 
 
 def _unpickle_error(

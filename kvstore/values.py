@@ -1,6 +1,6 @@
-"""What a client is given and gives: values, receipts, locks as they stand, operations of batches and transactions.
+"""The data types of the client API: values, receipts, lock information, and the operations of batches and transactions.
 
-All of it is frozen, compares by what it holds and can be handed to other threads and processes.
+All classes are immutable, compare by their contents, and can be passed to other threads and processes.
 """
 
 from __future__ import annotations
@@ -10,270 +10,354 @@ from typing import Any, Literal, Protocol
 import msgspec
 
 Consistency = Literal["strong", "weak", "eventual"]
-"""How much agreement a request pays for."""
+"""The consistency level of a request.
+
+A "strong" request is linearizable, and needs a majority of the key's replicas. A "weak" or an "eventual" request needs
+only one replica by default, so it is faster and survives more failures, but a read may return stale data.
+"""
 Count = int | Literal["one", "quorum", "all"]
-"""How many replicas must answer a read (`r`) or have a write on disk (`w`)."""
+"""How many replicas must respond to a read (`r`), or must have a write on disk (`w`)."""
 
 
 Data = bytes | bytearray | memoryview | str
-"""What can be a value; so can all else that lends its memory, which has no type of its own before Python 3.12."""
+"""The types that are accepted as a value. Other buffers work too, but have no common type before Python 3.12."""
 
 
 class Receipt(msgspec.Struct, frozen=True):
-    """What an answer says about itself."""
+    """Describes how a request was served: at which consistency level, and by which replicas."""
 
     level: str | None = None
-    """The level that it was given at."""
+    """The consistency level at which the request was served."""
     n: int | None = None
-    """Replicas of the key."""
+    """The number of replicas that the key has."""
     needed: int | None = None
-    """How many of them had to stand behind the answer."""
+    """The number of replicas that had to respond."""
     acks: int | None = None
-    """How many did."""
+    """The number of replicas that did respond."""
     replicas: tuple[str, ...] = ()
-    """Which."""
+    """The names of the nodes whose replicas responded."""
     coordinator: str | None = None
-    """The node that answered."""
+    """The name of the node that received the request."""
     epoch: int | None = None
-    """The topology it was answered under."""
+    """The version number of the cluster's topology when the request was served."""
     age: float | None = None
-    """Of a weak or eventual read: seconds since the version was written."""
+    """For a weak or eventual read, the seconds since the returned version was written."""
     hinted: bool = False
-    """The write is kept for replicas that are away, or to be merged back."""
+    """True if the coordinator stored the write on its own disk, to deliver it to the replicas later."""
 
 
 class Value(msgspec.Struct, frozen=True):
-    """What a key holds."""
+    """The value of a key with its version and metadata, as returned by `get()`."""
 
     key: str
+    """The key that was read."""
     value: bytes
+    """The stored bytes."""
     version: str
-    """Names the write; `if_match` takes it."""
+    """Identifies the write that stored this value. Pass it as `if_match` to write only if the key is unchanged."""
     content_type: str
+    """The media type that was stored with the value."""
     expires_in: float | None = None
-    """Seconds it lasts, counted from when it was read; None is for ever."""
+    """The seconds from the read until the value expires, or None if the value has no TTL."""
     receipt: Receipt | None = None
+    """How the read was served."""
 
     @property
     def text(self) -> str:
-        """The value as UTF-8 text. Raises UnicodeDecodeError where it is none."""
+        """The value decoded as UTF-8.
+
+        Raises:
+            UnicodeDecodeError: The value is not valid UTF-8.
+        """
         return self.value.decode()
 
 
 class Written(msgspec.Struct, frozen=True):
-    """A write that is done."""
+    """The result of a successful write or delete."""
 
     key: str
+    """The key that was written or deleted."""
     version: str
-    """Of what was written; of the deletion, where it deletes."""
+    """The version of the new value, or of the deletion."""
     level: str
+    """The consistency level at which the write was made."""
     acks: int
-    """Replicas that had it on disk when the answer was sent."""
+    """The number of replicas that had the write on disk when the response was sent."""
     replicas: int
-    """Replicas of the key."""
+    """The number of replicas that the key has."""
     receipt: Receipt | None = None
+    """How the write was served."""
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A key in a listing."""
+    """One key in a listing, as returned by `list()`."""
 
     key: str
+    """The key, including the prefix that was listed."""
     version: str
+    """The version of the key's value."""
     size: int
-    """Bytes of its value."""
+    """The size of the value in bytes."""
     content_type: str
+    """The media type that was stored with the value."""
     value: bytes | None = None
-    """None where the listing was not asked for values."""
+    """The stored bytes, or None unless the listing was called with `values=True`."""
     expires_in: float | None = None
+    """The seconds from the listing until the value expires, or None if the value has no TTL."""
 
     @property
     def text(self) -> str | None:
-        """The value as UTF-8 text, where it was asked for. Raises UnicodeDecodeError where it is none."""
+        """The value decoded as UTF-8, or None unless the listing was called with `values=True`.
+
+        Raises:
+            UnicodeDecodeError: The value is not valid UTF-8.
+        """
         return None if self.value is None else self.value.decode()
 
 
 class ListPage(msgspec.Struct, frozen=True):
-    """A part of a listing, as a store has it."""
+    """One page of a listing, as a backend returns it."""
 
     entries: tuple[Entry, ...]
     next: str | None
-    """What `after` takes for the part that follows; None on the last."""
+    """The `after` argument for the next page, or None on the last page."""
     receipt: Receipt | None = None
 
 
 class Fence(msgspec.Struct, frozen=True):
-    """A number that a lock gave with a grant; it grows with each. A key that has seen a higher one refuses it."""
+    """A fencing token with the name of its lock, for the `fence` argument of reads and writes.
+
+    Each grant of a lock has a higher token than all earlier grants. A key remembers the highest token that was used
+    with it, and rejects requests with a lower one. A holder that was paused therefore cannot overwrite the work of its
+    successor.
+    """
 
     lock: str
+    """The name of the lock or the election."""
     fence: int
+    """The fencing token of one grant of the lock."""
 
 
 class Fencing(Protocol):
-    """A lock or an election that is held: reads and writes may be given it in place of its fence."""
+    """A held lock or election, which the `fence` argument of reads and writes accepts in place of a Fence."""
 
     @property
     def fenced(self) -> Fence:
-        """Its fence. Raises LockLost when it is not held any more."""
+        """The lock's name and fencing token. Raises LockLost if the lock is no longer held."""
         ...
 
 
 class LockLease(msgspec.Struct, frozen=True):
-    """A grant of a lock."""
+    """One grant of a lock, as a backend returns it to the holder."""
 
     name: str
     owner: str
     token: str
-    """The secret that proves the holder."""
+    """The secret with which the holder renews and releases the lock."""
     fence: int
     ttl: float
-    """Seconds that it lasts without a renewal."""
+    """The seconds that the lease lasts without a renewal."""
 
     def __repr__(self) -> str:
         return f"LockLease(name={self.name!r}, owner={self.owner!r}, fence={self.fence}, ttl={self.ttl:g})"
 
 
 class Holder(msgspec.Struct, frozen=True):
-    """One that holds a lock, as others see it."""
+    """One current holder of a lock, as listed in `LockInfo.holders`."""
 
     owner: str
+    """The holder's owner name."""
     fence: int
+    """The fencing token of the holder's grant."""
     ttl: float
+    """The seconds that the holder's lease lasts without a renewal."""
     expires_in: float | None = None
+    """The seconds until the holder's lease expires unless it is renewed, or None if that is not known."""
 
 
 class LockInfo(msgspec.Struct, frozen=True):
-    """A lock that is held, as others see it."""
+    """The state of a held lock, as returned by `lock_info()` and `locks()`."""
 
     name: str
+    """The name of the lock."""
     holder: str
-    """The owner that holds it; the first, where several do."""
+    """The owner name of the holder. For a semaphore with several holders, this is the first one."""
     fence: int
+    """The fencing token of the holder's grant."""
     ttl: float
-    """Seconds that the lease lasts without a renewal."""
+    """The seconds that the holder's lease lasts without a renewal."""
     expires_in: float | None
-    """Seconds until it may be taken over, if it is not renewed; None where that is not known."""
+    """The seconds until the holder's lease expires unless it is renewed, or None if that is not known."""
     waiters: int
+    """The number of clients that are waiting for the lock."""
     permits: int = 1
-    """How many may hold it at once."""
+    """How many holders the lock can have at the same time."""
     holders: tuple[Holder, ...] = ()
+    """The current holders of the lock. Only a semaphore can have more than one."""
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """What a vote decided, once and for ever."""
+    """The permanent result of a vote, as returned by `vote()` and `vote_result()`."""
 
     name: str
+    """The name of the vote."""
     winner: str
     """The candidate that won."""
     value: Any
-    """What the winner proposed; JSON."""
+    """The JSON value that was proposed with the winning candidate."""
     is_new: bool
-    """Whether this very proposal decided it; False where it was decided before, and where it was only asked for."""
+    """True if this call decided the vote. False if the vote was already decided, and always for `vote_result()`."""
     decided_at: str | None = None
-    """When, as RFC 3339 has it, in UTC."""
+    """The time of the decision, as an RFC 3339 timestamp in UTC."""
 
 
 class Leader(msgspec.Struct, frozen=True):
-    """Who leads, as others see it."""
+    """The current leader of an election, as returned by the election's `leader()` method."""
 
     name: str
+    """The name of the election."""
     leader: str
+    """The candidate name of the leader."""
     term: int
-    """Grows with each leader; it is the fence of the lock of that name."""
+    """The leader's term, which is higher than all earlier terms. It is the fencing token of the election's lock."""
 
 
 Versioned = Value | Written | Entry
-"""What names a version."""
+"""The results that carry a version, and can therefore be passed as `if_match`."""
 MaybeVersioned = Versioned | None
-"""What a key was found to hold; None is nothing."""
+"""A result that carries a version, or None, which get() returns for a key that does not exist."""
 
 
 class Put(msgspec.Struct, frozen=True):
-    """Writes a value, in a batch or a transaction."""
+    """An operation that writes a value in a batch or a transaction, like `put()`."""
 
     key: str
+    """The key to write."""
     value: Data
+    """The value, as bytes or as a str, which is stored as UTF-8. The size limit is 1 MiB by default."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
+    """Write only if the key is unchanged: the result of `get()` (None if absent), a version, or "*" for any value."""
     create: bool = False
+    """If True, write only if the key does not exist. This cannot be combined with `if_match`."""
     fence: Fence | Fencing | None = None
+    """A held lock or election, or a `Fence`. The write fails if a later holder of the lock has used the key."""
     ttl: float | None = None
+    """The seconds until the value expires, from 0.1 to ten years. By default the value never expires."""
     content_type: str | None = None
+    """The media type to store with the value. The default is "application/octet-stream"."""
     keep_ttl: bool = False
-    """Not in a batch."""
+    """If True and the key exists, keep its expiry time and ignore `ttl`. A batch does not support this field."""
 
 
 class Get(msgspec.Struct, frozen=True):
-    """Reads a key, in a batch or a transaction."""
+    """An operation that reads a key in a batch or a transaction, like `get()`."""
 
     key: str
+    """The key to read."""
     fence: Fence | Fencing | None = None
+    """A held lock or election, or a `Fence`. After this read, earlier holders of the lock cannot write the key."""
 
 
 class Delete(msgspec.Struct, frozen=True):
-    """Deletes a key, in a batch or a transaction."""
+    """An operation that deletes a key in a batch or a transaction, like `delete()`."""
 
     key: str
+    """The key to delete."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
+    """Delete only if the key is unchanged: the result of `get()` (None if absent), a version, or "*" for any value."""
     fence: Fence | Fencing | None = None
+    """A held lock or election, or a `Fence`. The delete fails if a later holder of the lock has used the key."""
 
 
 class Incr(msgspec.Struct, frozen=True):
-    """Adds to a counter, in a transaction."""
+    """An operation that adds to a counter in a transaction, like `incr()`."""
 
     key: str
+    """The key of the counter. A key that does not exist counts as 0."""
     by: int = 1
+    """The amount to add, which may be negative."""
     min: int | None = None
+    """The lowest allowed result. A lower result fails the transaction with `OutOfRange`."""
     max: int | None = None
+    """The highest allowed result. A higher result fails the transaction with `OutOfRange`."""
     ttl: float | None = None
+    """The seconds until the key expires, if this operation creates the key."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
+    """Write only if the key is unchanged: the result of `get()` (None if absent), a version, or "*" for any value."""
     fence: Fence | Fencing | None = None
+    """A held lock or election, or a `Fence`. The write fails if a later holder of the lock has used the key."""
 
 
 class Append(msgspec.Struct, frozen=True):
-    """Puts bytes behind a value, in a transaction."""
+    """An operation that appends data to a value in a transaction, like `append()`."""
 
     key: str
+    """The key to append to. It is created if it does not exist."""
     value: Data
+    """The data to append, as bytes or as a str, which is stored as UTF-8."""
     ttl: float | None = None
+    """The seconds until the key expires, if this operation creates the key."""
     content_type: str | None = None
+    """The media type of the value, if this operation creates the key."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
+    """Write only if the key is unchanged: the result of `get()` (None if absent), a version, or "*" for any value."""
     fence: Fence | Fencing | None = None
+    """A held lock or election, or a `Fence`. The write fails if a later holder of the lock has used the key."""
 
 
 class Touch(msgspec.Struct, frozen=True):
-    """Gives a value a new time to live, in a transaction; None is for ever."""
+    """An operation that sets or removes the TTL of a key in a transaction, like `touch()`."""
 
     key: str
+    """The key whose TTL is changed. If the key does not exist, the transaction fails with `NotFound`."""
     ttl: float | None
+    """The seconds from now until the key expires. None makes the key permanent."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
+    """Write only if the key is unchanged: the result of `get()`, a version, or "*" for any value."""
     fence: Fence | Fencing | None = None
+    """A held lock or election, or a `Fence`. The write fails if a later holder of the lock has used the key."""
 
 
 class GetSet(msgspec.Struct, frozen=True):
-    """Writes a value and tells the one that it replaces, in a transaction."""
+    """An operation that writes a value and returns the previous one in a transaction, like `getset()`."""
 
     key: str
+    """The key to write."""
     value: Data
+    """The value, as bytes or as a str, which is stored as UTF-8. The size limit is 1 MiB by default."""
     ttl: float | None = None
+    """The seconds until the value expires, from 0.1 to ten years. By default the value never expires."""
     content_type: str | None = None
+    """The media type to store with the value. The default is "application/octet-stream"."""
     keep_ttl: bool = False
+    """If True and the key exists, keep its expiry time and ignore `ttl`."""
     if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
+    """Write only if the key is unchanged: the result of `get()` (None if absent), a version, or "*" for any value."""
     fence: Fence | Fencing | None = None
+    """A held lock or election, or a `Fence`. The write fails if a later holder of the lock has used the key."""
 
 
 class Compare(msgspec.Struct, frozen=True):
-    """What must hold of a key for a transaction to be applied: one of the three."""
+    """A condition that must hold for a transaction to be applied.
+
+    Set exactly one of `version`, `exists` and `value`.
+    """
 
     key: str
+    """The key to check."""
     version: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
-    """What get() returned, None too; or a version."""
+    """The version that the key must have, or the result of `get()`. None means that the key must not exist."""
     exists: bool | None = None
+    """True if the key must exist, and False if it must not."""
     value: Data | None = None
+    """The value that the key must have, as bytes or as a str."""
 
 
 Operation = Put | Get | Delete
-"""Of a batch."""
+"""The operations that a batch accepts."""
 AtomicUpdate = Incr | Append | Touch | GetSet
-"""A change that depends on the value."""
+"""The operations whose effect or result depends on the key's current value."""
 TxnStep = Operation | AtomicUpdate
-"""Of a transaction."""
+"""The operations that a transaction accepts."""
 LockInfos = list[LockInfo]
+"""The result of locks(). The alias is needed because the name `list` is a method inside the client classes."""

@@ -63,13 +63,13 @@ def conflict_error(outcome: Conflict | InvalidFence, verb: str, condition: Condi
     version = None if outcome.version is None else version_text(outcome.version)
     if outcome.fence is not None:
         detail = (
-            f"Stale fencing token: a later holder of the lock has already used this key with the token {outcome.fence}. "
+            f"Stale fencing token: a later holder of the lock has already used this key with token {outcome.fence}. "
             f"Nothing was {verb}. Stop the work that you began under the old token, and acquire the lock again."
         )
         return errors.Fenced(detail, version=version, fence=outcome.fence)
     if outcome.too_many_fences:
         detail = (
-            f"Too many locks for one key: the key already stores the fencing tokens of {FENCES_MAX} different locks. "
+            f"Too many locks for one key: the key already stores the fencing tokens of {FENCES_MAX} locks. "
             f"Nothing was {verb}. Protect each key with one lock, or with a few locks whose names do not change."
         )
         return errors.BadFence(detail, limit=FENCES_MAX)

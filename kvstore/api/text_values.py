@@ -128,7 +128,7 @@ def any_path(text: str) -> Path:
 
 
 def path(text: str) -> Path:
-    """Parse a path like any_path(), but reject a path that does not exist and looks like a mistake in a settings file."""
+    """Parse a path like any_path(), but reject a new path that looks like a mistake in a settings file."""
     expanded = any_path(text)
     if (sign := suspicious_path_part(text)) is not None:
         raise ValueError(f"a path without {sign!r}, or a path that already exists")

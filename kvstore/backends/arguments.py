@@ -104,7 +104,7 @@ def to_seconds(name: str, argument: object) -> float:
 
 
 def to_wait_seconds(argument: object) -> float | None:
-    """Convert the time to wait for a lock to float. False or a negative time becomes 0, which means a single attempt."""
+    """Convert the time to wait for a lock to float. False or a negative time becomes 0, a single attempt."""
     if argument is None:
         return None
     return 0.0 if argument is False else max(to_seconds("wait", argument), 0.0)

@@ -1,4 +1,7 @@
-"""AsyncClient: what an application calls, over any store. client/facade.py has the same methods without `await`."""
+"""The asynchronous client. Its methods for single keys are in keys.py.
+
+sync_client.py offers the same methods without `await` and shows the same docstrings, so they must suit both clients.
+"""
 
 from __future__ import annotations
 
@@ -38,29 +41,37 @@ HolderType = TypeVar("HolderType", bound=AsyncLeaseHolder)
 
 
 class AsyncClient(AsyncKeys):
-    """A client of a cluster or a file, for one event loop at a time. Usable at once; `async with` closes it.
+    """An asynchronous client for a cluster, a local file or etcd.
 
-    Every call has one deadline, `timeout` seconds, whatever it takes to keep it: other nodes, later tries. What a
-    call raises is a KvstoreError, which says whether the data may have changed (kvstore/errors.py).
-    `consistency`, `r` and `w` are explained in docs/client.md.
+    Create it with `connect_async()` or `open_async()`. Close it with `close()`, or use it in an `async with` block. It
+    can be used on one event loop at a time.
+
+    Each call has one timeout, which covers all retries and failovers to other nodes. A failed call raises a
+    `KvstoreError`, whose class tells whether the data may have changed.
     """
 
     def __init__(self, store: Store, *, consistency: Consistency | None = None, clock: Clock = time.monotonic) -> None:
-        """consistency: of calls that name none; None is the cluster's default. clock: what leases are counted by."""
+        """Wrap a backend. Applications call `connect_async()` or `open_async()` instead.
+
+        Args:
+            store: The backend that holds the data.
+            consistency: The default consistency level of each call. None uses the backend's default.
+            clock: The monotonic clock, in seconds, that measures the leases of locks.
+        """
         super().__init__(consistency)
         self._store = store
         self._clock = clock
         self._pickled_as = partial(AsyncClient, consistency=consistency), (store,)
         self._opening = asyncio.Lock()
         self._opened_in: tuple[int, asyncio.AbstractEventLoop] | None = None
-        """The process and the loop that the store was opened for."""
+        """The process id and the event loop for which the backend was opened."""
         self._is_open = False
         self._is_closed = False
         self._lease_holders: weakref.WeakSet[AsyncLeaseHolder] = weakref.WeakSet()
         self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles as a client like this one, for a process that is given it."""
+        """Pickle the client's settings, so that another process gets an equivalent client with its own connections."""
         return self._pickled_as
 
     async def __aenter__(self) -> Self:
@@ -71,7 +82,11 @@ class AsyncClient(AsyncKeys):
         await self.close()
 
     async def close(self) -> None:
-        """Closes it, for good. Locks that are held are renewed no longer, and free themselves with their leases."""
+        """Close the client's connections and watches, and end its waits for locks. The client cannot be used
+        afterwards.
+
+        Held locks are not released. They are no longer renewed, so they become free when their leases expire.
+        """
         for holder in list(self._lease_holders):
             await holder.abandon()
         for watch in list(self._watches):
@@ -84,9 +99,20 @@ class AsyncClient(AsyncKeys):
     # -- keys and values -------------------------------------------------------------------------------------------
 
     def session(self, header: str | None = None, *, consistency: Consistency | None = None) -> AsyncSession:
-        """The calls for keys, whose reads at any level never show less than they have written or seen.
+        """Create a session, whose reads never return an older version of a key than it has already written or read.
 
-        header: that of a session to go on with; BadRequest where it is none. consistency: in place of the client's.
+        A session is useful at the weak and eventual levels. It tracks up to 128 keys, and uses the strong level for any
+        further keys, so create one session per user.
+
+        Args:
+            header: The `header` of an earlier session, to continue that session. By default a new session starts.
+            consistency: The default consistency level of the session's calls. The default is the client's level.
+
+        Returns:
+            The session, which has the client's methods for single keys and `txn()`.
+
+        Raises:
+            BadRequest: `header` is not a valid session.
         """
         return AsyncSession(self._open_store, consistency or self._consistency, header)
 
@@ -101,9 +127,20 @@ class AsyncClient(AsyncKeys):
         r: Count | None = None,
         timeout: float | None = None,
     ) -> KeyPager:
-        """The keys with this prefix, in byte order, those behind `after`. No snapshot: pages are read as they come.
+        """Create a cursor that reads the keys with a prefix one page at a time. Most programs use `list()` instead.
 
-        timeout: for each page.
+        Args:
+            prefix: List only the keys that start with this text. By default all keys are listed.
+            values: If True, fetch the values too. By default `Entry.value` is None.
+            after: Start after this key, for example to resume an earlier listing.
+            limit: The maximum number of keys. By default there is no limit.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
+                strong level, and one replica otherwise.
+            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
+
+        Returns:
+            The cursor. Await its `next_page()` for a tuple of entries, until its `is_over` is True.
         """
         return KeyPager(
             self._open_store,
@@ -125,7 +162,27 @@ class AsyncClient(AsyncKeys):
         r: Count | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[Entry]:
-        """x"""
+        """Iterate over the keys that start with a prefix, in byte order.
+
+        The keys are fetched one page at a time during the iteration, so the listing is not a snapshot.
+
+        Args:
+            prefix: List only the keys that start with this text. By default all keys are listed.
+            values: If True, fetch the values too. By default `Entry.value` is None.
+            after: Start after this key, for example to resume an earlier listing.
+            limit: The maximum number of keys. By default there is no limit.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
+                strong level, and one replica otherwise.
+            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
+
+        Yields:
+            One `Entry` per key.
+
+        Raises:
+            NotApplied: The request is invalid or not permitted, or the store is unavailable.
+            ReadFailed: The read failed or timed out. It is safe to retry.
+        """
         pager = self.pages(
             prefix, values=values, after=after, limit=limit, consistency=consistency, r=r, timeout=timeout
         )
@@ -142,9 +199,23 @@ class AsyncClient(AsyncKeys):
         r: Count | None = None,
         timeout: float | None = None,
     ) -> int:
-        """How many keys have this prefix. No snapshot: they are counted page by page.
+        """Count the keys that start with a prefix. The keys are counted page by page, so the count is not a snapshot.
 
-        progress: told after each page how many there are so far. timeout: for each page.
+        Args:
+            prefix: Count only the keys that start with this text. By default all keys are counted.
+            progress: A function that is called after each page with the count so far. It must not block or call the
+                client.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
+                strong level, and one replica otherwise.
+            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
+
+        Returns:
+            The number of keys.
+
+        Raises:
+            NotApplied: The request is invalid or not permitted, or the store is unavailable.
+            ReadFailed: The read failed or timed out. It is safe to retry.
         """
         prefix = to_text("prefix", prefix)
         options = self._call_options(consistency, timeout, r=r)
@@ -161,14 +232,33 @@ class AsyncClient(AsyncKeys):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Deletes the keys with this prefix, page by page as count() goes; how many they were.
+        """Delete all keys that start with a prefix. The keys are deleted page by page, so the call is not atomic.
 
-        all: must be True for the empty prefix. After OutcomeUnknown some may be left: call it again.
+        Args:
+            prefix: Delete the keys that start with this text.
+            all: Must be True if `prefix` is empty, to confirm that every key should be deleted.
+            progress: A function that is called after each page with the number of keys deleted so far. It must not
+                block or call the client.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
+                "all". The default is a majority at the strong level, and one replica otherwise.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
+                same identifier within ten minutes returns the first result and writes nothing.
+            timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            BadRequest: `prefix` is empty, and `all` is not True.
+            NotApplied: The call failed for another reason, and nothing was deleted.
+            OutcomeUnknown: Some keys may have been deleted, and others may remain. Call the method again, with a new
+                `idempotency_key` if you passed one.
         """
         prefix = to_text("prefix", prefix)
         options = self._call_options(consistency, timeout, idempotency_key, w=w)
         if not prefix and not all:
-            detail = "The prefix is empty, and nothing was deleted; add all=True if every key is meant."
+            detail = "Invalid prefix: the prefix is empty. Nothing was deleted. To delete every key, pass all=True."
             raise BadRequest(detail, code="bad-parameter", parameter="prefix")
         return await prefixes.delete(await self._open_store(), prefix, options, progress)
 
@@ -181,15 +271,32 @@ class AsyncClient(AsyncKeys):
         after: str | None = None,
         max_outage: float | None = None,
     ) -> AsyncWatch:
-        """The changes of the keys with this prefix: each key's last state arrives, and never an older one behind it.
+        """Watch the keys that start with a prefix, and receive an `Event` for each change.
 
-        initial: first a put for each key that is there. after: the id of an event, behind which it goes on.
-        max_outage: the seconds that the watch may be disconnected before it raises Unavailable; None means no limit.
+        The latest state of each changed key is always delivered, and never followed by an older one unless the store is
+        restored to an earlier state. Intermediate versions may be skipped. The watch reconnects by itself after an
+        outage. A synchronous watch has started when this method returns. An asynchronous watch starts when it is
+        awaited, entered or first read.
+
+        Args:
+            prefix: Watch only the keys that start with this text. By default all keys are watched.
+            values: If True, `put` events contain the new value.
+            initial: If True, first deliver a `put` event for each key that already exists.
+            after: The `id` of an event from an earlier watch. The new watch resumes after that event.
+            max_outage: The seconds that the watch may stay disconnected before it raises `Unavailable`. By default
+                there is no limit.
+
+        Returns:
+            The watch, which is an iterator of events and a context manager.
+
+        Raises:
+            BadRequest: `max_outage` is not above 0.
+            KvstoreError: A synchronous watch could not be started.
         """
         prefix = to_text("prefix", prefix)
         after = optional(to_text, "after", after)
         if (limit_s := optional(to_seconds, "max_outage", max_outage)) is not None and limit_s <= 0:
-            detail = "max_outage: it must be above 0 seconds, or None for no limit."
+            detail = "Invalid max_outage: it must be above 0 seconds, or None for no limit."
             raise BadRequest(detail, code="bad-parameter", parameter="max_outage")
         watch = AsyncWatch(
             self._open_store, prefix, values=bool(values), initial=initial, after=after, max_outage=limit_s
@@ -207,10 +314,30 @@ class AsyncClient(AsyncKeys):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> BatchResults:
-        """Carries out many operations, Put, Get and Delete, with one result for each, in order. Not atomic.
+        """Run many independent operations in one request. Unlike a transaction, a batch is not atomic.
 
-        What was refused, or may have happened, is an error in the list; a Get of what is not there is None. Raises
-        where nothing is known of any of them: OutcomeUnknown then holds for each.
+        Operations on the same key take effect in the order given. An operation that fails does not affect the others.
+
+        Args:
+            operations: Up to 1,000 `Get`, `Put` and `Delete` objects, with at most 16 MiB of values in total.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
+                strong level, and one replica otherwise.
+            w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
+                "all". The default is a majority at the strong level, and one replica otherwise.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
+                same identifier within ten minutes returns the first result and writes nothing.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            One result per operation, in order: a `Value` or None for a `Get`, a `Written` for a `Put` or a `Delete`,
+                and a `KvstoreError` for an operation that failed or whose outcome is unknown.
+
+        Raises:
+            TooLarge: The batch exceeds a size limit.
+            NotApplied: The whole batch failed for another reason, and nothing was written.
+            OutcomeUnknown: Each write in the batch may or may not have been applied.
+            ReadFailed: The batch contains only reads, and it failed or timed out.
         """
         operations = [*operations]
         options = self._call_options(consistency, timeout, idempotency_key, r=r, w=w)
@@ -227,30 +354,83 @@ class AsyncClient(AsyncKeys):
     def lock(
         self, name: str, *, ttl: float = 10.0, wait: float | None = None, owner: str | None = None, permits: int = 1
     ) -> AsyncLock:
-        """A lock, for `async with` or acquire() and release(). Nothing is sent yet.
+        """Create an object for a distributed lock. No request is sent until the lock is acquired.
 
-        ttl: seconds that a dead holder keeps it; a living one renews it in the background. wait: how long to wait
-        for it, in seconds; None is 10 minutes, 0 tries once, and math.inf waits without limit. permits: how many may
-        hold it at once. Create one object for each thread or task.
+        Use the object as a context manager, or call its `acquire()` and `release()`. Create a separate object for each
+        thread or task. The lock is not reentrant.
+
+        Args:
+            name: The name of the lock, 1 to 256 bytes of UTF-8 without NUL.
+            ttl: The duration of the lease in seconds, from 1 to 3,600. The client renews the lease in the background.
+                If the holder dies, the lock becomes free when the lease expires.
+            wait: How many seconds to wait for the lock. None means 10 minutes, 0 means a single attempt, and `math.inf`
+                means no limit.
+            owner: The name under which others see the holder. The default is `HOSTNAME:PID`.
+            permits: How many holders the lock can have at the same time, from 1 to 100. More than 1 makes it a
+                semaphore, and all clients must then use the same number.
+
+        Returns:
+            The lock object, which does not hold the lock yet.
         """
         name = to_text("a lock's name", name)
         owner = optional(to_owner, "owner", owner)
         return self._new_lease_holder(AsyncLock, name, owner, ttl, wait, permits)
 
     async def locks(self, prefix: str = "", *, timeout: float | None = None) -> LockInfos:
-        """The locks with this prefix that somebody holds."""
+        """List the locks that are currently held.
+
+        Args:
+            prefix: List only the locks whose names start with this text. By default all held locks are listed.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            One `LockInfo` per held lock, sorted by name.
+
+        Raises:
+            NotApplied: The request is invalid or not permitted, or the store is unavailable.
+            ReadFailed: The read failed or timed out. It is safe to retry.
+        """
         prefix = to_prefix("prefix", prefix)
         timeout_s = optional(to_seconds, "timeout", timeout)
         return await (await self._open_store()).locks(prefix, timeout_s=timeout_s)
 
     async def lock_info(self, name: str, *, timeout: float | None = None) -> LockInfo | None:
-        """Who holds a lock; None where nobody does."""
+        """Look up who holds a lock, without trying to acquire it.
+
+        Args:
+            name: The name of the lock.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            The lock's holders and its number of waiters, or None if the lock is free.
+
+        Raises:
+            NotApplied: The request is invalid or not permitted, or the store is unavailable.
+            ReadFailed: The read failed or timed out. It is safe to retry.
+        """
         name = to_text("a lock's name", name)
         timeout_s = optional(to_seconds, "timeout", timeout)
         return await (await self._open_store()).lock_info(name, timeout_s=timeout_s)
 
     async def vote(self, name: str, candidate: str, value: Any = None, *, timeout: float | None = None) -> Decision:
-        """Proposes a candidate, with JSON that goes with it. The first proposal wins, and all are told the same."""
+        """Propose a candidate in a vote. The first proposal wins permanently, and every caller gets that same winner.
+
+        Args:
+            name: The name of the vote, 1 to 256 bytes of UTF-8 without NUL. Use a new name for each question.
+            candidate: The candidate to propose, 1 to 256 bytes of UTF-8 without NUL.
+            value: Data to store with the decision if this proposal wins. It must be serializable as at most 64 KiB of
+                JSON.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            The decision, whose `winner` may be another caller's candidate.
+
+        Raises:
+            TypeError: `value` is not serializable as JSON.
+            TooLarge: `value` exceeds the size limit.
+            NotApplied: The call failed for another reason, and nothing was proposed.
+            OutcomeUnknown: The proposal may or may not have won. It is safe to call `vote()` again to find out.
+        """
         name = to_text("a vote's name", name)
         candidate = to_owner("a candidate", candidate)
         value = to_json_value(value)
@@ -258,7 +438,19 @@ class AsyncClient(AsyncKeys):
         return await (await self._open_store()).propose(name, candidate, value, timeout_s=timeout_s)
 
     async def vote_result(self, name: str, *, timeout: float | None = None) -> Decision | None:
-        """What a vote decided; None while nothing is."""
+        """Look up the decision of a vote, without proposing a candidate.
+
+        Args:
+            name: The name of the vote.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            The decision, or None if the vote is undecided.
+
+        Raises:
+            NotApplied: The request is invalid or not permitted, or the store is unavailable.
+            ReadFailed: The read failed or timed out. It is safe to retry.
+        """
         name = to_text("a vote's name", name)
         timeout_s = optional(to_seconds, "timeout", timeout)
         return await (await self._open_store()).decision(name, timeout_s=timeout_s)
@@ -266,9 +458,20 @@ class AsyncClient(AsyncKeys):
     def election(
         self, name: str, *, candidate: str | None = None, ttl: float = 10.0, wait: float | None = None
     ) -> AsyncElection:
-        """An election, for `async with` (leads while the body runs) or campaign() and resign(). Nothing is sent yet.
+        """Create an object for a leader election. No request is sent until the object campaigns.
 
-        A candidate waits without limit, unless `wait` gives a number of seconds.
+        Use the object as a context manager to be the leader while the block runs, or call its `campaign()` and
+        `resign()`. An election uses the lock of the same name.
+
+        Args:
+            name: The name of the election, 1 to 256 bytes of UTF-8 without NUL.
+            candidate: The name under which others see this candidate. The default is `HOSTNAME:PID`.
+            ttl: The duration of the leader's lease in seconds, from 1 to 3,600. The client renews the lease in the
+                background. If the leader dies, another candidate takes over when the lease expires.
+            wait: How many seconds to wait to become the leader. None means no limit, and 0 means a single attempt.
+
+        Returns:
+            The election object, which is not campaigning yet.
         """
         name = to_text("an election's name", name)
         candidate = optional(to_owner, "a candidate", candidate)
@@ -277,13 +480,13 @@ class AsyncClient(AsyncKeys):
     # ---------------------------------------------------------------------------------------------------------------
 
     def _is_open_on(self, loop: asyncio.AbstractEventLoop) -> bool:
-        """Return True if the store has been opened on this event loop, and not closed. Any thread may call this."""
+        """Return True if the backend is open on the given event loop. Any thread may call this method."""
         opened_in = self._opened_in
         return opened_in is not None and opened_in[1] is loop and self._is_open and not self._is_closed
 
     async def _open_store(self) -> Store:
         if self._is_closed:
-            raise RuntimeError("this client is closed")
+            raise RuntimeError("The client is closed.")
         loop = asyncio.get_running_loop()
         if self._opened_in is None or self._opened_in[1] is not loop:
             self._bind_to_loop(loop)
@@ -295,9 +498,12 @@ class AsyncClient(AsyncKeys):
         return self._store
 
     def _bind_to_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Where the loop before has ended, or is a parent process's, all is opened anew. Raises RuntimeError."""
+        """Switch the client to another event loop, so that the next call opens the backend again.
+
+        Raise RuntimeError if the previous loop is still running in this process.
+        """
         if self._opened_in is not None and self._opened_in[0] == os.getpid() and self._opened_in[1].is_running():
-            raise RuntimeError("this client is in use on another event loop; make one for each loop that runs")
+            raise RuntimeError("The client is in use on another event loop. Create one client for each running loop.")
         self._is_open = False
         self._opening = asyncio.Lock()
         self._opened_in = (os.getpid(), loop)

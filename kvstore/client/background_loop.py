@@ -1,10 +1,10 @@
-"""One thread with an event loop, which carries out what threads without one ask for: one for all clients of a process.
+"""The background thread whose event loop runs the calls of all synchronous clients in a process.
 
-It is there while a client needs it: a client's first call begins its part, close() ends it, and the last one ends the
-thread. A process that was forked has none of its parent's threads, and begins anew with its first call.
+A client registers with the thread on its first call, and unregisters in close(). The thread starts with the first
+client and ends with the last one. A forked child does not inherit the thread, and starts its own on its first call.
 
-Under gevent's monkey patches threads are greenlets of one real thread. That can't run an event loop for each client,
-nor one beside the program's own; and a fork would copy them. So this one is a real thread, whatever was patched.
+Under gevent's monkey patching, threads are greenlets within one OS thread. That OS thread cannot run a second event
+loop, and a fork would copy the greenlets. This module therefore always starts a real OS thread.
 """
 
 from __future__ import annotations
@@ -25,35 +25,37 @@ from kvstore.errors import OutcomeUnknown
 Result = TypeVar("Result")
 
 EXIT_TIMEOUT_S = 1.0
-"""How long a program that ends without close() waits for connections to be closed in an orderly way."""
+"""How long a program that exits without close() waits for its connections to close cleanly."""
 
 WAIT_SLICE_S = 0.2 if sys.platform == "win32" else 60.0
 """The longest single wait for a result. On Windows, Ctrl-C takes effect only between two waits."""
 
 
 def _new_lock() -> _thread.LockType:
-    """One that stops its thread, greenlets and all: whoever holds it does so for a moment, and waits for nobody."""
+    """Return a real lock, which blocks the whole OS thread under gevent. Hold it only briefly."""
     lock: _thread.LockType = unpatched("_thread", "allocate_lock")()
     return lock
 
 
 def closed_during_call() -> OutcomeUnknown:
     """Return the error for a call that was in progress when its client was closed."""
-    return OutcomeUnknown("The client was closed while this call was under way; what it asked for may be done, or not.")
+    return OutcomeUnknown(
+        "Outcome unknown: the client was closed during this call, so the request may or may not have been applied."
+    )
 
 
 class BackgroundLoop:
-    """One client's part of it. For any number of threads."""
+    """One client's handle to the shared background event loop. Any number of threads may use it."""
 
     def __init__(self, on_close: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """on_close: carried out on the loop at the end of this part."""
+        """Create the handle. `on_close` runs on the event loop when the handle is closed."""
         self.on_close = on_close
         self._is_closed = False
         self._closing: concurrent.futures.Future[None] | None = None
 
     @property
     def is_started(self) -> bool:
-        """Whether this process has asked for anything."""
+        """True if this client has made a call in this process, and has not finished closing."""
         return _loop_thread is not None and self in _loop_thread.calls
 
     @property
@@ -63,25 +65,28 @@ class BackgroundLoop:
         return None if thread is None or self._is_closed else thread.loop
 
     def run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
-        """What the work returns or raises. An interrupted wait, by Ctrl-C say, cancels it."""
-        with _guard:  # so that whatever is asked for stands before the end
+        """Run a coroutine on the background loop, and return its result. An interruption such as Ctrl-C cancels it."""
+        with _guard:  # The lock ensures that the call is scheduled before any cleanup.
             if self._is_closed:
-                raise RuntimeError("this client is closed")
+                raise RuntimeError("The client is closed.")
             thread = _register_client(self)
             if thread.is_this_thread:
-                raise RuntimeError("a call without `await` from the clients' own loop would wait for itself")
+                raise RuntimeError(
+                    "A synchronous client cannot be called from its own background thread, for example in a "
+                    "progress callback, because the call would wait for itself."
+                )
             future = asyncio.run_coroutine_threadsafe(thread.run_call(self, work), thread.loop)
         try:
             return _wait_for_result(future)
         except concurrent.futures.CancelledError:
             raise closed_during_call() from None
         except BaseException:
-            future.cancel()  # does nothing to what has ended
+            future.cancel()  # This has no effect if the call has already ended.
             raise
 
     def close(self) -> None:
-        """Ends it, for good; again does nothing. The part that a parent process has goes on."""
-        with _guard:  # so that of several threads one ends it, and all wait for that
+        """Close the client in this process, and wait for its cleanup. A second call has no effect."""
+        with _guard:  # If several threads close the client, one starts the cleanup and all wait for it.
             self._is_closed = True
             thread = _loop_thread
             closing = self.start_closing() if self.is_started else None
@@ -91,7 +96,10 @@ class BackgroundLoop:
                 _wait_for_result(thread.stopped)
 
     def start_closing(self) -> concurrent.futures.Future[None] | None:
-        """Begins to end it, once, if there is anything. Takes no lock: it is called wherever garbage is collected."""
+        """Schedule the client's cleanup once, and return its future, or None if there is nothing to clean up.
+
+        The method takes no lock, because the garbage collector may call it at any point.
+        """
         thread = _loop_thread
         if self._closing is None and thread is not None and self in thread.calls:
             self._closing = asyncio.run_coroutine_threadsafe(thread.close_client(self), thread.loop)
@@ -99,19 +107,19 @@ class BackgroundLoop:
 
 
 class _LoopThread:
-    """The thread and its loop."""
+    """The background thread and its event loop."""
 
     def __init__(self) -> None:
         self.loop: asyncio.AbstractEventLoop
         self.calls: dict[BackgroundLoop, set[asyncio.Task[Any] | None]] = {}
-        """Under way, of each client that has a part."""
+        """The calls in progress, for each registered client."""
         self.stopped = concurrent.futures.Future[None]()
         self._start_error: OSError | None = None
         self._started = _new_lock()
         self._started.acquire()
         start = unpatched("_thread", "start_new_thread")
         self._may_stop = start is _thread.start_new_thread
-        """Else greenlets of this thread look names up, and gevent may not let go of them while the program ends."""
+        """False under gevent, where this thread's greenlets resolve host names and may not be freed while exiting."""
         if self._may_stop:
             threading.Thread(target=self._run_loop, name="kvstore client", daemon=True).start()
         else:
@@ -122,14 +130,14 @@ class _LoopThread:
 
     @property
     def is_this_thread(self) -> bool:
-        """Whether the caller runs on the loop."""
+        """True if the caller is running on this thread's event loop."""
         try:
             return asyncio.get_running_loop() is self.loop
         except RuntimeError:
             return False
 
     async def run_call(self, client: BackgroundLoop, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
-        """One call of a client."""
+        """Run one call of a client, and track its task so that closing the client can cancel it."""
         calls = self.calls[client]
         task = asyncio.current_task()
         calls.add(task)
@@ -139,8 +147,11 @@ class _LoopThread:
             calls.discard(task)
 
     async def close_client(self, client: BackgroundLoop) -> None:
-        """Ends a client's part: nobody who waits for a call in another thread may wait for ever."""
-        global _loop_thread  # noqa: PLW0603 - one for the process
+        """Close a client, and stop the event loop if that client was the last one.
+
+        The client's calls are cancelled first, so that no thread waits for them forever.
+        """
+        global _loop_thread  # noqa: PLW0603 - the process has only one such thread
         calls = [task for task in self.calls.get(client, ()) if task is not None and task.cancel()]
         if calls:
             await asyncio.wait(calls)
@@ -154,9 +165,9 @@ class _LoopThread:
                     self.loop.stop()
 
     def _run_loop(self) -> None:
-        try:  # here, for under gevent its sockets belong to the thread that makes them
+        try:  # Create the loop in this thread, because under gevent sockets belong to the thread that creates them.
             self.loop = asyncio.new_event_loop()
-        except OSError as error:  # too many open files, say
+        except OSError as error:  # for example, too many open files
             self._start_error = error
             return
         finally:
@@ -164,7 +175,7 @@ class _LoopThread:
         asyncio.set_event_loop(self.loop)
         try:
             self.loop.run_forever()
-            self.loop.run_until_complete(self.loop.shutdown_asyncgens())  # and what waits for the last client's end
+            self.loop.run_until_complete(self.loop.shutdown_asyncgens())  # This also runs pending callbacks.
         finally:
             self.loop.close()
             self.stopped.set_result(None)
@@ -175,15 +186,18 @@ _loop_thread: _LoopThread | None = None
 
 
 def _wait_for_result(future: concurrent.futures.Future[Result]) -> Result:
-    """What it brings, however long that takes: in parts, for gevent takes a wait without end for a deadlock."""
+    """Wait for a future's result without a time limit.
+
+    The wait is split into slices, because gevent treats an endless wait as a deadlock.
+    """
     while not concurrent.futures.wait([future], WAIT_SLICE_S).done:
         pass
     return future.result()
 
 
 def _register_client(client: BackgroundLoop) -> _LoopThread:
-    """The thread, in which the client has a part from now on. To be called under the guard."""
-    global _loop_thread  # noqa: PLW0603 - one for the process
+    """Register a client with the background thread, and start the thread if necessary. The caller must hold _guard."""
+    global _loop_thread  # noqa: PLW0603 - the process has only one such thread
     if _loop_thread is None:
         _loop_thread = _LoopThread()
     _loop_thread.calls.setdefault(client, set())
@@ -191,7 +205,7 @@ def _register_client(client: BackgroundLoop) -> _LoopThread:
 
 
 def _reset_after_fork() -> None:
-    """In a forked child: the thread is the parent's, and another of its threads may have held the guard."""
+    """Reset the module's state in a forked child, which lacks the parent's thread and may inherit a held lock."""
     global _guard, _loop_thread  # noqa: PLW0603
     _guard = _new_lock()
     _loop_thread = None

@@ -32,7 +32,7 @@ _instances: weakref.WeakSet[CallingThread] = weakref.WeakSet()
 
 
 class CallingThread:
-    """Chooses the thread for each call of AsyncKeys that one synchronous client makes."""
+    """Decides whether each single-key call of a synchronous client runs on the caller's thread or in the background."""
 
     def __init__(
         self, client: AsyncClient, background: BackgroundLoop, store: Store, consistency: Consistency | None
@@ -46,7 +46,7 @@ class CallingThread:
         _instances.add(self)
 
     def run(self, work: Callable[[AsyncKeys], Coroutine[Any, Any, Result]]) -> Result:
-        """Run the call, and return its result."""
+        """Run a call on the caller's thread if possible, or else on the background loop, and return its result."""
         marker = object()
         try:
             self.calls.add(marker)
@@ -63,7 +63,11 @@ class CallingThread:
             self.calls.discard(marker)
 
     def _may_start_here(self) -> bool:
-        """Return False under gevent, where poll() would block all greenlets, and on Windows, which lacks it."""
+        """Return True if a call may start on the caller's thread.
+
+        That requires a backend that is already open. It is never the case under gevent, where poll() would block all
+        greenlets, or on Windows, which lacks poll().
+        """
         if not self._is_supported or is_patched() or not hasattr(select, "poll"):
             return False
         loop = self._background.loop
@@ -81,7 +85,7 @@ class CallingThread:
 
 
 class _KeysOfOpenStore(AsyncKeys):
-    """The calls for keys on a store that is known to be open. They need no event loop to find the store."""
+    """The methods of AsyncKeys for a backend that is already open, so that they can start without an event loop."""
 
     def __init__(self, store: Store, consistency: Consistency | None) -> None:
         super().__init__(consistency)

@@ -1,4 +1,4 @@
-"""x"""
+"""The two ways in which compare_and_set() writes a key on the condition that the key has a given value."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from kvstore.values import (
 )
 
 MIN_TIMEOUT_S = 0.001
-"""For a step whose time is over: it is the store that says so."""
+"""The timeout of a request that starts after the deadline. The backend then raises its usual timeout error."""
 
 
 async def compare_and_write(store: Store, write: Put | Delete, expected: bytes, options: CallOptions) -> Written:
-    """Writes if the value equals this one, by one request, as an idempotency key needs it. Raises VersionMismatch."""
+    """Compare and write in one transaction, as an idempotency key requires. Raise VersionMismatch on a mismatch."""
     try:
         results: list[Written] = await store.txn([Compare(write.key, value=expected)], [write], options)
     except ValueMismatch as error:
@@ -30,16 +30,17 @@ async def compare_and_write(store: Store, write: Put | Delete, expected: bytes, 
 
 
 async def write_if_value_equals(store: Store, write: Put | Delete, expected: bytes, options: CallOptions) -> Written:
-    """Writes if the value equals this one, whatever its version. Raises VersionMismatch."""
+    """Read and compare the value, then write if the version is unchanged. Raise VersionMismatch on a mismatch."""
     now_s = time.monotonic
     deadline_s = now_s() + (store.timeout_s if options.timeout_s is None else options.timeout_s)
     while True:
         found = await store.read(Get(write.key), replace(options, timeout_s=max(deadline_s - now_s(), MIN_TIMEOUT_S)))
         if found is None:
-            raise VersionMismatch("The key has no value, which is not what was expected; nothing was written.")
+            raise VersionMismatch("Value mismatch: the key does not exist. Nothing was written.")
         if found.value != expected:
             raise VersionMismatch(
-                f"The value is another than expected, version {found.version} now; nothing was written.",
+                f"Value mismatch: the key has a different value than expected (version {found.version}). "
+                "Nothing was written.",
                 version=found.version,
             )
         conditional_write = replace(write, if_match=found.version)
@@ -48,6 +49,6 @@ async def write_if_value_equals(store: Store, write: Put | Delete, expected: byt
                 conditional_write, replace(options, timeout_s=max(deadline_s - now_s(), MIN_TIMEOUT_S))
             )
         except VersionMismatch:
-            # Somebody wrote in between: the same value maybe, under another version.
+            # Another client wrote the key after the read, but possibly with the same value, so compare again.
             if now_s() >= deadline_s:
                 raise

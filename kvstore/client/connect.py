@@ -1,4 +1,4 @@
-"""connect(): a client of the store at an address."""
+"""The functions that create a client from an address."""
 
 from __future__ import annotations
 
@@ -27,23 +27,38 @@ def connect(
     cert: File | None = None,
     key: File | None = None,
 ) -> Client:
-    """A client of the cluster whose nodes, or some of them, are at these addresses: `http://HOST:PORT`, or HOST:PORT.
+    """Create a client for a kvstore cluster, for etcd or for a local file.
 
-    `file:PATH` gives the same client on a file, and `etcd://HOST,HOST` on etcd: see docs/engines.md.
+    No connection is made until the first call. Close the client with `close()`, or use it in a `with` block. `async
+    with kvstore.connect(...) as client` gives an `AsyncClient` instead.
 
-    Usable at once and without `await`; `with` closes it. `async with kvstore.connect(...) as client` gives an
-    AsyncClient. timeout: the deadline in seconds of calls that name none; consistency: their level, the cluster's
-    default if None; routing: whether a call begins at the node that spares the others work (docs/client.md), once the
-    client knows which that is, rather than at the first that answers.
+    Args:
+        endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each has the form
+            `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Use `file:PATH` for a local file, and
+            `etcd://HOST,HOST` for etcd (see docs/guides/engines.md).
+        timeout: The default time limit of each call in seconds, including retries.
+        consistency: The default consistency level of each call: "strong", "weak" or "eventual". None uses the default
+            that the nodes are configured with.
+        routing: If True, the client learns where keys are placed, and sends each request to a node that does not have
+            to forward it. If False, the client uses the first node that responds.
+        idempotent: If True, each strong write carries a generated idempotency key, so that the client can safely resend
+            the write when the response is lost. If False, a lost response raises `OutcomeUnknown`.
+        token: The API token, for nodes that require authentication. The default is the environment variable
+            `KVSTORE_TOKEN`.
+        token_file: The path of a file that contains the API token. The default is `KVSTORE_TOKEN_FILE`. Like the TLS
+            files, the file is read again when it changes.
+        ca: The path of a PEM file with the CA certificates to trust. The default is `KVSTORE_CA`, or else the system's
+            CAs.
+        cert: The path of a PEM file with a client certificate, for nodes that require one. The default is
+            `KVSTORE_CERT`.
+        key: The path of a PEM file with the private key of `cert`, if `cert` does not contain it. The default is
+            `KVSTORE_KEY`.
 
-    idempotent: whether strong writes bear a random Idempotency-Key, and are sent again when their answer is lost.
-    Without it they take one round among the nodes in place of four, and a lost answer is OutcomeUnknown.
+    Returns:
+        A synchronous client, which any number of threads can share.
 
-    token, or token_file: for nodes that ask for one. For `https://`, files in PEM: ca, the authorities to trust in
-    place of the system's; cert and key, for nodes that ask for a certificate. What is None is taken from KVSTORE_TOKEN,
-    KVSTORE_TOKEN_FILE, KVSTORE_CA, KVSTORE_CERT and KVSTORE_KEY. Files are read again when they change.
-
-    Raises ValueError for an address that is none, or a file that is of no use. Nothing is sent yet.
+    Raises:
+        ValueError: An address is invalid, or a token or TLS file cannot be used.
     """
     credentials = Credentials.resolve(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
     store = store_for_address(
@@ -65,7 +80,38 @@ def connect_async(
     cert: File | None = None,
     key: File | None = None,
 ) -> AsyncClient:
-    """The same for code that awaits: to be used on one event loop, and closed with `async with` or close()."""
+    """Create an asynchronous client for a kvstore cluster, for etcd or for a local file.
+
+    No connection is made until the first call. Close the client with `close()`, or use it in an `async with` block.
+
+    Args:
+        endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each has the form
+            `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Use `file:PATH` for a local file, and
+            `etcd://HOST,HOST` for etcd (see docs/guides/engines.md).
+        timeout: The default time limit of each call in seconds, including retries.
+        consistency: The default consistency level of each call: "strong", "weak" or "eventual". None uses the default
+            that the nodes are configured with.
+        routing: If True, the client learns where keys are placed, and sends each request to a node that does not have
+            to forward it. If False, the client uses the first node that responds.
+        idempotent: If True, each strong write carries a generated idempotency key, so that the client can safely resend
+            the write when the response is lost. If False, a lost response raises `OutcomeUnknown`.
+        token: The API token, for nodes that require authentication. The default is the environment variable
+            `KVSTORE_TOKEN`.
+        token_file: The path of a file that contains the API token. The default is `KVSTORE_TOKEN_FILE`. Like the TLS
+            files, the file is read again when it changes.
+        ca: The path of a PEM file with the CA certificates to trust. The default is `KVSTORE_CA`, or else the system's
+            CAs.
+        cert: The path of a PEM file with a client certificate, for nodes that require one. The default is
+            `KVSTORE_CERT`.
+        key: The path of a PEM file with the private key of `cert`, if `cert` does not contain it. The default is
+            `KVSTORE_KEY`.
+
+    Returns:
+        An asynchronous client, for use on one event loop at a time.
+
+    Raises:
+        ValueError: An address is invalid, or a token or TLS file cannot be used.
+    """
     credentials = Credentials.resolve(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
     store = store_for_address(
         endpoints, credentials, timeout_s=to_seconds("timeout", timeout), routing=routing, idempotent=idempotent

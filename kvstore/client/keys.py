@@ -1,4 +1,7 @@
-"""The calls for single keys and transactions, which a client and its sessions have alike."""
+"""The methods for single keys and for transactions, which clients and sessions have in common.
+
+The synchronous client shows these docstrings too, so they must not assume `await`.
+"""
 
 from __future__ import annotations
 
@@ -52,8 +55,7 @@ Result = TypeVar("Result")
 
 
 class AsyncKeys(ABC):
-    """Each write takes `idempotency_key`: the same call with the same key, by anybody within ten minutes, gives the
-    first result and changes nothing more."""
+    """The base class of AsyncClient and AsyncSession, with the methods for single keys and for transactions."""
 
     def __init__(self, consistency: Consistency | None, session: SessionVersions | None = None) -> None:
         self._consistency: Any = optional(to_text, "consistency", consistency)
@@ -71,12 +73,31 @@ class AsyncKeys(ABC):
         r: Count | None = None,
         timeout: float | None = None,
     ) -> Value | None:
-        """The value of a key; None where there is none.
+        """Read the value of a key.
 
-        fence: a held lock, or its fence, for a value that decides what is written under it: from this read on who held
-        the lock before does not write to the key. Fenced if the key has seen a higher one.
-        at_least: a version of this key, or what has one: nothing older is shown, at any level. newer_than: the same;
-        None, too, unless the value is newer.
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            at_least: A version of this key, or the result of an earlier read or write. The read never returns an older
+                version, at any consistency level.
+            newer_than: A version of this key, or the result of an earlier read or write. The read returns None unless
+                the key has a newer version.
+            fence: A held lock or election, or a `Fence`. After this read, earlier holders of that lock can no longer
+                write the key. Use it when the value decides what you write under the lock. It requires the strong
+                level.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
+                strong level, and one replica otherwise.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            The value with its version and metadata, or None if the key does not exist.
+
+        Raises:
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            VersionLost: The store no longer has the version that `at_least` or the session requires.
+            NotApplied: The request is invalid or not permitted, or the store is unavailable.
+            ReadFailed: The read failed or timed out. It is safe to retry.
         """
         operation = Get(to_text("a key", key), to_fence(fence))
         options = self._call_options(consistency, timeout, r=r)
@@ -89,7 +110,22 @@ class AsyncKeys(ABC):
     async def exists(
         self, key: str, *, consistency: Consistency | None = None, r: Count | None = None, timeout: float | None = None
     ) -> bool:
-        """Whether the key has a value, without fetching it."""
+        """Check whether a key exists, without fetching its value.
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
+                strong level, and one replica otherwise.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            True if the key exists.
+
+        Raises:
+            NotApplied: The request is invalid or not permitted, or the store is unavailable.
+            ReadFailed: The read failed or timed out. It is safe to retry.
+        """
         key = to_text("a key", key)
         options = self._call_options(consistency, timeout, r=r)
         return await (await self._open_store()).exists(key, options)
@@ -110,12 +146,43 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Written:
-        """Writes a value; text as UTF-8. Another type than bytes and text is a TypeError.
+        """Write a value under a key, replacing any existing value.
 
-        if_match: what get() returned, None too: only if the key has not been written since, else VersionMismatch. Or a
-        version, or `*` for any value. Without it the value goes over whatever is there. create: only where there is no
-        value, else Exists. fence: a held lock, or its fence: only if the key has seen no higher one, else Fenced.
-        ttl: the value expires after so many seconds. keep_ttl: when the one that it replaces would have, if any.
+        A write with `if_match`, `create` or `keep_ttl` runs at the strong level, whatever the client's default is. A
+        write with `fence` requires the strong level too.
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            value: The value, as bytes or as a str, which is stored as UTF-8. The size limit is 1 MiB by default.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()`, where None
+                means that the key must not exist. You can also pass a version, or "*" for any existing value. By
+                default the write is unconditional.
+            create: If True, write only if the key does not exist. This cannot be combined with `if_match`.
+            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
+                already used the key.
+            ttl: The seconds until the value expires, from 0.1 to ten years. By default the value never expires.
+            keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
+                ignored.
+            content_type: The media type to store with the value. The default is "application/octet-stream".
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
+                "all". The default is a majority at the strong level, and one replica otherwise.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
+                same identifier within ten minutes returns the first result and writes nothing.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            The new version of the key, and how many replicas have stored it.
+
+        Raises:
+            TypeError: The value is neither bytes nor str, or another argument has the wrong type.
+            VersionMismatch: The `if_match` condition does not hold.
+            Exists: `create` is True, and the key already exists.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            TooLarge: The value exceeds the size limit.
+            NotApplied: The write failed for another reason, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         put = Put(key, value, if_match, create, fence, ttl, content_type, keep_ttl)
         return await self._write(put, consistency, w, idempotency_key, timeout)
@@ -131,7 +198,35 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Written:
-        """Deletes a key; deleting what is not there succeeds. The conditions are those of put()."""
+        """Delete a key. Deleting a key that does not exist succeeds.
+
+        A delete with `if_match` runs at the strong level, whatever the client's default is. A delete with `fence`
+        requires the strong level too.
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()`, where None
+                means that the key must not exist. You can also pass a version, or "*" for any existing value. By
+                default the write is unconditional.
+            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
+                already used the key.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
+            w: How many replicas must have the write on disk before the call returns: a number, "one", "quorum" or
+                "all". The default is a majority at the strong level, and one replica otherwise.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
+                same identifier within ten minutes returns the first result and writes nothing.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            The version of the deletion, and how many replicas have stored it.
+
+        Raises:
+            VersionMismatch: The `if_match` condition does not hold.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            NotApplied: The write failed for another reason, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
+        """
         return await self._write(Delete(key, if_match, fence), consistency, w, idempotency_key, timeout)
 
     async def compare_and_set(
@@ -146,13 +241,35 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Written:
-        """Writes the value if the key is as expected, as one step; value None deletes. Always strong.
+        """Atomically write or delete a key if it is in the expected state. The call always runs at the strong level.
 
-        expected: bytes or text that the value must equal; a Value, whose version must still be there; None, the key
-        must be absent. Raises VersionMismatch where it is not so, Exists where it should have been absent.
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            expected: Bytes or a str that the current value must equal; or the result of an earlier read or write, whose
+                version the key must still have; or None if the key must not exist.
+            value: The new value, as bytes or as a str. None deletes the key.
+            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
+                already used the key.
+            ttl: The seconds until the value expires, from 0.1 to ten years. By default the value never expires.
+            content_type: The media type to store with the value. The default is "application/octet-stream".
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
+                same identifier within ten minutes returns the first result and writes nothing.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            The new version of the key, and how many replicas have stored it.
+
+        Raises:
+            VersionMismatch: The key does not have the expected value or version.
+            Exists: `expected` is None, and the key exists.
+            ValueError: `value` is None, and `ttl` or `content_type` is given.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            NotApplied: The write failed for another reason, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         if value is None and (ttl is not None or content_type is not None):
-            raise ValueError("a deletion has no ttl and no content_type")
+            raise ValueError("ttl and content_type cannot be used when value is None, which deletes the key.")
         if_match = expected if expected is None or isinstance(expected, Versioned) else UNSET
         write: Put | Delete = normalize_operation(
             Delete(key, if_match, fence)
@@ -181,15 +298,36 @@ class AsyncKeys(ABC):
         keep_content_type: bool = False,
         timeout: float = UPDATE_TIMEOUT_S,
     ) -> Written | None:
-        """Writes what the function makes of the key's value, as one step: nobody else's write is lost. Always strong.
+        """Read a key, compute its new value with a function, and write the result without losing concurrent writes.
 
-        function: told what get() returns, it returns the new value, or None to leave the key as it is; then so does
-        this. It is called anew each time that another wrote in between, so it should do nothing else. timeout: for all
-        tries together; then VersionMismatch says that it was given up.
+        If another client writes the key in between, the update reads the key and calls the function again. The call
+        always runs at the strong level. As with `put()`, the old TTL and content type are dropped by default.
 
-        As with put(), the new value has only the `ttl` and `content_type` given here. With keep_ttl it expires when the
-        old value would have, and with keep_content_type it has the old value's type. `ttl` and `content_type` then
-        apply only if the key did not exist.
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            function: Receives the result of `get()`, which is None if the key does not exist. It returns the new value,
+                or None to leave the key unchanged. It runs in the caller's thread and may run several times, so it
+                should have no side effects.
+            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
+                already used the key.
+            ttl: The seconds until the value expires, from 0.1 to ten years. By default the value never expires.
+            keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
+                ignored.
+            content_type: The media type to store with the value. The default is "application/octet-stream".
+            keep_content_type: If True and the key exists, the new value keeps the old value's content type, and
+                `content_type` is ignored.
+            timeout: The seconds after which the update stops retrying. Each read and write has the client's timeout.
+
+        Returns:
+            The new version of the key, or None if the function returned None.
+
+        Raises:
+            VersionMismatch: Other clients kept writing the key until the timeout. Nothing was written.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            ReadFailed: A read failed or timed out. Nothing was written.
+            NotApplied: The write failed for another reason, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         attempts = UpdateAttempts(timeout)
         while True:
@@ -225,9 +363,36 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Adds to a value that is a whole number, else NotANumber, or to 0; the sum. Always strong, as all edits are.
+        """Atomically add to a counter, which is stored as a decimal integer. The call always runs at the strong level.
 
-        min, max: a sum beyond them is OutOfRange. ttl: of a key that this makes; one that is there keeps its own.
+        Args:
+            key: The key of the counter. A key that does not exist counts as 0.
+            by: The amount to add, which may be negative.
+            min: The lowest allowed result. By default there is no limit.
+            max: The highest allowed result. By default there is no limit.
+            ttl: The seconds until the key expires, if this call creates the key. An existing key keeps its expiry time.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()`, where None
+                means that the key must not exist. You can also pass a version, or "*" for any existing value. By
+                default the write is unconditional.
+            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
+                already used the key.
+            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
+                default and the minimum is a majority.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
+                same identifier within ten minutes returns the first result and writes nothing.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            The new value of the counter.
+
+        Raises:
+            NotANumber: The current value is not a decimal integer.
+            OutOfRange: The result would be below `min` or above `max`.
+            VersionMismatch: The `if_match` condition does not hold.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            NotApplied: The write failed for another reason, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         total: int = await self._atomic_update(
             Incr(key, by, min, max, ttl, if_match, fence), w, idempotency_key, timeout
@@ -247,7 +412,35 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Written:
-        """Puts this behind the value. ttl, content_type: of a key that this makes."""
+        """Atomically append data to the value of a key. The call always runs at the strong level.
+
+        Args:
+            key: The key. It is created if it does not exist.
+            value: The data to append, as bytes or as a str, which is stored as UTF-8.
+            ttl: The seconds until the key expires, if this call creates the key. An existing key keeps its expiry time.
+            content_type: The media type of the value, if this call creates the key.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()`, where None
+                means that the key must not exist. You can also pass a version, or "*" for any existing value. By
+                default the write is unconditional.
+            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
+                already used the key.
+            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
+                default and the minimum is a majority.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
+                same identifier within ten minutes returns the first result and writes nothing.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            The new version of the key, and how many replicas have stored it.
+
+        Raises:
+            TooLarge: The combined value would exceed the size limit.
+            VersionMismatch: The `if_match` condition does not hold.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            NotApplied: The write failed for another reason, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
+        """
         operation = Append(key, value, ttl, content_type, if_match, fence)
         written: Written = await self._atomic_update(operation, w, idempotency_key, timeout)
         return written
@@ -263,7 +456,34 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> bool:
-        """Lets the value last so many seconds from now, None for ever, under a new version; whether there is one."""
+        """Set or remove the TTL of a key without changing its value. The call always runs at the strong level.
+
+        The key gets a new version.
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            ttl: The seconds from now until the key expires, from 0.1 to ten years. None makes the key permanent.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()`, where None
+                means that the key must not exist. You can also pass a version, or "*" for any existing value. By
+                default the write is unconditional.
+            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
+                already used the key.
+            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
+                default and the minimum is a majority.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
+                same identifier within ten minutes returns the first result and writes nothing.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            True if the TTL was changed, and False if the key does not exist.
+
+        Raises:
+            VersionMismatch: The `if_match` condition does not hold.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            NotApplied: The write failed for another reason, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
+        """
         try:
             await self._atomic_update(Touch(key, ttl, if_match, fence), w, idempotency_key, timeout)
         except NotFound:
@@ -284,7 +504,37 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Value | None:
-        """Writes as put() does; the value that it replaces."""
+        """Atomically write a value and return the value that it replaces. The call always runs at the strong level.
+
+        Args:
+            key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
+            value: The value, as bytes or as a str, which is stored as UTF-8. The size limit is 1 MiB by default.
+            ttl: The seconds until the value expires, from 0.1 to ten years. By default the value never expires.
+            keep_ttl: If True and the key exists, the new value expires when the old value would have, and `ttl` is
+                ignored.
+            content_type: The media type to store with the value. The default is "application/octet-stream".
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()`, where None
+                means that the key must not exist. You can also pass a version, or "*" for any existing value. By
+                default the write is unconditional.
+            fence: A held lock or election, or a `Fence`. The write is rejected if a later holder of that lock has
+                already used the key.
+            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
+                default and the minimum is a majority.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
+                same identifier within ten minutes returns the first result and writes nothing.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            The previous value, or None if the key did not exist.
+
+        Raises:
+            VersionMismatch: The `if_match` condition does not hold.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            TooLarge: The value exceeds the size limit.
+            NotApplied: The write failed for another reason, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
+        """
         operation = GetSet(key, value, ttl, content_type, keep_ttl, if_match, fence)
         old: Value | None = await self._atomic_update(operation, w, idempotency_key, timeout)
         return old
@@ -298,15 +548,34 @@ class AsyncKeys(ABC):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> list[Any]:
-        """Carries all operations out at one moment, or none; for each what the call of its name gives. Always strong.
+        """Run a transaction: apply all operations atomically, or none. The call always runs at the strong level.
 
-        Each sees those before it; 100 keys may change. Raises ConditionFailed, with its `key`, where a comparison or
-        an operation does not hold.
+        A transaction can have 1,000 comparisons and operations in total, and can change 100 keys.
+
+        Args:
+            operations: `Get`, `Put`, `Delete`, `Incr`, `Append`, `Touch` and `GetSet` objects. Each operation sees the
+                effects of the operations before it.
+            compare: `Compare` objects, which must all hold for the operations to be applied.
+            w: How many replicas must have the write on disk before the call returns: a number, "quorum" or "all". The
+                default and the minimum is a majority.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. Repeating the call with the
+                same identifier within ten minutes returns the first result and writes nothing.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            One result per operation, in order. Each result is what the method of the same name would return.
+
+        Raises:
+            ConditionFailed: A comparison does not hold, or an operation failed, such as a `Touch` of a key that does
+                not exist. The error's `key` names the key. Nothing was written.
+            TooLarge: The transaction exceeds a size limit.
+            NotApplied: The write failed for another reason, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """
         operations = [*operations]
         options = self._call_options("strong", timeout, idempotency_key, w=w)
-        comparisons = [normalize_comparison(one) for one in compare]
-        steps = [normalize_operation(one) for one in operations]
+        comparisons = [normalize_comparison(comparison) for comparison in compare]
+        steps = [normalize_operation(operation) for operation in operations]
         try:
             return await (await self._open_store()).txn(comparisons, steps, options)
         except Exists as error:
@@ -364,12 +633,16 @@ class AsyncKeys(ABC):
 
     @abstractmethod
     async def _open_store(self) -> Store:
-        """The store, opened if it was not."""
+        """Return the backend, and open it first if necessary."""
 
 
 def exists_as_version_mismatch(operation: TxnStep, result: Result) -> Result | VersionMismatch:
-    """The result; one error for all that if_match refuses, whether there was a value or not."""
+    """Convert an Exists error to VersionMismatch if the operation had `if_match=None`. Return other results unchanged.
+
+    A caller who passes the result of get() as `if_match` then has to catch only one error, whether or not the key
+    existed.
+    """
     if not isinstance(result, Exists) or isinstance(operation, Get) or operation.if_match is not None:
         return result
-    detail = f"{result.detail} if_match=None says that nothing was there; without if_match, any value is written over."
+    detail = f"{result.detail} if_match=None requires that the key does not exist. Omit if_match to overwrite the key."
     return VersionMismatch(detail, status=result.status, receipt=result.receipt, **result.fields)

@@ -1,13 +1,10 @@
-"""Locks and elections, with `await`: objects over a store's acquire, renew and release.
+"""Acquires, renews and releases a lease through a backend. This is the logic behind all locks and elections.
 
-    async with client.lock("reports", ttl=10) as lock:      # renewed in the background for as long as the body runs
-        await client.put("report", text, fence=lock)        # refused by the store should another hold the lock by now
+If the lock is lost inside `async with`, the block's task is cancelled, and leaving the block raises LockLost. This
+works like asyncio.timeout(), so a cancellation from outside is never confused with the loss of the lock.
 
-When the lock is lost the body is cancelled, and leaving it raises LockLost: as asyncio.timeout() does it, so that
-a cancellation from outside is never taken for ours, nor ours for one from outside.
-
-An object stands for one grant at a time, because `fence=lock` and release() cannot tell which grant their caller
-means. It refuses to acquire while another thread or task may still be using the previous grant, even an expired one.
+An object represents one grant at a time, because `fence=lock` and release() cannot tell which grant their caller means.
+It refuses to acquire while another thread or task may still be using the previous grant, even an expired one.
 """
 
 from __future__ import annotations
@@ -30,9 +27,9 @@ from kvstore.errors import KvstoreError, LockLost
 from kvstore.values import Fence, LockLease
 
 DISCARD_TIMEOUT_S = 1.0
-"""The timeout for releasing a grant that cannot be used. If the release fails, the lease expires anyway."""
+"""The timeout for releasing a grant that cannot be used. It is short, because the lease expires anyway."""
 RETRY_S = 0.2
-"""The pause before a waiter tries again to confirm its grant."""
+"""The pause before a waiter tries again to confirm its grant during an outage."""
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -47,7 +44,7 @@ class Acquisition:
     is_block: bool = False
     renewer: LeaseRenewer | None = None
     waiting: asyncio.Timeout | None = None
-    """Set while it waits for the lock. Making this timeout expire ends the wait."""
+    """Set while the acquisition waits for the lock. Making this timeout expire ends the wait."""
     loop: asyncio.AbstractEventLoop | None = None
     wait_ended: asyncio.Event = field(default_factory=asyncio.Event)
     pid: int = field(default_factory=os.getpid)
@@ -60,7 +57,7 @@ class Acquisition:
             await self.wait_ended.wait()
 
     def is_in_use_by_other_caller(self, other: Acquisition) -> bool:
-        """Return whether this acquisition belongs to a thread or task that still runs, and is not `other`'s caller."""
+        """Return True if this acquisition belongs to a running thread or task that is not the caller of `other`."""
         caller = self.caller
         if caller is None or caller is other.caller or self.pid != other.pid:
             return False
@@ -77,7 +74,7 @@ def coroutine_function(function: Function) -> Function:
 
 
 class AsyncLeaseHolder:
-    """What locks and elections have in common: taking, keeping and giving back a lease. A context manager.
+    """The base class of AsyncLock and AsyncElection: a context manager that acquires, renews and releases a lease.
 
     One object holds one grant at a time. It can be used again after a release, or after the lock was lost.
     """
@@ -95,10 +92,15 @@ class AsyncLeaseHolder:
         permits: int = 1,
         clock: Clock = time.monotonic,
     ) -> None:
-        """`wait_s` may be infinite. 0 tries once, and None selects the default of the class."""
+        """Create an object that does not hold the lock yet.
+
+        `wait_s` is how long to wait for the lock. It may be infinite, 0 tries once, and None selects the class's
+        default.
+        """
         self.name = name
+        """The name of the lock or the election."""
         self.owner = default_owner() if owner is None else owner
-        """Who it is, for people who look."""
+        """The name under which others see this holder, for example in `lock_info()`."""
         self._open_store = open_store
         self._clock = clock
         self._ttl_s = ttl_s
@@ -116,35 +118,50 @@ class AsyncLeaseHolder:
 
     @property
     def is_held(self) -> bool:
-        """Whether it is surely held now: taken, and its lease not over."""
+        """True if this object holds the lock and its lease has certainly not expired. No request is sent."""
         renewer = self._renewer
         return renewer is not None and renewer.is_held
 
     @property
     def fenced(self) -> Fence:
-        """The fence, for writes that only the holder may make. Raises LockLost when it is not held any more."""
+        """The lock's name and fencing token as a `Fence`, which can be passed as `fence=` in any process.
+
+        Raises:
+            LockLost: This object does not hold the lock, or has lost it.
+        """
         return Fence(self.name, self._require_held().lease.fence)
 
     @property
     def token(self) -> str:
-        """The secret that proves the holder. Raises LockLost when it is not held any more."""
+        """The secret token with which the holder renews and releases the lock. This is not the fencing token.
+
+        Raises:
+            LockLost: This object does not hold the lock, or has lost it.
+        """
         return self._require_held().lease.token
 
     def check(self) -> None:
-        """Raises LockLost when it is not held any more."""
+        """Raise an error unless this object still holds the lock. No request is sent.
+
+        Raises:
+            LockLost: This object does not hold the lock, or has lost it.
+        """
         self._require_held()
 
     async def renew(self) -> None:
-        """Begins the lease anew, now. The background does so by itself. Raises LockLost."""
+        """Restart the lease now. This is rarely needed, because the client renews the lease in the background.
+
+        Raises:
+            LockLost: This object does not hold the lock, or has lost it.
+            KvstoreError: The renewal failed for another reason. The current lease remains valid until it expires.
+        """
         await self._require_held().renew()
 
     @coroutine_function
     def take(self) -> Coroutine[Any, Any, None]:
-        """Acquire the lock. This is what acquire() and campaign() do.
-
-        It is not an `async def`, so that the caller is the task that calls it, even if another task awaits it, as in
-        `asyncio.wait_for(lock.acquire(), 5)`.
-        """
+        """Acquire the lock. This is the implementation of `acquire()` and `campaign()`, and raises the same errors."""
+        # This is not an `async def`, so that the recorded caller is the task that calls the method, even if another
+        # task awaits the result, as in `asyncio.wait_for(lock.acquire(), 5)`.
         try:
             caller = asyncio.current_task()
         except RuntimeError:  # no loop runs yet, as in run_until_complete(lock.acquire())
@@ -152,7 +169,14 @@ class AsyncLeaseHolder:
         return self._acquire(Acquisition(caller))
 
     async def until_lost(self, margin_s: float = 0.0) -> None:
-        """Waits until it is held no more, or no renewal came through until so many seconds of the lease are left."""
+        """Wait until the lock is lost or released, or until its lease is about to expire because renewals are failing.
+
+        Args:
+            margin_s: Return when no more than this many seconds of the lease remain.
+
+        Raises:
+            LockLost: This object does not hold the lock when the method is called.
+        """
         renewer = self._require_held()
         while renewer is self._renewer and renewer.is_held and renewer.left_s > margin_s:
             with suppress(TimeoutError):
@@ -162,17 +186,20 @@ class AsyncLeaseHolder:
                     await asyncio.sleep(renewer.left_s - margin_s)
 
     async def give_back(self) -> None:
-        """Release the lock. This is what release() and resign() do. Raises LockLost, and what the store raises.
+        """Release the lock. This is the implementation of `release()` and `resign()`, and raises the same errors.
 
-        If the call is cancelled, the release goes on in the background, and a second call waits for it. In a forked
-        child, the lock stays with the parent.
+        If the call is cancelled, the release continues in the background, and a second call waits for it. In a forked
+        child process nothing is released, because the lock belongs to the parent.
         """
         if self._renewer is None and self._releasing is None:
-            raise RuntimeError(f"{self.name!r} is not held by this object")
+            raise RuntimeError(f"Cannot release the lock {self.name!r}: it is not held by this object.")
         await self._release()
 
     async def abandon(self) -> None:
-        """End the wait and the renewals, and let a release finish. The client calls this when it closes."""
+        """Stop waiting for the lock and stop renewing it, without releasing it. The client calls this when it closes.
+
+        A release that is already in progress is allowed to finish.
+        """
         if self._current is not None:
             await self._current.end_wait()
         if (renewer := self._renewer) is not None:
@@ -194,13 +221,13 @@ class AsyncLeaseHolder:
                 store = await self._open_store()
                 await self._wait_for_release()
                 if lost is not None and not lost.is_refused and not lost.is_inherited:
-                    await self._discard(store, lost.lease)  # the store may count the old lease for longer than we did
+                    await self._discard(store, lost.lease)  # The store may still consider the old lease valid.
                 acquisition.renewer = await self._wait_for_grant(store)
         except BaseException as error:
             if self._current is acquisition:
                 self._current = None
             if isinstance(error, TimeoutError) and acquisition.waiting is not None and acquisition.waiting.expired():
-                raise RuntimeError(f"this client is closed, which ended the wait for {self.name!r}") from None
+                raise RuntimeError(f"The client is closed, which ended the wait for the lock {self.name!r}.") from None
             raise
         finally:
             acquisition.waiting = None
@@ -222,10 +249,10 @@ class AsyncLeaseHolder:
             problem = "was lost by another thread or task, which has not released this object yet"
         else:
             return
-        raise RuntimeError(f"{self.name!r} {problem}; create a separate object for each thread or task that needs it")
+        raise RuntimeError(f"The lock {self.name!r} {problem}. Create a separate object for each thread or task.")
 
     async def _wait_for_grant(self, store: Store) -> LeaseRenewer:
-        """Wait until the lock is granted with most of its lease ahead."""
+        """Wait until the lock is granted and most of its lease is known to remain."""
         end_s = self._clock() + self._wait_s
         wait_s = self._wait_s
         while True:
@@ -246,7 +273,7 @@ class AsyncLeaseHolder:
                 raise
 
     async def _confirm(self, store: Store, lease: LockLease, end_s: float) -> LeaseRenewer:
-        """Renew a grant that came after a wait, because nobody knows how much of its lease is left."""
+        """Renew a grant that arrived after a wait, because the client cannot know how much of its lease remains."""
         while True:
             renewer = LeaseRenewer(store, lease, self._clock(), self._cancel_body, self._clock)
             try:
@@ -262,7 +289,7 @@ class AsyncLeaseHolder:
                 raise renewer.lost_error()
 
     async def _undo(self, acquisition: Acquisition) -> None:
-        """Leave nothing of an acquisition whose thread was interrupted. Other acquisitions are not affected."""
+        """Cancel or release an acquisition whose thread was interrupted. Other acquisitions are not affected."""
         await acquisition.end_wait()
         if self._block is acquisition:
             await self._exit_block(acquisition)
@@ -290,16 +317,16 @@ class AsyncLeaseHolder:
         await store.release(self.name, renewer.lease.token, timeout_s=min(renewer.left_s, store.timeout_s))
 
     async def _discard(self, store: Store, lease: LockLease) -> None:
-        """Try to release a grant that nobody uses."""
+        """Try to release a grant that will not be used. A failure is only logged, because the lease expires anyway."""
         try:
             await store.release(self.name, lease.token, timeout_s=DISCARD_TIMEOUT_S)
         except KvstoreError as error:
-            log.info("an unused grant of the lock %r was not released, and ends with its lease: %s", self.name, error)
+            log.info("could not release an unused grant of the lock %r; its lease will expire: %s", self.name, error)
 
     async def _in_background(self, release: Coroutine[Any, Any, None]) -> None:
         """Run a release in a task of its own, so that cancelling the caller does not cancel it."""
         task = self._releasing = asyncio.get_running_loop().create_task(release, name=f"release of {self.name}")
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody may be left to see it
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # Marks the error as retrieved.
         await self._result_of(task)
 
     async def _result_of(self, task: asyncio.Task[None]) -> None:
@@ -323,7 +350,7 @@ class AsyncLeaseHolder:
     def _require_held(self) -> LeaseRenewer:
         renewer = self._renewer
         if renewer is None:
-            raise LockLost(f"The lock {self.name!r} is not held by this object: it was not taken, or given back.")
+            raise LockLost(f"Lock not held: this object has not acquired the lock {self.name!r}, or has released it.")
         if not renewer.is_held:
             raise renewer.lost_error()
         return renewer
@@ -341,42 +368,48 @@ class AsyncLeaseHolder:
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         body = self._body
         self._body = None
-        is_ours = self._uncancel_body(body, error) if self._is_cancelling and body is not None else False
+        is_own_cancellation = self._uncancel_body(body, error) if self._is_cancelling and body is not None else False
         try:
             await self._exit_block(self._block)
         except LockLost as lost:
-            if error is None or is_ours:
+            if error is None or is_own_cancellation:
                 raise lost from error
-            error.add_note(f"Meanwhile: {lost.detail}")
+            error.add_note(f"The lock was also lost while the block ran. {lost.detail}")
 
     async def leave(self) -> None:
-        """Gives it back at the end of a body, if that did not. Raises LockLost if it was lost; other failures pass."""
+        """Release the lock if this object still has it, as the end of an `async with` block does.
+
+        If the store is unavailable, the method logs a warning, and the lock becomes free when its lease expires.
+
+        Raises:
+            LockLost: The lock had already been lost.
+        """
         if self._renewer is None:
             return
         try:
             await self.give_back()
         except TEMPORARY_ERRORS as error:
-            log.warning("the lock %r was not given back and frees itself within its lease: %s", self.name, error)
+            log.warning("could not release the lock %r; it becomes free when its lease expires: %s", self.name, error)
 
     async def _exit_block(self, block: Acquisition | None) -> None:
-        """End a `with` block. A block that has ended already leaves a later grant alone."""
+        """End a `with` block. If that block has already ended, do nothing, so that a later grant is not released."""
         if block is self._block:
             self._block = None
             await self.leave()
 
     def _cancel_body(self) -> None:
-        """Ends the body of an `async with`."""
+        """Cancel the task that runs the `async with` block, because the lock was lost."""
         if self._body is not None and not self._is_cancelling:
             self._is_cancelling = True
             self._body.cancel(f"the lock {self.name!r} is lost")
 
     def _uncancel_body(self, body: asyncio.Task[object], error: BaseException | None) -> bool:
-        """Takes our cancellation back. Whether the error is ours alone, and not somebody's who cancels as well."""
+        """Withdraw the cancellation from _cancel_body(). Return True if that cancellation alone caused `error`."""
         self._is_cancelling = False
-        is_ours_alone = body.uncancel() <= self._cancelling_before
-        return is_ours_alone and isinstance(error, asyncio.CancelledError)
+        has_no_other_cancellation = body.uncancel() <= self._cancelling_before
+        return has_no_other_cancellation and isinstance(error, asyncio.CancelledError)
 
 
 def default_owner() -> str:
-    """This process on this machine."""
+    """Return `HOSTNAME:PID`, the default name of a lock's owner."""
     return f"{socket.gethostname()[:200]}:{os.getpid()}"

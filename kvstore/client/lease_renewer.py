@@ -1,10 +1,12 @@
-"""Renew the lease of one grant in the background, and know when it has expired.
+"""Renews the lease of one lock grant in the background, and detects when the lease has expired.
 
-A holder counts its lease from before it sent the request that obtained or renewed it, by its own monotonic clock.
-Whoever may take the lock over counts from after it saw the grant. So the holder's count ends first, whatever the wall
-clocks say and however long messages take: see cluster/model/locks/lease_tracker.py. The holder cannot detect a machine
-that
-sleeps with its clock stopped, or a pause between checking the clock and acting. The fence protects against those.
+The holder counts its lease on its own monotonic clock, starting before it sends the request that obtains or renews the
+lease. A node or client that may take the lock over starts counting only after it has seen the grant. The holder's count
+therefore ends first, whatever the wall clocks say and however long messages take (see
+cluster/model/locks/lease_tracker.py).
+
+The holder cannot detect a machine that sleeps with its clock stopped, or a pause between checking the clock and acting.
+The fencing token protects against those cases.
 """
 
 from __future__ import annotations
@@ -20,29 +22,30 @@ from kvstore.errors import KvstoreError, LockLost, NotAllowed
 from kvstore.values import LockLease
 
 RENEW_AFTER = 1 / 3
-"""The share of the lease after which it is renewed. Two attempts may fail, and the third is still in time."""
+"""The fraction of the lease after which it is renewed. This leaves two thirds of the lease for retries."""
 RETRY_AFTER = 1 / 20
-"""The share of the lease after which a failed renewal is retried."""
+"""The fraction of the lease to wait before a failed renewal is retried."""
 
 Clock = Callable[[], float]
-"""Seconds that never go back, such as time.monotonic."""
+"""A function that returns a time in seconds that never decreases, such as time.monotonic."""
 
 log = logging.getLogger("kvstore.client")
 
 
 class LeaseRenewer:
-    """Keeps one lease: knows when it is over, and renews it from when start() is called until stop()."""
+    """Tracks when one lease expires, and renews it in a background task between start() and stop()."""
 
     def __init__(
         self, store: Store, lease: LockLease, sent_s: float, on_lost: Callable[[], None], clock: Clock = time.monotonic
     ) -> None:
-        """sent_s is when the request for the lease was sent. The renewal task calls on_lost at most once."""
+        """Track a lease whose request was sent at the time `sent_s`. The renewal task calls `on_lost` at most once."""
         self.lease = lease
         self._store = store
         self._clock = clock
         self._on_lost = on_lost
         self._since_s = sent_s
         self._lost_because = ""
+        self._store_message = ""
         self._permission_error: NotAllowed | None = None
         self._task: asyncio.Task[None] | None = None
         self._pid = os.getpid()
@@ -53,12 +56,12 @@ class LeaseRenewer:
 
     @property
     def is_inherited(self) -> bool:
-        """Whether a parent process holds it, renews it and gives it back; we know its fence."""
+        """True in a forked child process, which must leave renewing and releasing the lock to its parent."""
         return self._pid != os.getpid()
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease surely is not over."""
+        """True if the lease has certainly not expired."""
         return not self._lost_because and self.left_s > 0
 
     @property
@@ -72,15 +75,18 @@ class LeaseRenewer:
         return self._since_s + self.lease.ttl * RENEW_AFTER - self._clock()
 
     def lost_error(self) -> LockLost:
-        """Return the error that tells the former holder why the lock was lost."""
-        reason = self._lost_because or "its lease is over, and it was not renewed in time"
-        detail = f"The lock {self.lease.name!r} is no longer held: {reason}. Others may hold it; stop what it guards."
+        """Return the error that explains why the lock was lost."""
+        reason = self._lost_because or "its lease expired before it was renewed"
+        detail = (
+            f"Lock lost: {self.lease.name!r} is no longer held, because {reason}. Another client may hold it now. "
+            f"Stop the work that the lock protects.{self._store_message}"
+        )
         lost = LockLost(detail, fence=self.lease.fence)
         lost.__cause__ = self._permission_error
         return lost
 
     async def renew(self) -> None:
-        """Renew the lease. Raises LockLost, or an error of the store, after which the old lease still counts."""
+        """Renew the lease once. Raise LockLost, or another KvstoreError that leaves the current lease valid."""
         sent_s = self._clock()
         left_s = self.left_s
         if not self.is_held:
@@ -89,7 +95,8 @@ class LeaseRenewer:
             async with asyncio.timeout(left_s):
                 await self._store.renew(self.lease.name, self.lease.token, timeout_s=min(left_s, self._store.timeout_s))
         except LockLost as error:
-            self._lost_because = error.detail.rstrip(".")
+            self._lost_because = "its renewal was rejected"
+            self._store_message = f" The store responded: {error.detail}"
             self.is_refused = True
             raise self.lost_error() from error
         except TimeoutError:
@@ -97,7 +104,7 @@ class LeaseRenewer:
         self._since_s = max(self._since_s, sent_s)
 
     def start(self) -> None:
-        """Renews in the background."""
+        """Start the background task that renews the lease."""
         work = self._renew_until_lost()
         self._task = asyncio.get_running_loop().create_task(work, name=f"lease of {self.lease.name}")
 
@@ -109,15 +116,15 @@ class LeaseRenewer:
             self.has_ended.set()
 
     async def stopped(self) -> None:
-        """Wait for the task that stop() has cancelled."""
+        """Wait until the renewal task that stop() cancelled has ended."""
         if (task := self._running_task()) is not None:
             await asyncio.wait([task])
 
     def _running_task(self) -> asyncio.Task[None] | None:
-        """Return the renewal task. The task of another event loop has ended with that loop."""
+        """Return the renewal task if it is running on the current event loop. A task of another loop ended with it."""
         task = self._task
-        is_ours = task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()
-        return task if is_ours else None
+        is_running = task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop()
+        return task if is_running else None
 
     async def _renew_until_lost(self) -> None:
         pause_s = self.due_in_s
@@ -125,25 +132,25 @@ class LeaseRenewer:
             await asyncio.sleep(pause_s)
             pause_s = await self._try_renewal()
             if not self.is_held:
-                self._lost_because = self._lost_because or "its lease is over, and it could not be renewed in time"
+                self._lost_because = self._lost_because or "its lease expired before it could be renewed"
                 log.warning("the lock %r is lost: %s", self.lease.name, self._lost_because)
                 self.has_ended.set()
                 self._on_lost()
                 return
 
     async def _try_renewal(self) -> float:
-        """Tries once; returns the seconds until the next time."""
+        """Try once to renew the lease, and return the seconds until the next attempt."""
         try:
             await self.renew()
         except LockLost:
             return 0.0
-        except NotAllowed as error:  # asking again won't help
+        except NotAllowed as error:  # A retry would be denied too.
             self.is_refused = True
             self._permission_error = error
             self._lost_because = f"its renewal was refused ({error.detail.rstrip('.')})"
             return 0.0
         except KvstoreError as error:
-            log.info("the lock %r was not renewed and is tried again: %s", self.lease.name, error)
+            log.info("could not renew the lock %r, and will retry: %s", self.lease.name, error)
         except Exception:
             log.exception("the lock %r could not be renewed", self.lease.name)
         else:

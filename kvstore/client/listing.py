@@ -1,4 +1,4 @@
-"""x"""
+"""Reads the keys with a prefix one page at a time, for the client's list() and pages() methods."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ from kvstore.backends.store import CallOptions, StoreOpener
 from kvstore.values import Entry
 
 PAGE_KEYS = 1_000
+"""The number of keys per page, which is the most that a node returns."""
 PAGE_KEYS_WITH_VALUES = 100
-"""A page is read whole into memory: a hundred values of 1 MiB are as much as that should take."""
+"""The number of keys per page when values are fetched. It is lower, because a page is held in memory as a whole."""
 
 
 class KeyPager:
-    """One way through the keys with a prefix. A listing is no snapshot: each page is read when it is come to."""
+    """A cursor over the keys with a prefix. Each page is read on demand, so the listing is not a snapshot."""
 
     def __init__(
         self,
@@ -31,9 +32,10 @@ class KeyPager:
         self._remaining = limit
         self._page_keys = PAGE_KEYS_WITH_VALUES if values else PAGE_KEYS
         self.is_over = limit is not None and limit <= 0
+        """True once the last page has been read."""
 
     async def next_page(self) -> tuple[Entry, ...]:
-        """The next entries, maybe none; not to be called when is_over."""
+        """Read the next page, which may be empty. Do not call this method once `is_over` is True."""
         limit = self._page_keys if self._remaining is None else min(self._remaining, self._page_keys)
         store = await self._open_store()
         page = await store.page(self._prefix, self._after, limit, self._options, with_values=self._values)

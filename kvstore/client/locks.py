@@ -1,4 +1,8 @@
-"""x"""
+"""The asynchronous locks and elections. Their shared logic is in lease_holder.py.
+
+async with client.lock("reports", ttl=10) as lock:    # The lease is renewed in the background while the block runs.
+    await client.put("report", text, fence=lock)      # The store rejects this if a later holder has used the key.
+"""
 
 from __future__ import annotations
 
@@ -11,56 +15,108 @@ from kvstore.values import Leader
 
 
 class AsyncLock(AsyncLeaseHolder):
-    """A lock that several may want and one holds, or as many as it has permits."""
+    """A distributed lock or semaphore, created by `AsyncClient.lock()`.
+
+    An `async with` block acquires the lock, renews its lease in the background, and releases it at the end. If the lock
+    is lost in the meantime, the block is cancelled and raises `LockLost`. Pass `fence=lock` to the reads and writes
+    that the lock protects, so that the store rejects them once a later holder has used the key.
+    """
 
     @property
     def fence(self) -> int:
-        """The number of this grant; it grows with each. Raises LockLost when it is not held any more."""
+        """The fencing token of the current grant. Each grant of a lock has a higher token than all earlier grants.
+
+        Raises:
+            LockLost: This object does not hold the lock, or has lost it.
+        """
         return self.fenced.fence
 
     @coroutine_function
     def acquire(self) -> Coroutine[Any, Any, None]:
-        """Takes it and renews it in the background until release(). Raises LockHeld when the wait is over.
+        """Wait for the lock, acquire it, and renew its lease in the background until `release()`.
 
-        Without `async with` nothing is cancelled when it is lost: ask is_held or check().
+        The wait lasts for at most the `wait` that was passed to `lock()`. If the lock is lost later, your code is not
+        interrupted, so use `is_held` or `check()` to find out.
+
+        Raises:
+            LockHeld: Others still held the lock when the wait ended.
+            RuntimeError: This object already holds the lock or is in use by another thread or task, or the client was
+                closed.
+            KvstoreError: The request is invalid or not permitted, or the store was unavailable when the wait ended.
         """
         return self.take()
 
     async def release(self) -> None:
-        """Gives it back. Raises LockLost if it was lost."""
+        """Release the lock.
+
+        Raises:
+            LockLost: The lock had already been lost, so others may have held it in the meantime.
+            RuntimeError: This object has not acquired the lock.
+            KvstoreError: The release failed for another reason. The lock becomes free when its lease expires.
+        """
         await self.give_back()
 
 
 class AsyncElection(AsyncLeaseHolder):
-    """Who leads: the lock of the same name, seen as leadership. Its fence is the term."""
+    """One candidate's part in a leader election, created by `AsyncClient.election()`.
+
+    An `async with` block waits until the candidate is the leader, and resigns at the end. If the leadership is lost in
+    the meantime, the block is cancelled and raises `LockLost`. You can pass `fence=election` to reads and writes.
+    """
 
     _DEFAULT_WAIT_S = math.inf
 
     @property
     def candidate(self) -> str:
-        """Who stands."""
+        """The name under which this object campaigns. Others see it as `Leader.leader` while this object leads."""
         return self.owner
 
     @property
     def term(self) -> int:
-        """The number of this leadership; it grows with each. Raises LockLost when it is over."""
+        """The number of the current term of leadership. Each new leader has a higher term than all earlier leaders.
+
+        Raises:
+            LockLost: This candidate is not the leader.
+        """
         return self.fenced.fence
 
     @property
     def is_leader(self) -> bool:
-        """Whether this one surely leads now."""
+        """True if this candidate is the leader and its lease has certainly not expired. No request is sent."""
         return self.is_held
 
     @coroutine_function
     def campaign(self) -> Coroutine[Any, Any, None]:
-        """Wait to become the leader, and lead until resign(). Raises LockHeld if a limited wait ends first."""
+        """Wait to become the leader, and remain the leader until `resign()`.
+
+        If the leadership is lost later, your code is not interrupted, so use `is_leader` or `check()` to find out.
+
+        Raises:
+            LockHeld: Another candidate was still the leader when the `wait` passed to `election()` ended.
+            RuntimeError: This object already leads or is in use by another thread or task, or the client was closed.
+            KvstoreError: The request is invalid or not permitted, or the store was unavailable when the wait ended.
+        """
         return self.take()
 
     async def resign(self) -> None:
-        """Leads no more. Raises LockLost if that was so already."""
+        """Give up the leadership, so that the next candidate can take over.
+
+        Raises:
+            LockLost: The leadership had already been lost.
+            RuntimeError: This object has not won the election.
+            KvstoreError: The request failed for another reason. The leadership ends when its lease expires.
+        """
         await self.give_back()
 
     async def leader(self) -> Leader | None:
-        """Who leads, whoever it is; None while nobody does."""
+        """Look up the current leader of the election. This works without campaigning.
+
+        Returns:
+            The leader and its term, or None if there is no leader.
+
+        Raises:
+            NotApplied: The request is invalid or not permitted, or the store is unavailable.
+            ReadFailed: The read failed or timed out. It is safe to retry.
+        """
         info = await (await self._open_store()).lock_info(self.name, timeout_s=None)
         return None if info is None else Leader(info.name, info.holder, info.fence)

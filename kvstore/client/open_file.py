@@ -1,6 +1,6 @@
-"""The store that is a file: several processes of one host share it, without a server.
+"""The functions that create a client for a local file, which the processes of one host share without a server.
 
-What it promises: docs/client.md#one-machine-one-file.
+The guarantees are described in docs/guides/python-client.md#one-machine-one-file.
 """
 
 from __future__ import annotations
@@ -18,11 +18,19 @@ __all__ = ["open", "open_async"]
 
 
 def open(path: str | os.PathLike[str], *, timeout: float = TIMEOUT_S, consistency: Consistency | None = None) -> Client:
-    """A client of the file at this path, which is made by the first call if it is not there.
+    """Create a client that stores its data in a local file, without a server.
 
-    Any number of processes of this host may have it open. Usable at once and without `await`; `with` closes it;
-    `async with kvstore.open(...) as db` gives an AsyncClient. timeout: the deadline in seconds of calls that name
-    none; consistency: their level, strong if None, though all levels promise the same here.
+    Any number of processes on this host can use the file at the same time. Close the client with `close()`, or use it
+    in a `with` block. `async with kvstore.open(...) as db` gives an `AsyncClient` instead.
+
+    Args:
+        path: The path of the database file. The first call on the client creates the file if it does not exist.
+        timeout: The default time limit of each call in seconds.
+        consistency: The default consistency level of each call. None means "strong". On a file, all levels give the
+            same guarantees.
+
+    Returns:
+        A synchronous client, which any number of threads can share.
     """
     return Client(FileStore(path, timeout_s=to_seconds("timeout", timeout)), consistency=consistency)
 
@@ -30,5 +38,18 @@ def open(path: str | os.PathLike[str], *, timeout: float = TIMEOUT_S, consistenc
 def open_async(
     path: str | os.PathLike[str], *, timeout: float = TIMEOUT_S, consistency: Consistency | None = None
 ) -> AsyncClient:
-    """The same for code that awaits: to be used on one event loop, and closed with `async with` or close()."""
+    """Create an asynchronous client that stores its data in a local file, without a server.
+
+    Any number of processes on this host can use the file at the same time. Close the client with `close()`, or use it
+    in an `async with` block.
+
+    Args:
+        path: The path of the database file. The first call on the client creates the file if it does not exist.
+        timeout: The default time limit of each call in seconds.
+        consistency: The default consistency level of each call. None means "strong". On a file, all levels give the
+            same guarantees.
+
+    Returns:
+        An asynchronous client, for use on one event loop at a time.
+    """
     return AsyncClient(FileStore(path, timeout_s=to_seconds("timeout", timeout)), consistency=consistency)

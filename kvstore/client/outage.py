@@ -21,7 +21,7 @@ class Outage:
     """The connection state of one watch. Its event loop changes it; any thread may read it."""
 
     def __init__(self, prefix: str, limit_s: float | None) -> None:
-        """limit_s: the longest outage that the watch waits out; None means no limit."""
+        """Track the watch of `prefix`. `limit_s` is the longest outage to tolerate, or None for no limit."""
         self._prefix = prefix
         self._limit_s = limit_s
         self._began_s: float | None = None
@@ -66,7 +66,7 @@ class Outage:
                 return await attempt
         except TimeoutError:
             raise Unavailable(
-                f"The watch of {self._prefix!r} was disconnected for more than {self._limit_s:g} s and has ended, so "
+                f"Watch ended: the watch of {self._prefix!r} was disconnected for more than {self._limit_s:g} s, so "
                 f"the data that it delivered may be stale. Start a new watch. The last error was: {self._error}"
             ) from self._error
 

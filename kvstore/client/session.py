@@ -1,4 +1,4 @@
-"""x"""
+"""The asynchronous session. The versions that a session tracks are kept in kvstore/api/sessions.py."""
 
 from __future__ import annotations
 
@@ -16,19 +16,27 @@ from kvstore.values import (
 
 
 class AsyncSession(AsyncKeys):
-    """Calls whose reads never show less than they have written or seen. It lasts as long as its client."""
+    """A view of a client that guarantees read-your-writes and monotonic reads at any consistency level.
+
+    A read through the session never returns an older version of a key than the session has already written or read.
+    Create a session with the client's `session()` method. It has the client's methods for single keys and `txn()`, and
+    works until the client is closed.
+    """
 
     def __init__(self, open_store: StoreOpener, consistency: Consistency | None, header: str | None) -> None:
         try:
             versions = SessionVersions(optional(to_text, "header", header) or NEW)
         except ValueError as error:
-            raise BadRequest(f"header: {error}.", code="bad-parameter", parameter="header") from None
+            raise BadRequest(f"Invalid header: {error}.", code="bad-parameter", parameter="header") from None
         super().__init__(consistency, versions)
         self._open_client_store = open_store
 
     @property
     def header(self) -> str:
-        """The session as it stands, for a cookie, for session() of any client, or for the header KV-Session."""
+        """The current state of the session as text, for example to store in a cookie.
+
+        To continue the session, pass the text to `session()` on any client, or send it in the HTTP header `KV-Session`.
+        """
         return str(self._session)
 
     async def _open_store(self) -> Store:

@@ -1,8 +1,10 @@
-"""Which store an address means.
+"""Chooses the backend for an address.
 
-http://HOST:PORT,...   https://...   HOST:PORT    the nodes of a cluster
-file:PATH                                         a file of this machine
-etcd://HOST,...        etcds://...                an engine, by its scheme (docs/engines.md)
+- `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`: the nodes of a kvstore cluster
+- `file:PATH`: a local file
+- `etcd://HOST`, `etcds://HOST` or another scheme: an engine (see docs/guides/engines.md)
+
+Each backend is imported only when it is needed, so that a program does not load both SQLite and the HTTP client.
 """
 
 from __future__ import annotations
@@ -24,20 +26,21 @@ def store_for_address(
     may_repeat: bool = False,
     retry: bool = True,
 ) -> Store:
-    """The store there, of which nothing is touched yet. The options are HttpStore's; each store takes what it can use.
+    """Create the backend for an address, without connecting to it.
 
-    Raises ValueError for an address that is none, TypeError for what is no text.
+    The options are those of the cluster backend. The other backends ignore options that do not apply to them. Raise
+    ValueError if the address is invalid, and TypeError if it is not a string.
     """
     texts = as_address_list(address)
     if backend_kind(texts) == "file":
-        from kvstore.backends.file.store import FileStore  # noqa: PLC0415 - only who opens a file pays for SQLite
+        from kvstore.backends.file.store import FileStore  # noqa: PLC0415
 
         return FileStore(parse_file_address(texts), timeout_s=timeout_s)
     if backend_kind(texts) == "engine":
-        from kvstore.backends.engines.store import EngineStore  # noqa: PLC0415 - likewise
+        from kvstore.backends.engines.store import EngineStore  # noqa: PLC0415
 
         return EngineStore(texts, credentials, timeout_s, idempotent or may_repeat, retry)
-    from kvstore.backends.cluster.store import HttpStore  # noqa: PLC0415 - a file needs no HTTP client
+    from kvstore.backends.cluster.store import HttpStore  # noqa: PLC0415
 
     return HttpStore(
         texts,
@@ -51,7 +54,7 @@ def store_for_address(
 
 
 def member_addresses(address: str | Iterable[str], credentials: Credentials = NO_CREDENTIALS) -> tuple[str, ...]:
-    """An address for each node or member that it names, which leads to that one only. Raises ValueError."""
+    """Split an address into one address per node or engine member. Raise ValueError if the address is invalid."""
     texts = as_address_list(address)
     if backend_kind(texts) == "file":
         return (f"file:{parse_file_address(texts)}",)

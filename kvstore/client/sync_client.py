@@ -1,10 +1,7 @@
-"""Client: the methods of AsyncClient without `await`, for any number of threads; locks and elections likewise.
+"""The synchronous client, which offers the methods of AsyncClient without `await`.
 
-    with client.lock("reports", ttl=10) as lock:        # renewed in the background for as long as the body runs
-        client.put("report", text, fence=lock)          # refused by the store should another hold the lock by now
-
-A thread can't be made to stop. So a lock that is lost is told wherever the body asks (check(), fence, a write that is
-fenced by it), and in any case when the body is left: all of them raise LockLost.
+Each method runs the coroutine of its asynchronous counterpart, either on a background event loop (background_loop.py)
+or on the caller's own thread (calling_thread.py). The methods also take their docstrings from those counterparts.
 """
 
 from __future__ import annotations
@@ -29,7 +26,7 @@ from kvstore.client.sync_locks import Election, Lock
 from kvstore.client.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
 from kvstore.client.watch import Watch
 from kvstore.errors import VersionMismatch
-from kvstore.values import Consistency, Entry, Fence, Fencing, Value, Written
+from kvstore.values import Consistency, Count, Entry, Fence, Fencing, Value, Written
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")
@@ -49,7 +46,7 @@ def _documented_by(async_method: Callable[..., Any]) -> Callable[[Method], Metho
 def _blocking(
     method: Callable[Concatenate[Any, Params], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[SyncKeys, Params], Result]:
-    """The same method, with the same arguments, for who waits for its result."""
+    """Return the synchronous form of a coroutine method. It runs on the background loop and waits for the result."""
 
     @wraps(method)
     def call(client: SyncKeys, /, *args: Params.args, **kwargs: Params.kwargs) -> Result:
@@ -73,8 +70,8 @@ def _key_call(
 def _direct_first(
     get: Callable[Concatenate[SyncKeys, Params], Value | None],
 ) -> Callable[Concatenate[Client, Params], Value | None]:
-    """Return a get that first tries to read in the calling thread, if the store and the arguments allow that."""
-    options = {"consistency", "timeout"}
+    """Wrap get() so that it first tries a direct read in the calling thread, if the backend and arguments allow it."""
+    direct_arguments = {"consistency", "timeout"}
 
     @wraps(get)
     def call(client: Client, /, *args: Params.args, **kwargs: Params.kwargs) -> Value | None:
@@ -83,12 +80,14 @@ def _direct_first(
             if is_patched():  # A direct read never lets other greenlets run.
                 return get(client, *args, **kwargs)
             given: dict[str, Any] = kwargs
-            terms = (
+            options = (
                 client._async._call_options(given.get("consistency"), given.get("timeout"))
                 if given
                 else client._default_options
             )
-            if (not given or given.keys() <= options) and (found := store.read_direct(key, terms)) is not UNSET:
+            if (not given or given.keys() <= direct_arguments) and (
+                found := store.read_direct(key, options)
+            ) is not UNSET:
                 return found
         return get(client, *args, **kwargs)
 
@@ -96,7 +95,7 @@ def _direct_first(
 
 
 class SyncKeys(ABC):
-    """The calls for single keys and transactions, which AsyncKeys describes."""
+    """The base class of Client and Session, with the synchronous forms of the methods of AsyncKeys."""
 
     _async: AsyncKeys
 
@@ -124,7 +123,7 @@ class SyncKeys(ABC):
         keep_content_type: bool = False,
         timeout: float = UPDATE_TIMEOUT_S,
     ) -> Written | None:
-        """See AsyncKeys. The function runs in the caller's thread."""
+        """Read a key, compute its new value with a function, and write the result. See AsyncKeys.update()."""
         attempts = UpdateAttempts(timeout)
         while True:
             found = self.get(key, consistency="strong")
@@ -146,16 +145,21 @@ class SyncKeys(ABC):
                 attempts.record_conflict(error)
 
     def _run_key_call(self, work: Callable[[AsyncKeys], Coroutine[Any, Any, Result]]) -> Result:
-        """Run a call on the client's event loop. A session always does, because its versions are not thread-safe."""
+        """Run a call on the background loop. A session always does so, because its versions are not thread-safe."""
         return self._run(lambda: work(self._async))
 
     @abstractmethod
     def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
-        """Carries work out on the client's own loop."""
+        """Run a coroutine on the background loop, and wait for its result."""
 
 
 class Session(SyncKeys):
-    """Calls whose reads never show less than they have written or seen. It lasts as long as its client."""
+    """A view of a client that guarantees read-your-writes and monotonic reads at any consistency level.
+
+    A read through the session never returns an older version of a key than the session has already written or read.
+    Create a session with the client's `session()` method. It has the client's methods for single keys and `txn()`, and
+    works until the client is closed.
+    """
 
     def __init__(self, client: Client, session: AsyncSession) -> None:
         self._client = client
@@ -163,7 +167,10 @@ class Session(SyncKeys):
 
     @property
     def header(self) -> str:
-        """The session as it stands, for a cookie, for session() of any client, or for the header KV-Session."""
+        """The current state of the session as text, for example to store in a cookie.
+
+        To continue the session, pass the text to `session()` on any client, or send it in the HTTP header `KV-Session`.
+        """
         return self._async.header
 
     def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
@@ -171,27 +178,35 @@ class Session(SyncKeys):
 
 
 class Client(SyncKeys):
-    """A client of a cluster or a file. Usable at once, by any thread; `with` closes it.
+    """A synchronous client for a cluster, a local file or etcd.
 
-    Entered with `async with` it gives an AsyncClient instead, whose methods are to be awaited. Otherwise its work is
-    done by a thread with an event loop, which all such clients of a process share. It may be made, and used, before the
-    process forks: the child's connections are its own. Each method is that of AsyncClient, which describes it.
+    Create it with `connect()` or `open()`. Close it with `close()`, or use it in a `with` block. Entering it with
+    `async with` gives an `AsyncClient` instead. Any number of threads can share one client. It can be created and used
+    before the process forks, and each child then opens its own connections.
+
+    Each call has one timeout, which covers all retries and failovers to other nodes. A failed call raises a
+    `KvstoreError`, whose class tells whether the data may have changed.
     """
 
     def __init__(self, store: Store, *, consistency: Consistency | None = None) -> None:
-        """consistency: of calls that name none; None is the cluster's default."""
+        """Wrap a backend. Applications call `connect()` or `open()` instead.
+
+        Args:
+            store: The backend that holds the data.
+            consistency: The default consistency level of each call. None uses the backend's default.
+        """
         self._async: AsyncClient = AsyncClient(store, consistency=consistency)
         self._background = BackgroundLoop(self._async.close)
         self._calling_thread = CallingThread(self._async, self._background, store, consistency)
         self._is_async = False
         self._direct = cast(DirectReads, store) if hasattr(store, "read_direct") else None
         self._default_options = self._async._call_options(None, None)
-        """The terms of a call that has no options."""
+        """The options of a call that overrides none of the client's defaults."""
         weakref.finalize(self, self._background.start_closing).atexit = False
         self._pickled_as = partial(Client, consistency=consistency), (store,)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles as a client like this one, for a process that is given it."""
+        """Pickle the client's settings, so that another process gets an equivalent client with its own connections."""
         return self._pickled_as
 
     def __enter__(self) -> Self:
@@ -202,7 +217,7 @@ class Client(SyncKeys):
 
     async def __aenter__(self) -> AsyncClient:
         if self._background.is_started or self._is_async:
-            raise RuntimeError("this client is in use; make another for `async with`")
+            raise RuntimeError("The client is already in use. Create a new client for `async with`.")
         self._is_async = True
         return await self._async.__aenter__()
 
@@ -211,14 +226,14 @@ class Client(SyncKeys):
 
     @_documented_by(AsyncClient.close)
     def close(self) -> None:
-        """Closes it, for good. Locks that are held are renewed no longer, and free themselves with their leases."""
+        """Close the client's connections and watches. See AsyncClient.close()."""
         self._background.close()
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
     @_documented_by(AsyncClient.session)
     def session(self, header: str | None = None, *, consistency: Consistency | None = None) -> Session:
-        """The calls for keys, whose reads at any level never show less than they have written or seen."""
+        """Create a session that guarantees read-your-writes and monotonic reads. See AsyncClient.session()."""
         return Session(self, self._async.session(header, consistency=consistency))
 
     get = _direct_first(SyncKeys.get)
@@ -238,7 +253,7 @@ class Client(SyncKeys):
         r: Count | None = None,
         timeout: float | None = None,
     ) -> Iterator[Entry]:
-        """x"""
+        """Iterate over the keys that start with a prefix, in byte order. See AsyncClient.list()."""
         pager = self._async.pages(
             prefix, values=values, after=after, limit=limit, consistency=consistency, r=r, timeout=timeout
         )
@@ -255,7 +270,7 @@ class Client(SyncKeys):
         after: str | None = None,
         max_outage: float | None = None,
     ) -> Watch:
-        """See AsyncClient. All that is written once this has returned is seen."""
+        """Start watching the keys that start with a prefix. See AsyncClient.watch()."""
         watch = self._async.watch(prefix, values=values, initial=initial, after=after, max_outage=max_outage)
         return Watch(self._run, watch)
 
@@ -265,7 +280,7 @@ class Client(SyncKeys):
     def lock(
         self, name: str, *, ttl: float = 10.0, wait: float | None = None, owner: str | None = None, permits: int = 1
     ) -> Lock:
-        """A lock, for `with` or acquire() and release(). Nothing is sent yet."""
+        """Create an object for a distributed lock. See AsyncClient.lock()."""
         return Lock(self._run, self._async.lock(name, ttl=ttl, wait=wait, owner=owner, permits=permits))
 
     locks = _blocking(AsyncClient.locks)
@@ -277,7 +292,7 @@ class Client(SyncKeys):
     def election(
         self, name: str, *, candidate: str | None = None, ttl: float = 10.0, wait: float | None = None
     ) -> Election:
-        """An election, for `with` (leads while the body runs) or campaign() and resign(). Nothing is sent yet."""
+        """Create an object for a leader election. See AsyncClient.election()."""
         return Election(self._run, self._async.election(name, candidate=candidate, ttl=ttl, wait=wait))
 
     # ---------------------------------------------------------------------------------------------------------------
@@ -293,7 +308,9 @@ class Client(SyncKeys):
     def _as_caller(self, run: Callable[[Any], Any], work: object) -> Any:
         """Return `run(work)`, with the current thread recorded as the caller."""
         if self._is_async:
-            raise RuntimeError("this client was entered with `async with`; await the methods of what that gave")
+            raise RuntimeError(
+                "The client was entered with `async with`. Await the methods of the AsyncClient that it returned."
+            )
         before = CALLER.set(threading.current_thread())
         try:
             return run(work)

@@ -1,4 +1,4 @@
-"""What update() of both clients has in common: when it tries again, and what it says when it gives up."""
+"""The retry logic of update(), which the synchronous and the asynchronous client share."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from kvstore.errors import OutcomeUnknown, VersionMismatch
 from kvstore.values import Data, Value
 
 UpdateFunction = Callable[[Value | None], Data | None]
-"""Told what the key holds, None where that is nothing; returns what it is to hold. None leaves it as it is."""
+"""Receives the current value of a key, or None if there is none. Returns the new value, or None for no change."""
 UPDATE_TIMEOUT_S = 30.0
-"""For all tries together. Many may want the same key; who has tried for longest is next."""
+"""The default time for all attempts of one update(). It is long, because many clients may queue for the same key."""
 
 
 class UpdateAttempts:
-    """Those of one call."""
+    """Counts the failed attempts of one update() call, and enforces its timeout."""
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = to_seconds("timeout", timeout_s)
@@ -25,21 +25,29 @@ class UpdateAttempts:
         self._count = 0
 
     def record_conflict(self, error: VersionMismatch) -> None:
-        """Somebody else wrote in between. Raises VersionMismatch when the time is over."""
+        """Record that another client wrote the key first. Raise VersionMismatch if the update's timeout has expired."""
         self._count += 1
         if time.monotonic() >= self._end_s:
             tried = "once" if self._count == 1 else f"{self._count} times"
-            detail = f"Others wrote the key each time before this update could ({tried} in {self._timeout_s:g} s)"
-            raise VersionMismatch(f"{detail}; nothing of it was written.", **error.fields) from error
+            detail = (
+                f"Update timed out: it was tried {tried} in {self._timeout_s:g} s, and another client always wrote "
+                "the key first. Nothing was written. Retry, or use a longer timeout."
+            )
+            raise VersionMismatch(detail, **error.fields) from error
 
 
 @contextmanager
 def without_idempotency_key() -> Iterator[None]:
-    """Around a write that follows from a read: the same call again would be another write, so its key is of no use."""
+    """Remove the idempotency key from an OutcomeUnknown that the write of a read-modify-write raises.
+
+    Repeating such a call would read again and send a different write, so the caller could not retry with that key.
+    """
     try:
         yield
     except OutcomeUnknown as error:
         if error.idempotency_key is None:
             raise
-        detail = "No node said in time what became of the write, so it may be applied. Read before you repeat it."
+        detail = (
+            "Outcome unknown: the write was not confirmed in time, but may be applied. Read the key before you retry."
+        )
         raise OutcomeUnknown(detail, status=error.status, receipt=error.receipt) from error

@@ -1,6 +1,8 @@
-"""Watches: a store's events without repeats or steps back, and made whole by a listing where it has missed some.
+"""The watches that the client returns, in their asynchronous and synchronous forms.
 
-For that a watch remembers the version of each key below its prefix.
+A backend's event stream can repeat events, deliver them late, or report that it has missed some. A watch remembers the
+version of each key under its prefix. It uses these versions to drop duplicate and outdated events, and to report the
+differences from a fresh listing after events were missed.
 """
 
 from __future__ import annotations
@@ -21,15 +23,16 @@ from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavaila
 from kvstore.values import Entry, ListPage
 
 DELETED_KEYS_MAX = 100_000
-"""Deleted keys that are remembered: more than a node's log has, so none of their values can still be on its way."""
+"""How many deleted keys a watch remembers. A node's change log is shorter, so older puts can no longer arrive."""
 NO_ID = "0"
-"""Of what a listing has found: who goes on from there is told to read anew."""
+"""The id of an event that came from a listing. A watch that resumes from this id is reset, and lists its prefix."""
 RETRY_S = 0.2
+"""The pause before a watch retries a listing that failed during an outage."""
 log = logging.getLogger("kvstore.client")
 
 
 class _PrefixView:
-    """What is known of a prefix, and how more is learned."""
+    """Tracks the version of each key under a prefix, and turns a backend's event stream into ordered, unique events."""
 
     def __init__(self, open_store: StoreOpener, prefix: str, values: bool, outage: Outage) -> None:
         self._open_store = open_store
@@ -37,20 +40,24 @@ class _PrefixView:
         self._values = values
         self._outage = outage
         self._present: dict[str, str] = {}
+        """The latest known version of each key that exists."""
         self._deleted: OrderedDict[str, str] = OrderedDict()
+        """The version of each recent deletion, oldest first."""
         self._unreported: dict[str, str] = {}
-        """Versions, by key. Untold: there when it resumed, and maybe news to who watches."""
+        """The versions of the keys that existed when the watch resumed. The application may not have seen them yet."""
         self._was_reset = False
 
     async def batches(self, after: str | None, initial: bool) -> AsyncGenerator[EventBatch]:
-        """Yield empty news once the watch has begun. All later news has events or is a reset."""
+        """Yield an empty batch once the watch has started, and then batches that have events or signal a reset."""
         store = await self._open_store()
         try:
             async with aclosing(store.changes(self._prefix, after, with_values=self._values)) as changes:
                 batch = await anext(changes)
                 if not initial:
                     async for entries in self._pages(store, with_values=False, retry=False):
-                        (self._unreported if after else self._present).update((one.key, one.version) for one in entries)
+                        (self._unreported if after else self._present).update(
+                            (entry.key, entry.version) for entry in entries
+                        )
                 yield EventBatch(())
                 while True:
                     events = [] if initial else await self._filter_new(store, batch.events)
@@ -69,14 +76,14 @@ class _PrefixView:
             self._outage.cancel_warning()
 
     async def _next_batch(self, changes: AsyncIterator[EventBatch]) -> EventBatch:
-        """Wait for the store's next news, through any outage that stays within the limit."""
+        """Wait for the backend's next batch of events. Raise Unavailable if an outage exceeds its limit."""
         while (batch := await self._outage.within_limit(anext(changes))).error is not None:
             self._outage.failed(batch.error)
         self._outage.succeeded()
         return batch
 
     async def _filter_new(self, store: Store, events: Iterable[Event]) -> list[Event]:
-        """Drop the events that repeat or precede what is known of their key, and remember the others."""
+        """Return the events that are newer than the known version of their key, and remember their versions."""
         new = []
         for event in events:
             key = event.key
@@ -101,9 +108,10 @@ class _PrefixView:
         return event
 
     async def _relist(self, store: Store, *, reports_all: bool) -> AsyncIterator[list[Event]]:
-        """Yield the differences between a strong listing and what is known.
+        """List the prefix at the strong level, and yield an event for each difference from the known versions.
 
-        The listing also wins where its version is lower. That happens only if the store went back in time.
+        The listing wins even where its version is lower, which happens only if the store was restored to an earlier
+        state.
         """
         missing = self._unreported | self._present
         async for entries in self._pages(store, with_values=self._values, retry=True):
@@ -146,9 +154,11 @@ async def _read_page(store: Store, prefix: str, after: str | None, limit: int, *
 
 
 class AsyncWatch:
-    """Events, for `async for`. It begins when it is awaited, entered or first asked; a wait may be cancelled.
+    """A stream of changes to the keys with a prefix, created by `AsyncClient.watch()`. Read it with `async for`.
 
-    A background task reads one batch of events ahead, so an outage is noticed even while nobody waits for an event.
+    The watch starts when it is awaited, entered with `async with`, or first read. It is safe to cancel a wait for an
+    event. A background task reads one batch of events ahead, so an outage is noticed even while nobody waits for an
+    event.
     """
 
     def __init__(
@@ -167,32 +177,51 @@ class AsyncWatch:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = os.getpid()
         self.ready: deque[Event] = deque()
-        """Those that have come, and were not taken yet."""
+        """The events that have arrived and have not been returned yet."""
         self.resets = 0
-        """How often the prefix was read anew."""
+        """How many times the watch may have missed changes, and has listed its prefix again to catch up."""
         self._has_begun = False
         self.is_closed = False
+        """True once the watch has been closed or has failed."""
 
     @property
     def is_connected(self) -> bool:
-        """Whether the watch receives changes now. It is False during an outage, and once the watch has ended."""
+        """True if the watch is receiving changes. It is False during an outage, and after the watch has ended."""
         next_batch = self._next_batch
         has_failed = next_batch is not None and next_batch.done() and _has_failed(next_batch)
         return self._has_begun and not self.is_closed and not has_failed and self._outage.duration_s is None
 
     @property
     def disconnected_for(self) -> float:
-        """The seconds since the current outage was noticed, or 0 if there is none."""
+        """The seconds since the watch noticed the current outage, or 0 if there is no outage."""
         return self._outage.duration_s or 0.0
 
     async def begin(self) -> Self:
-        """All that is written from now on is seen. Raises KvstoreError."""
+        """Start the watch if it has not started yet. The watch sees every write that begins after this method returns.
+
+        Returns:
+            The watch itself.
+
+        Raises:
+            KvstoreError: The watch could not be started.
+        """
         if not self._has_begun and not self.is_closed:
             await self._fetch()
         return self
 
     async def next(self, timeout: float | None = None) -> Event | None:
-        """None where none comes within so many seconds, or it is closed. Raises KvstoreError, which closes it."""
+        """Wait for the next event, and return it.
+
+        Args:
+            timeout: The longest wait in seconds. 0 returns at once. By default there is no limit.
+
+        Returns:
+            The event, or None if the timeout expired or the watch is closed.
+
+        Raises:
+            Unavailable: An outage lasted longer than `max_outage`. The watch is then closed.
+            KvstoreError: The watch failed for another reason, such as a revoked API token. The watch is then closed.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while not self.ready and not self.is_closed:
@@ -224,12 +253,12 @@ class AsyncWatch:
                 next_batch.get_loop().call_soon_threadsafe(next_batch.cancel)
 
     async def close(self) -> None:
-        """Ends it, and the loop of who waits for its events."""
+        """Stop the watch. A loop that is iterating over its events ends. Closing a watch twice has no effect."""
         if self.is_closed:
             return
         self.is_closed = True
         self.ready.clear()
-        if self._loop is not asyncio.get_running_loop():  # it has not begun, or is a parent process's
+        if self._loop is not asyncio.get_running_loop():  # The watch never started, or belongs to a parent process.
             return
         if self._next_batch is not None and self._next_batch.cancel():
             await asyncio.wait([self._next_batch])
@@ -258,7 +287,11 @@ def _has_failed(task: asyncio.Future[EventBatch]) -> bool:
 
 
 class Watch:
-    """The same without `await`. It has begun when it is made, and any thread may close it."""
+    """A stream of changes to the keys with a prefix, created by `Client.watch()`. Read it with a `for` loop.
+
+    The watch has already started when `Client.watch()` returns. Close it with `close()` from any thread, or use it in a
+    `with` block.
+    """
 
     def __init__(self, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any], watch: AsyncWatch) -> None:
         self._run = run
@@ -267,21 +300,32 @@ class Watch:
 
     @property
     def resets(self) -> int:
-        """How often the prefix was read anew."""
+        """How many times the watch may have missed changes, and has listed its prefix again to catch up."""
         return self._watch.resets
 
     @property
     def is_connected(self) -> bool:
-        """Whether the watch receives changes now. It is False during an outage, and once the watch has ended."""
+        """True if the watch is receiving changes. It is False during an outage, and after the watch has ended."""
         return self._watch.is_connected
 
     @property
     def disconnected_for(self) -> float:
-        """The seconds since the current outage was noticed, or 0 if there is none."""
+        """The seconds since the watch noticed the current outage, or 0 if there is no outage."""
         return self._watch.disconnected_for
 
     def next(self, timeout: float | None = None) -> Event | None:
-        """None where none comes within so many seconds, or it is closed. Raises KvstoreError, which closes it."""
+        """Wait for the next event, and return it.
+
+        Args:
+            timeout: The longest wait in seconds. 0 returns at once. By default there is no limit.
+
+        Returns:
+            The event, or None if the timeout expired or the watch is closed.
+
+        Raises:
+            Unavailable: An outage lasted longer than `max_outage`. The watch is then closed.
+            KvstoreError: The watch failed for another reason, such as a revoked API token. The watch is then closed.
+        """
         with suppress(IndexError):
             return self._watch.ready.popleft()
         with suppress(OutcomeUnknown):  # the client was closed meanwhile
@@ -289,8 +333,8 @@ class Watch:
         return None
 
     def close(self) -> None:
-        """Ends it, and the loop of who waits for its events."""
-        with suppress(RuntimeError, OutcomeUnknown):  # with its client it is closed, too
+        """Stop the watch. A loop that is iterating over its events ends. Closing a watch twice has no effect."""
+        with suppress(RuntimeError, OutcomeUnknown):  # Closing the client has already closed the watch.
             self._run(self._watch.close)
 
     def __enter__(self) -> Self:

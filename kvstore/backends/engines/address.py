@@ -96,4 +96,5 @@ def _invalid_address_message(scheme: str, text: str, error: ValueError) -> str:
             "special characters in the password (for example %2C for a comma)."
         )
     # Leave out the parser's example, which is the address of a kvstore node.
-    return f"{error.problem}." if isinstance(error, InvalidEndpoint) else str(error)
+    problem = error.problem if isinstance(error, InvalidEndpoint) else f"Invalid address: {error}"
+    return f"{problem}. A complete address has the form {scheme}://HOST:PORT,HOST:PORT."

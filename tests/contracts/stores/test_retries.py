@@ -40,7 +40,7 @@ def test_a_transaction_that_only_reads_says_that_nothing_was_read(db, key):
     with db.lock(key) as lock:
         db.get(key, fence=lock)
     for fence, kind in ((Fence(f"{key}unused", 1), kvstore.BadFence), (earlier, kvstore.Fenced)):
-        with pytest.raises(kind, match="nothing was read"):
+        with pytest.raises(kind, match="Nothing was read"):
             db.txn([Get(key, fence)])
-        with pytest.raises(kind, match="nothing was written"):
+        with pytest.raises(kind, match="Nothing was written"):
             db.txn([Get(key, fence), Put(key, "v")])

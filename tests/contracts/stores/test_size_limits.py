@@ -13,7 +13,7 @@ MIB = 1 << 20
 def test_a_transaction_is_limited_by_the_values_that_it_names(db: Client, key: str) -> None:
     keys = [f"{key}{number:02}" for number in range(33)]
     versions = [db.put(one, bytes(MIB)).version for one in keys]
-    with pytest.raises(kvstore.TooLarge, match="nothing was written") as refusal:
+    with pytest.raises(kvstore.TooLarge, match="Nothing was written") as refusal:
         db.txn([Incr(key), *(Touch(one, 3600) for one in keys)])
     assert (refusal.value.fields["limit"], refusal.value.fields["key"]) == (32 * MIB, keys[32])
     with pytest.raises(kvstore.TooLarge, match="would return") as refusal:

@@ -46,7 +46,7 @@ def website() -> Iterator[str]:
         (["get", "none"], ExitCode.UNREACHABLE, "not as a node does"),
         (["put", "k", "v"], ExitCode.UNKNOWN, "not as a node does"),
         (["--endpoints=https://{}", "status"], ExitCode.UNREACHABLE, "write http://"),
-        (["--endpoints={}/v1/kv", "status"], ExitCode.USAGE, "no path"),
+        (["--endpoints={}/v1/kv", "status"], ExitCode.USAGE, "without a path"),
     ],
     ids=str,
 )

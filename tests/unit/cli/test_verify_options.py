@@ -22,7 +22,7 @@ def test_the_workloads_are_those_there_are() -> None:
         (("--local", "--faults", "fire"), "'fire' is no fault"),
         (("--local", "--workload", "chess"), "'chess' is no workload"),
         (("--local", "--nodes", "4"), "'4' is not one of"),
-        (("--local", "--time", "soon"), "'soon' is no duration"),
+        (("--local", "--time", "soon"), "'soon' is not a duration"),
     ],
 )
 def test_what_makes_no_sense_is_a_usage_error(arguments: tuple[str, ...], words: str) -> None:

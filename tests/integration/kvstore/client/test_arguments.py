@@ -31,7 +31,7 @@ AS_VALUES: list[Callable[[Any, Any], Any]] = [
 @pytest.mark.parametrize("value", NO_VALUES, ids=lambda value: type(value).__name__)
 def test_what_is_neither_bytes_nor_text_is_no_value(db: kvstore.Client, value: object) -> None:
     for put in AS_VALUES:
-        with pytest.raises(TypeError, match=r"a value is bytes or text \(str\), not"):
+        with pytest.raises(TypeError, match="A value must be bytes or str, not"):
             put(db, value)
     assert list(db.list()) == []
 
@@ -52,39 +52,45 @@ def test_text_and_all_that_is_like_bytes_is_a_value(db: kvstore.Client, value: A
 
 
 WRONG: dict[str, tuple[str, Callable[[Any], Any]]] = {
-    "key of a number": ("a key is text", lambda db: db.put(7, "v")),
-    "no key": ("a key is text", lambda db: db.delete(None)),
-    "key in a batch": ("a key is text", lambda db: db.batch([Put("a", "v"), Get(5)])),
-    "no operation": ("a Put, a Get or a Delete", lambda db: db.batch([("put", "k", "v")])),
-    "prefix": ("prefix is text", lambda db: list(db.list([5]))),
-    "after": ("after is text", lambda db: list(db.list(after=[5]))),
-    "limit": ("limit is a whole number", lambda db: list(db.list(limit="5"))),
-    "ttl of text": ("ttl is a number of seconds", lambda db: db.put("k", "v", ttl="5")),
-    "ttl of a truth value": ("ttl is a number of seconds", lambda db: db.put("k", "v", ttl=True)),
-    "ttl of a timedelta": ("ttl is a number", lambda db: db.put("k", "v", ttl=datetime.timedelta(seconds=5))),
-    "ttl in a batch": ("ttl is a number", lambda db: db.batch([Put("k", "v", ttl="5s")])),
-    "timeout": ("timeout is a number of seconds", lambda db: db.get("k", timeout="1")),
-    "content type": ("content_type is text", lambda db: db.put("k", "v", content_type=5)),
-    "consistency": ("consistency is text", lambda db: db.put("k", "v", consistency=1)),
-    "replicas": ("w is a whole number", lambda db: db.put("k", "v", w=True)),
-    "fence's number": ("fence is a lock that is held", lambda db: db.put("k", "v", fence=17)),
-    "fence's lock": ("the lock of a fence is text", lambda db: db.get("k", fence=Fence(5, 17))),  # type: ignore[arg-type]
-    "if_match": ("if_match is what get", lambda db: db.put("k", "v", if_match=5)),
-    "if_match in a batch": ("if_match is what get", lambda db: db.batch([Delete("k", if_match=b"old")])),  # type: ignore[arg-type]
-    "lock's name": ("a lock's name is text", lambda db: db.lock(5)),
-    "lock's owner": ("owner is text", lambda db: db.lock("l", owner=5)),
-    "lock's ttl": ("ttl is a number", lambda db: db.lock("l", ttl=None)),
-    "lock's wait": ("wait is a number", lambda db: db.lock("l", wait="1m")),
-    "lock's permits": ("permits is a whole number", lambda db: db.lock("l", permits=1.5)),
-    "locks": ("prefix is text", lambda db: db.locks([5])),
-    "lock_info": ("a lock's name is text", lambda db: db.lock_info(None)),
-    "candidate": ("a candidate is text", lambda db: db.vote("v", 5)),
-    "proposal of an object": ("what JSON has", lambda db: db.vote("v", "me", {"a": object()})),
-    "vote's name": ("a vote's name is text", lambda db: db.vote_result(5)),
-    "timeout of a client": ("timeout is a number", lambda _: kvstore.connect("h:1", timeout="5")),  # type: ignore[arg-type]
-    "timeout of a file": ("timeout is a number", lambda _: kvstore.open("app.db", timeout=None)),  # type: ignore[arg-type]
-    "consistency of a client": ("consistency is text", lambda _: kvstore.connect("h:1", consistency=2)),  # type: ignore[arg-type]
-    "election's candidate": ("a candidate is text", lambda db: db.election("e", candidate=5)),
+    "key of a number": ("Invalid key: it must be a str", lambda db: db.put(7, "v")),
+    "no key": ("Invalid key: it must be a str", lambda db: db.delete(None)),
+    "key in a batch": ("Invalid key: it must be a str", lambda db: db.batch([Put("a", "v"), Get(5)])),
+    "no operation": ("a Put, Get or Delete", lambda db: db.batch([("put", "k", "v")])),
+    "prefix": ("Invalid prefix: it must be a str", lambda db: list(db.list([5]))),
+    "after": ("Invalid after: it must be a str", lambda db: list(db.list(after=[5]))),
+    "limit": ("limit: it must be a whole number", lambda db: list(db.list(limit="5"))),
+    "ttl of text": ("ttl: it must be a number of seconds", lambda db: db.put("k", "v", ttl="5")),
+    "ttl of a truth value": ("ttl: it must be a number of seconds", lambda db: db.put("k", "v", ttl=True)),
+    "ttl of a timedelta": ("ttl: it must be a number", lambda db: db.put("k", "v", ttl=datetime.timedelta(seconds=5))),
+    "ttl in a batch": ("ttl: it must be a number", lambda db: db.batch([Put("k", "v", ttl="5s")])),
+    "timeout": ("timeout: it must be a number of seconds", lambda db: db.get("k", timeout="1")),
+    "content type": ("Invalid content_type: it must be a str", lambda db: db.put("k", "v", content_type=5)),
+    "consistency": ("Invalid consistency: it must be a str", lambda db: db.put("k", "v", consistency=1)),
+    "replicas": ("w: it must be a whole number", lambda db: db.put("k", "v", w=True)),
+    "fence's number": ("fence: it must be a held lock", lambda db: db.put("k", "v", fence=17)),
+    "fence's lock": ("Invalid lock of a fence: it must be a str", lambda db: db.get("k", fence=Fence(5, 17))),  # type: ignore[arg-type]
+    "if_match": ("if_match: it must be a version or the result of get", lambda db: db.put("k", "v", if_match=5)),
+    "if_match in a batch": (
+        "if_match: it must be a version or the result of get",
+        lambda db: db.batch([Delete("k", if_match=b"old")]),
+    ),  # type: ignore[arg-type]
+    "lock's name": ("Invalid lock's name: it must be a str", lambda db: db.lock(5)),
+    "lock's owner": ("Invalid owner: it must be a str", lambda db: db.lock("l", owner=5)),
+    "lock's ttl": ("ttl: it must be a number", lambda db: db.lock("l", ttl=None)),
+    "lock's wait": ("wait: it must be a number", lambda db: db.lock("l", wait="1m")),
+    "lock's permits": ("permits: it must be a whole number", lambda db: db.lock("l", permits=1.5)),
+    "locks": ("Invalid prefix: it must be a str", lambda db: db.locks([5])),
+    "lock_info": ("Invalid lock's name: it must be a str", lambda db: db.lock_info(None)),
+    "candidate": ("Invalid candidate: it must be a str", lambda db: db.vote("v", 5)),
+    "proposal of an object": ("serializable as JSON", lambda db: db.vote("v", "me", {"a": object()})),
+    "vote's name": ("Invalid vote's name: it must be a str", lambda db: db.vote_result(5)),
+    "timeout of a client": ("timeout: it must be a number", lambda _: kvstore.connect("h:1", timeout="5")),  # type: ignore[arg-type]
+    "timeout of a file": ("timeout: it must be a number", lambda _: kvstore.open("app.db", timeout=None)),  # type: ignore[arg-type]
+    "consistency of a client": (
+        "Invalid consistency: it must be a str",
+        lambda _: kvstore.connect("h:1", consistency=2),
+    ),  # type: ignore[arg-type]
+    "election's candidate": ("Invalid candidate: it must be a str", lambda db: db.election("e", candidate=5)),
 }
 
 
@@ -102,7 +108,7 @@ def test_a_key_may_be_given_as_its_bytes(db: kvstore.Client) -> None:
     db.put(key, "v")
     assert [entry.key for entry in db.list(key)] == ["né"]
     db.delete(key)
-    with pytest.raises(kvstore.BadRequest, match="no UTF-8"):
+    with pytest.raises(kvstore.BadRequest, match="not valid UTF-8"):
         db.get(key[:2])
 
 
@@ -160,7 +166,7 @@ def test_what_was_read_and_is_still_so_may_be_written_over(db: kvstore.Client) -
     assert [type(result) for result in results] == [kvstore.Written] * 3
     db.delete("still", if_match=db.get("still"))
     db.delete("still", if_match=db.get("still"))
-    with pytest.raises(kvstore.BadRequest, match="one condition"):
+    with pytest.raises(kvstore.BadRequest, match="if_match and create cannot be combined"):
         db.put("still", "4", if_match=found, create=True)
 
 

@@ -187,7 +187,7 @@ async def test_a_renewal_that_fails_is_tried_again_until_the_lease_is_over(
     store.on_renew = unreachable
     await asyncio.sleep(2 * TTL_S)
     assert not lock.is_held
-    with pytest.raises(LockLost, match="could not be renewed in time"):
+    with pytest.raises(LockLost, match="expired before it could be renewed"):
         lock.check()
 
 
@@ -398,7 +398,7 @@ async def test_a_release_that_fails_for_now_spoils_no_body(
     store.release_error = error
     async with client.lock("l", ttl=TTL_S):
         pass
-    assert "frees itself within its lease" in caplog.text
+    assert "becomes free when its lease expires" in caplog.text
     lock = client.lock("l", ttl=TTL_S)
     await lock.acquire()
     with pytest.raises(type(error)):

@@ -336,7 +336,7 @@ def test_a_client_with_await_follows_from_one_event_loop_to_the_next(serve: Serv
 
     async def read_elsewhere() -> None:
         assert await read() == "v"
-        with pytest.raises(RuntimeError, match="another event loop; make one for each"):
+        with pytest.raises(RuntimeError, match=r"another event loop\. Create one client for each"):
             await asyncio.to_thread(asyncio.run, read())
 
     assert [asyncio.run(read()) for _ in range(2)] == ["v", "v"]
@@ -404,6 +404,6 @@ def test_an_update_says_when_it_gives_up(tmp_path: Path) -> None:
             db.put("k", "another's")
             return "mine"
 
-        with pytest.raises(kvstore.VersionMismatch, match=r"once in 0 s.*nothing of it was written"):
+        with pytest.raises(kvstore.VersionMismatch, match=r"once in 0 s.*Nothing was written"):
             db.update("k", too_slow, timeout=0)
         assert db.get("k").text == "another's"  # type: ignore[union-attr]

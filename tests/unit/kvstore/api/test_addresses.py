@@ -22,23 +22,23 @@ UNDERSTOOD = {
     "https://me:s%40cret@Proxy/": ["https://me:s%40cret@proxy"],
 }
 REFUSED = {
-    "": "no node's address was given",
-    " , ": "no node's address was given",
-    "http://": "write a host name",
-    ":7001": "write a host name",
-    "7001": "write HOST:PORT",
-    "h:": "write HOST:PORT",
-    "h:x": "write HOST:PORT",
-    "h:0": "write HOST:PORT",
-    "http://h:65536": "write HOST:PORT",
-    "ftp://h:1": "write https:// or http:// before the host",
-    "http:/h:1": "no path",
-    "http://h:1/v1/kv": "no path",
-    "http://h:1?a=b": "no path, query",
-    "http://h:1#a": "no path, query",
+    "": "No address was given",
+    " , ": "No address was given",
+    "http://": "must be a valid host name",
+    ":7001": "must be a valid host name",
+    "7001": "must be HOST:PORT",
+    "h:": "must be HOST:PORT",
+    "h:x": "must be HOST:PORT",
+    "h:0": "must be HOST:PORT",
+    "http://h:65536": "must be HOST:PORT",
+    "ftp://h:1": "starts with https:// or http://",
+    "http:/h:1": "without a path",
+    "http://h:1/v1/kv": "without a path",
+    "http://h:1?a=b": "without a path, query",
+    "http://h:1#a": "without a path, query",
     "h%20:1": "percent",
     "[fe80::1%eth0]:1": "percent",
-    "::1:7001": r"write \[::1:7001\] or \[::1\]:7001",
+    "::1:7001": r"must be \[::1:7001\] or \[::1\]:7001",
     "h:1:2": "in brackets",
 }
 
@@ -56,12 +56,12 @@ def test_what_is_no_address_is_refused_with_what_to_write(text: str) -> None:
 
 
 def test_a_password_is_not_repeated() -> None:
-    with pytest.raises(ValueError, match="write HOST:PORT") as refusal:
+    with pytest.raises(ValueError, match="must be HOST:PORT") as refusal:
         parse_endpoints("http://me:s3cret@h:x")
     assert "s3cret" not in str(refusal.value)
 
 
 @pytest.mark.parametrize("wrong", [None, 7001, b"h:1", [b"h:1"], [7001]])
 def test_what_is_no_text_is_a_type_error(wrong: object) -> None:
-    with pytest.raises(TypeError, match="is text, such as"):
+    with pytest.raises(TypeError, match="must be a str, such as"):
         parse_endpoints(wrong)  # type: ignore[arg-type]

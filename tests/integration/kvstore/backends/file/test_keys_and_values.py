@@ -46,7 +46,7 @@ async def test_a_second_client_of_the_file_sees_it_at_once_and_versions_grow(ope
 
 
 async def test_what_is_no_version_is_refused(db: AsyncClient) -> None:
-    with pytest.raises(kvstore.BadRequest, match="give the version as it came"):
+    with pytest.raises(kvstore.BadRequest, match="pass the version that a read or a write returned"):
         await db.put("a", "x", if_match="12")
 
 

@@ -65,7 +65,7 @@ async def test_fences_grow_and_an_older_one_is_refused_even_after_deletion(opene
         with pytest.raises(kvstore.Fenced) as fenced:
             await one.put("a", "late", fence=old)
         assert (fenced.value.fence, fenced.value.version) == (lock.fence, None)
-        with pytest.raises(kvstore.BadFence, match="has never granted it"):
+        with pytest.raises(kvstore.BadFence, match="has never issued this token"):
             await one.put("a", "typo", fence=Fence("l", lock.fence + 1))
         await one.put("b", "unfenced by then", fence=old)
     assert await one.get("a") is None
@@ -129,9 +129,9 @@ async def test_to_read_again_under_the_same_fence_writes_nothing(db: AsyncClient
 
 async def test_what_a_fenced_read_can_not_be_is_refused(db: AsyncClient) -> None:
     async with db.lock("l") as lock:
-        with pytest.raises(kvstore.BadFence, match=r"has never granted it; .*nothing was read"):
+        with pytest.raises(kvstore.BadFence, match=r"has never issued this token .*Nothing was read"):
             await db.get("a", fence=Fence("l", lock.fence + 1))
-        with pytest.raises(kvstore.BadFence, match="has never granted one; nothing was read"):
+        with pytest.raises(kvstore.BadFence, match=r"has never been acquired\. Nothing was read"):
             await db.get("a", fence=Fence("other", 1))
         with pytest.raises(kvstore.BadFence, match=r"a number from 1 to .* Nothing was read"):
             await db.get("a", fence=Fence("l", 0))

@@ -116,7 +116,7 @@ async def test_a_bad_if_match_is_called_by_its_fields_name(node: Node, version: 
     answer = await post(node, {"op": "put", "key": "a", "value": "v", "if_match": version})
     result = answer.json["results"][0]
     assert (result["code"], result["parameter"], result["key"]) == ("bad-parameter", "if_match", "a")
-    assert result["detail"].startswith("if_match: ")
+    assert result["detail"].startswith("Invalid if_match: ")
 
 
 async def test_conditions_hold_one_by_one(node: Node) -> None:

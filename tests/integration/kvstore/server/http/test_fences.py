@@ -241,7 +241,7 @@ async def test_from_a_read_under_a_fence_on_no_lower_one_writes_or_reads(node: N
     refused = await get(node, "lock=6")
     assert (refused.status, refused.json["code"], refused.json["outcome"]) == (412, "fenced", "none")
     assert (refused.json["version"], refused.json["fence"]) == (written.json["version"], 7)
-    assert "nothing was read" in refused.json["detail"]
+    assert "Nothing was read" in refused.json["detail"]
     assert "acks=2" in refused.headers["KV-Receipt"]
     assert (await get(node, "lock=6", method="HEAD")).status == 412
     assert (await get(node, "lock=8")).body == b"v"
@@ -275,7 +275,7 @@ async def test_a_read_under_a_fence_that_was_never_granted_is_a_mistake(node: No
     unknown = await get(node, "lock=10")
     assert (unknown.status, unknown.json["code"], unknown.json["outcome"]) == (400, "bad-fence", "none")
     assert unknown.json["fence"] == 9
-    assert "nothing was read" in unknown.json["detail"]
+    assert "Nothing was read" in unknown.json["detail"]
 
 
 async def test_as_many_replicas_as_were_asked_for_are_told_in_the_receipt(node: Node) -> None:

@@ -116,8 +116,8 @@ async def test_a_semaphore_has_permits(node: Node) -> None:
     assert (shown["fence"], shown["permits"]) == (second.json["fence"], 2)
     other = await acquire(node, owner="d", permits=3)
     assert (other.status, other.json["permits"]) == (409, 2)
-    assert "held with 2 permits, and this asks for 3 permits" in other.json["detail"]
-    assert "held with 2 permits, and this asks for 1 permit;" in (await acquire(node)).json["detail"]
+    assert "held with 2 permits, but this request specifies 3 permits" in other.json["detail"]
+    assert "held with 2 permits, but this request specifies 1 permit." in (await acquire(node)).json["detail"]
 
 
 async def test_locks_are_listed(node: Node) -> None:
