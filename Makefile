@@ -9,8 +9,9 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: run test lint docker-test production-test description http-reference bench bench-calls bench-cpu bench-cli \
-  bench-embedded bench-levels bench-cases bench-locks overload loadtest convergence campaign clean
+.PHONY: run test lint docker-test production-test description reference http-reference python-reference bench \
+  bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks overload loadtest convergence \
+  campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -37,6 +38,13 @@ production-test: $(VENV)/.develops
 description: $(VENV)/.develops
 	@$(PIP) install --quiet schemathesis
 	@$(BIN)/python -m pytest -q --timeout=900 tests/e2e/server/openapi_conformance.py
+
+# Regenerates both API references.
+reference: http-reference python-reference
+
+# Regenerates docs/reference/python.md from the docstrings of everything that `import kvstore` offers.
+python-reference: $(VENV)/.develops
+	$(BIN)/python docs/generate_python_reference.py
 
 # Regenerates docs/reference/http.md from kvstore/server/http/openapi.json and the request structs. It needs no running node.
 http-reference: $(VENV)/.runs
