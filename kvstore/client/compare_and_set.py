@@ -8,13 +8,7 @@ from msgspec.structs import replace
 
 from kvstore.backends.store import CallOptions, Store
 from kvstore.errors import ValueMismatch, VersionMismatch
-from kvstore.values import (
-    Compare,
-    Delete,
-    Get,
-    Put,
-    Written,
-)
+from kvstore.values import Compare, Delete, Get, Put, Written
 
 MIN_TIMEOUT_S = 0.001
 """The timeout of a request that starts after the deadline. The backend then raises its usual timeout error."""

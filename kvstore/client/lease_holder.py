@@ -83,7 +83,7 @@ class AsyncLeaseHolder:
 
     def __init__(
         self,
-        open_store: StoreOpener,
+        opened: StoreOpener,
         name: str,
         owner: str | None,
         *,
@@ -94,14 +94,14 @@ class AsyncLeaseHolder:
     ) -> None:
         """Create an object that does not hold the lock yet.
 
-        `wait_s` is how long to wait for the lock. It may be infinite, 0 tries once, and None selects the class's
-        default.
+        `opened` is a function that returns the client's open backend. `wait_s` is how long to wait for the lock. It may
+        be infinite, 0 tries once, and None selects the class's default.
         """
         self.name = name
         """The name of the lock or the election."""
         self.owner = default_owner() if owner is None else owner
         """The name under which others see this holder, for example in `lock_info()`."""
-        self._open_store = open_store
+        self._open_store = opened
         self._clock = clock
         self._ttl_s = ttl_s
         self._permits = permits

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 from kvstore.api.sessions import NEW, SessionVersions
-from kvstore.backends.arguments import (
-    optional,
-    to_text,
-)
+from kvstore.backends.arguments import optional, to_text
 from kvstore.backends.store import Store, StoreOpener
 from kvstore.client.keys import AsyncKeys
 from kvstore.errors import BadRequest
-from kvstore.values import (
-    Consistency,
-)
+from kvstore.values import Consistency
 
 
 class AsyncSession(AsyncKeys):
@@ -23,13 +18,14 @@ class AsyncSession(AsyncKeys):
     works until the client is closed.
     """
 
-    def __init__(self, open_store: StoreOpener, consistency: Consistency | None, header: str | None) -> None:
+    def __init__(self, opened: StoreOpener, consistency: Consistency | None, header: str | None) -> None:
+        """Create a session. `opened` is a function that returns the client's open backend."""
         try:
             versions = SessionVersions(optional(to_text, "header", header) or NEW)
         except ValueError as error:
             raise BadRequest(f"Invalid header: {error}.", code="bad-parameter", parameter="header") from None
         super().__init__(consistency, versions)
-        self._open_client_store = open_store
+        self._open_client_store = opened
 
     @property
     def header(self) -> str:

@@ -80,14 +80,11 @@ def _direct_first(
             if is_patched():  # A direct read never lets other greenlets run.
                 return get(client, *args, **kwargs)
             given: dict[str, Any] = kwargs
-            options = (
-                client._async._call_options(given.get("consistency"), given.get("timeout"))
-                if given
-                else client._default_options
-            )
-            if (not given or given.keys() <= direct_arguments) and (
-                found := store.read_direct(key, options)
-            ) is not UNSET:
+            options = client._default_options
+            if given:
+                options = client._async._call_options(given.get("consistency"), given.get("timeout"))
+            is_supported = not given or given.keys() <= direct_arguments
+            if is_supported and (found := store.read_direct(key, options)) is not UNSET:
                 return found
         return get(client, *args, **kwargs)
 

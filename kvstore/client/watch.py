@@ -163,7 +163,7 @@ class AsyncWatch:
 
     def __init__(
         self,
-        open_store: StoreOpener,
+        opened: StoreOpener,
         prefix: str,
         *,
         values: bool,
@@ -171,8 +171,9 @@ class AsyncWatch:
         after: str | None,
         max_outage: float | None = None,
     ) -> None:
+        """Create a watch that has not started yet. `opened` is a function that returns the client's open backend."""
         self._outage = Outage(prefix, max_outage)
-        self._batches = _PrefixView(open_store, prefix, values, self._outage).batches(after, initial)
+        self._batches = _PrefixView(opened, prefix, values, self._outage).batches(after, initial)
         self._next_batch: asyncio.Future[EventBatch] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = os.getpid()
