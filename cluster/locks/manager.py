@@ -1,27 +1,26 @@
-"""The keeper: what the primary of a lock's key does for it. It grants in the order of arrival, and watches the leases.
+"""The lock manager, which runs on the primary of a lock's key, grants the lock in arrival order and expires leases.
 
-Who holds a lock is in the register and nowhere else: two nodes that both take themselves for the keeper can do no harm,
-they only don't know each other's lines. Here, in memory, is what may be lost with the node: who waits, and since when
-each grant has been seen (lease_watch.py). The next keeper asks all desks who waits before it grants anything, and
-begins to watch anew.
+Only the lock's register says who holds the lock. Two nodes that both act as the lock manager therefore cannot break
+mutual exclusion. They only do not see each other's queues. The manager keeps in memory only what is safe to lose: the
+queue of waiters, and the time at which it first saw each grant (cluster/model/locks/lease_tracker.py). A new manager
+collects the waiters from all lock proxies before it grants anything, and counts each lease from the start.
 
-    a lock is free          released, or its lease is over: whoever is first in the line is asked for (LockConfirm), the
-                            grant is written, and its desk is told (LockOffer)
-    its client has gone     the desk says so: before the grant the next one has the turn, after it the grant is given
-                            back at once, if nobody else can have told it
-    its node is silent      its waiters are passed over for a moment; the others don't wait for them
-    it is released          and somebody waits: one change of the register takes the one grant away and makes the other
+When a lock is released or its lease expires, the manager asks the proxy of the first waiter whether the client is still
+there (LockConfirm), writes the grant, and sends the grant to that proxy (LockOffer). If a client is waiting at the time
+of a release, one change of the register both removes the old grant and adds the new one.
 
-Nothing is polled and nothing is written for those who wait. Only a line looks at its register now and then, once for
-all in it, in case another node took itself for the keeper and the lock was released there.
+If the client disconnected before the grant, the next waiter gets the lock. If it disconnected after the grant, the
+grant is released at once, unless another manager may have delivered it. The waiters of a node that does not reply are
+skipped for a short time, so that they do not block the others.
+
+Waiting causes no writes, and waiters do not poll. Each queue only rechecks its register now and then, in case the lock
+was released through another node that was acting as the manager.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
@@ -30,20 +29,16 @@ from typing import Any
 import structlog
 
 from kvstore.cluster.link.transport import send_request
+from kvstore.cluster.locks.managed_lock import ManagedLock, granted_outcome
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, change_failure_of
-from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS, LockWaitQueue
+from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.outcomes import (
-    LockBusy,
-    LockGranted,
-    LockNotHeld,
-    LockQueued,
-    LockReleased,
     WaiterStatus,
 )
 from kvstore.cluster.model.locks.register import RegisterError
-from kvstore.cluster.model.locks.state import GrantId, LockGrant, LockRequest, LockState, decode, encode
+from kvstore.cluster.model.locks.state import LockGrant, LockState, decode, encode
 from kvstore.cluster.protocol.lock_messages import (
     CollectWaiters,
     CollectWaitersReply,
@@ -62,36 +57,28 @@ from kvstore.cluster.protocol.lock_messages import (
     WaiterEntry,
 )
 from kvstore.cluster.protocol.messages import NoReply, PeerResult, Respond
-from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.storage.keyspace import partition_of
 
 CONFIRM_TIMEOUT_S = 0.3
-"""How long a desk may take to say that its client is still there: far above a healthy answer."""
+"""How long a lock proxy has to confirm that its client is still waiting. A healthy proxy replies much sooner."""
 SKIP_UNRESPONSIVE_S = 1.0
-"""How long the waiters of a node that did not say so are passed over, before it is asked again."""
+"""How long the waiters on a node are skipped after that node failed to reply to a LockConfirm request."""
 COLLECT_TIMEOUT_S = 0.1
-"""How long a new keeper waits for the desks to say who waits: one of them may have been paused with the keeper before.
-Only the order rests on it."""
+"""How long a new lock manager waits for the lock proxies to report their waiters. The wait is short because one proxy
+may be on the previous manager's stalled node. A late report affects only the order of grants, not safety.
+"""
 LEASE_CHECK_S = 0.1
-CHANGE_TIMEOUT_S = 5.0
-"""How long one change of a register may take that no client waits for."""
-RECHECK_S = 2.0
-"""How often a line looks whether the lock is free that nobody here has heard of being released."""
-RETRY_DELAY_S = 0.2
-"""After a change that could not be made, as when a majority is lost."""
-SLEEP_S_MIN = 0.005
-"""A lease that is just over is not asked about in a busy loop."""
+"""How often the lock manager checks for expired leases and for partitions of which it is no longer the primary."""
 LISTED_WAITERS_MAX = 25
-"""Waiters of one lock that are named to who looks: those of a whole page of locks fit a frame."""
+"""The maximum number of waiters listed in a lock's status, so that a whole page of locks fits in one frame."""
 
 ManagerRequest = LockAcquire | LockStep | RegisterWaiters | LockWithdraw | InspectLocks
-Step = Callable[[], Coroutine[Any, Any, None]]
 log = structlog.get_logger()
 
 
 class LockManager:
-    """The locks whose keys this node is the primary of."""
+    """Grants, renews, releases and expires the locks whose keys have this node as their primary."""
 
     def __init__(self, registers: ReplicatedRegisters, tasks: Tasks) -> None:
         self._registers = registers
@@ -102,24 +89,28 @@ class LockManager:
         self._leases = LeaseTracker(self._context.clock)
         self._locks: dict[bytes, ManagedLock] = {}
         self._collections: dict[int, asyncio.Future[None]] = {}
-        """Partition -> done once its desks have said who waits. Only while this node is its primary."""
+        """For each partition of which this node is the primary, a future that is done once its waiters are collected.
+        """
         self._unresponsive_until_s: dict[int, float] = {}
         self._expiry_heap: list[tuple[float, bytes]] = []
-        """When the leases of which locks may be over: a heap with each lock once."""
+        """A heap of (earliest lease expiry time, lock key) pairs, with at most one entry for each lock."""
         self._scheduled_keys: set[bytes] = set()
         self.pending_requests = 0
-        """Steps that desks wait for."""
+        """The number of acquire, renew and release requests from lock proxies that have not been replied to yet."""
 
     def step_down(self) -> None:
-        """This node stops: what it is still asked for is proposed by its successors."""
+        """Stop acting as a primary because this node is shutting down. Remaining changes go to the new primaries."""
         self._registers.has_stepped_down = True
 
-    # -- what desks ask ----------------------------------------------------------------------------------------
+    # -- requests from proxies ---------------------------------------------------------------------------------
 
     def handle(self, request: ManagerRequest, age_ms: int, respond: Respond, token: int) -> None:
-        """Does what a desk asks; respond(token, reply) follows."""
+        """Handle a request from a lock proxy, and send the reply with `respond(token, reply)`, now or later.
 
-        async def answer(step: Coroutine[Any, Any, LockStepOutcome]) -> None:
+        `age_ms` is how long ago the request was sent. It is subtracted from the request's time budget.
+        """
+
+        async def run_and_reply(step: Coroutine[Any, Any, LockStepOutcome]) -> None:
             try:
                 outcome = await step
             except RegisterError as error:
@@ -133,14 +124,14 @@ class LockManager:
             case LockAcquire(waiting=waiting, waits=waits):
                 left_s = max(0.001, (request.budget_ms - age_ms) / 1000)
                 lock = self._managed_lock(waiting.key)
-                lock.submit(lambda: answer(lock.acquire(waiting, waits, left_s)))
-            case LockStep(key=key, token=secret):
+                lock.submit(lambda: run_and_reply(lock.acquire(waiting, waits, left_s)))
+            case LockStep(key=key, token=lock_token):
                 left_s = max(0.001, (request.budget_ms - age_ms) / 1000)
                 lock = self._managed_lock(key)
                 if request.is_release:
-                    lock.submit(lambda: answer(lock.release(secret, left_s)))
+                    lock.submit(lambda: run_and_reply(lock.release(lock_token, left_s)))
                 else:
-                    self._tasks.spawn(answer(lock.renew(secret, left_s)), "renew a lock")
+                    self._tasks.spawn(run_and_reply(lock.renew(lock_token, left_s)), "renew a lock")
             case RegisterWaiters(waiting=announced):
                 respond(
                     token,
@@ -162,6 +153,10 @@ class LockManager:
         ]
 
     def _inspect(self, key: bytes, value: bytes) -> tuple[int, list[tuple[int, float]]]:
+        """Return a lock's queue length, and the fencing token and remaining lease in seconds of each of its grants.
+
+        `value` is the content of the lock's register, as another node has just read it.
+        """
         state = decode(value)
         self._leases.observe_reported(key, state)
         self.schedule_expiry(key)
@@ -172,18 +167,19 @@ class LockManager:
         return len(lock.queue) if lock is not None else 0, remaining
 
     def _managed_lock(self, key: bytes) -> ManagedLock:
-        kept = self._locks.get(key)
-        if kept is None:
-            lock = RegisterLock(key, self._registers.of(key), self._leases)
-            kept = self._locks[key] = ManagedLock(lock, self._leases, self, self._clock, self._tasks)
-        return kept
+        lock = self._locks.get(key)
+        if lock is None:
+            register_lock = RegisterLock(key, self._registers.of(key), self._leases)
+            lock = self._locks[key] = ManagedLock(register_lock, self._leases, self, self._clock, self._tasks)
+        return lock
 
-    # -- what it does for each of its locks --------------------------------------------------------------------
+    # -- callbacks from each ManagedLock -- --------------------------------------------------------------------
 
     async def wait_for_takeover(self, key: bytes) -> None:
-        """Returns once all who wait for the lock are known here, as far as they can be.
+        """Wait until the lock proxies have reported their waiters for the key's partition, or COLLECT_TIMEOUT_S passes.
 
-        Where another node is the primary, whoever asks here could not reach it: nobody is mustered.
+        No waiters are collected if another node is the key's primary. In that case the request came here only because
+        its sender could not reach the primary.
         """
         partition = partition_of(key, self._topology().partitions)
         collected = self._collections.get(partition)
@@ -200,19 +196,19 @@ class LockManager:
         transport = self._context.transport
         pending = {member.node_id for member in self._topology().members if transport.is_alive(member.node_id)}
 
-        def answered(node_id: int, answer: PeerResult) -> None:
-            if isinstance(answer, CollectWaitersReply):
-                for waiting in answer.waiting:
+        def on_reply(node_id: int, reply: PeerResult) -> None:
+            if isinstance(reply, CollectWaitersReply):
+                for waiting in reply.waiting:
                     self._managed_lock(waiting.key).add(waiting)
             pending.discard(node_id)
             if not pending:
                 set_result_once(collected, None)
 
         for node_id in list(pending):
-            transport.send(node_id, CollectWaiters(partition), answered)
+            transport.send(node_id, CollectWaiters(partition), on_reply)
 
     async def confirm(self, waiting: WaiterEntry) -> bool | None:
-        """Whether its client is still there; None where its node does not say."""
+        """Return whether a waiter's client is still waiting, or None if its lock proxy does not reply."""
         reply = await send_request(
             self._context.transport, waiting.node_id, LockConfirm(waiting.number), CONFIRM_TIMEOUT_S
         )
@@ -222,7 +218,7 @@ class LockManager:
         return None
 
     def offer(self, waiting: WaiterEntry, grant: LockGrant) -> None:
-        """Tells its desk that its wish is granted; a grant that surely nobody is or was told of is given back."""
+        """Send a grant to the waiter's lock proxy. Release the grant if the client will certainly never receive it."""
         offer = LockOffer(waiting.number, granted_outcome(grant, waiting.request))
         self._context.transport.send(waiting.node_id, offer, partial(self._on_offer_reply, waiting, grant))
 
@@ -231,21 +227,25 @@ class LockManager:
         if is_delivered:
             return
         if is_delivered is None and (grant.renewals or (isinstance(reply, NoReply) and reply.sent)):
-            # Its client may have been told: by this offer or, where the grant was found and not made, by another
-            # keeper's, before its desk died. If not, its desk announces it again, and is offered the same grant.
-            log.info("a lock is granted, and nobody knows whether its holder was told", node_id=node_id)
+            # The client may have received the grant: from this offer, or, if the grant already existed, from another
+            # manager's offer before the proxy died. If the client has not, the proxy announces the waiter again and is
+            # offered the same grant.
+            log.info("lock granted, but it is unknown whether the client received the grant", node_id=node_id)
             return
         lock = self._managed_lock(waiting.key)
         lock.submit(partial(lock.release_undelivered, grant))
 
     def on_released(self, key: bytes, state: LockState | None) -> None:
-        """Where another node has become its keeper meanwhile, those in that one's line would wait for a free lock."""
+        """Tell the key's replicas about a release if another node has become the lock manager in the meantime.
+
+        Otherwise the clients in the new manager's queue would keep waiting for a lock that is free.
+        """
         if state is not None and len(state.grants) < state.permits and not self._registers.is_primary_of_key(key):
             for node_id in self._topology().replicas_of(key):
                 self._context.transport.send(node_id, InspectLocks([(key, encode(state))]), lambda *_: None)
 
     def unresponsive_nodes(self) -> frozenset[int]:
-        """The nodes whose waiters are passed over for now."""
+        """Return the ids of the nodes whose waiters are currently skipped because the node did not reply."""
         if not self._unresponsive_until_s:
             return frozenset()
         now_s = self._clock.monotonic_s()
@@ -255,20 +255,20 @@ class LockManager:
         return frozenset(self._unresponsive_until_s)
 
     def schedule_expiry(self, key: bytes) -> None:
-        """The lock was looked at: its leases are to be watched."""
+        """Schedule a check for the time at which the lock's next lease expires, unless a check is already scheduled."""
         expiry_s = self._leases.next_expiry_s(key)
         if expiry_s is not None and key not in self._scheduled_keys:
             self._scheduled_keys.add(key)
             heappush(self._expiry_heap, (self._clock.monotonic_s() + expiry_s, key))
 
     def on_idle(self, key: bytes) -> None:
-        """Nobody waits for the lock, and there is nothing to do."""
+        """Discard the in-memory state of a lock that has no waiters and no queued steps."""
         self._locks.pop(key, None)
 
-    # -- what time brings --------------------------------------------------------------------------------------
+    # -- periodic work -- --------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Ends leases that are over though nobody waits for them, and notices where this node is no longer primary."""
+        """Expire leases, even of locks without waiters, and notice lost primary roles. Runs until it is cancelled."""
         while True:
             await asyncio.sleep(LEASE_CHECK_S)
             self._expire_leases()
@@ -280,7 +280,7 @@ class LockManager:
             _, key = heappop(self._expiry_heap)
             self._scheduled_keys.discard(key)
             if not self._leases.expired_grants(key):
-                self.schedule_expiry(key)  # it was renewed, or granted anew
+                self.schedule_expiry(key)  # The lease was renewed, or there is a new holder.
             elif self._registers.is_primary_of_key(key):
                 lock = self._managed_lock(key)
                 lock.submit(lock.expire)
@@ -290,182 +290,3 @@ class LockManager:
         for partition in list(self._collections):
             if not self._registers.is_primary_among(replica_ids[partition]):
                 set_result_once(self._collections.pop(partition), None)
-
-
-class ManagedLock:
-    """One lock that somebody asks for: who waits, and the work on it, one piece at a time."""
-
-    def __init__(
-        self, lock: RegisterLock, leases: LeaseTracker, manager: LockManager, clock: Clock, tasks: Tasks
-    ) -> None:
-        self._lock = lock
-        self._leases = leases
-        self._manager = manager
-        self._clock = clock
-        self._tasks = tasks
-        self.queue = LockWaitQueue()
-        self._steps: deque[Step] = deque()
-        self._needs_recheck = True
-        """Whether the register is to be looked at, whatever was last seen of it."""
-        self._observed_s = clock.monotonic_s()
-        self._wake = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
-
-    # -- what is asked of it -----------------------------------------------------------------------------------
-
-    def add(self, waiting: WaiterEntry) -> int:
-        """Somebody waits; its stamp."""
-        ticket = self.queue.add(waiting, self._clock.monotonic_s(), self._clock.wall_ms())
-        self._ensure_running()
-        return ticket
-
-    def request_recheck(self) -> None:
-        """Another node has seen a permit left."""
-        self._needs_recheck = True
-        self._wake.set()
-
-    def submit(self, step: Step) -> None:
-        """Does this once what was asked before it is done."""
-        self._steps.append(step)
-        self._ensure_running()
-
-    async def acquire(self, waiting: WaiterEntry, waits: bool, timeout_s: float) -> LockStepOutcome:
-        """A step: grants the wish, or puts it in the line. Raises RegisterError."""
-        if not self.queue:
-            grant = await self._lock.acquire(waiting.request, timeout_s)
-            self._on_state_observed()
-            if grant is not None:
-                return granted_outcome(grant, waiting.request)
-        return LockQueued(self.add(waiting)) if waits else self._busy(waiting.request)
-
-    async def renew(self, token: bytes, timeout_s: float) -> LockStepOutcome:
-        """No step: a lease that runs must not wait for the line's work. Raises RegisterError."""
-        grant = await self._lock.renew(token, timeout_s)
-        self._on_state_observed()
-        permits = self._lock.state.permits if self._lock.state is not None else 1
-        return LockNotHeld() if grant is None else LockGranted(grant.owner, grant.fence, grant.ttl_ms, permits)
-
-    async def release(self, token: bytes, timeout_s: float, only: GrantId | None = None) -> LockStepOutcome:
-        """A step: gives the grant back, and to who is next in the same change, if somebody is.
-
-        only: this very grant, not renewed since, or none. Raises RegisterError.
-        """
-        next_waiter = await self._next_confirmed() if self.queue else None
-        request = None if next_waiter is None else next_waiter.request
-        try:
-            released, grant = await self._lock.release_to_next(token, request, timeout_s, only)
-        except RegisterError:
-            self._needs_recheck = True
-            raise
-        self._on_state_observed()
-        self._manager.on_released(self._lock.key, self._lock.state)
-        if next_waiter is not None and grant is not None:
-            self._offer(next_waiter, grant)
-        return LockNotHeld() if released is None else LockReleased(released.fence)
-
-    async def expire(self) -> None:
-        """A step: takes away what is over, so that everybody sees that nobody holds it."""
-        try:
-            await self._lock.expire(CHANGE_TIMEOUT_S)
-        except RegisterError as error:
-            log.info("a lease is over, and could not be ended yet", reason=str(error))
-        self._on_state_observed()
-
-    async def release_undelivered(self, grant: LockGrant) -> None:
-        """A step: nobody can be told of this grant, so it ends at once. Tried until it is done, or its lease over.
-
-        If it was renewed meanwhile, it was another keeper that found it, and its holder may have been told there.
-        """
-        try:
-            await self.release(grant.token, CHANGE_TIMEOUT_S, grant.identity)
-        except RegisterError:
-            if not self._leases.expired_grants(self._lock.key):
-                await asyncio.sleep(RETRY_DELAY_S)
-                self.submit(partial(self.release_undelivered, grant))
-
-    # -- the work ----------------------------------------------------------------------------------------------
-
-    def _ensure_running(self) -> None:
-        self._wake.set()
-        self._task = self._tasks.keep_running(self._task, self._run, "keep a lock")
-
-    async def _run(self) -> None:
-        try:
-            while self._steps or self.queue:
-                await self._manager.wait_for_takeover(self._lock.key)
-                self._wake.clear()
-                if self._steps:
-                    await self._steps.popleft()()
-                elif not self._may_be_available() or not await self._grant_next():
-                    await self._wait_for_work()
-        finally:
-            self._manager.on_idle(self._lock.key)
-
-    def _may_be_available(self) -> bool:
-        """Whether it is worth trying: there is a permit left, or a lease is over, or nobody knows."""
-        state = self._lock.state
-        if state is None or self._needs_recheck or self._leases.expired_grants(self._lock.key):
-            return True
-        return len(state.grants) < state.permits
-
-    async def _grant_next(self) -> bool:
-        """Grants to whoever is first and there; False where that was not to be."""
-        waiting = await self._next_confirmed()
-        if waiting is None:
-            return not self.queue
-        self._needs_recheck = False
-        try:
-            grant = await self._lock.acquire(waiting.request, CHANGE_TIMEOUT_S)
-        except RegisterError as error:
-            log.info("a lock could not be granted yet", reason=str(error))
-            self._needs_recheck = True
-            await asyncio.sleep(RETRY_DELAY_S)
-            return True
-        self._on_state_observed()
-        if grant is not None:
-            self._offer(waiting, grant)
-        return grant is not None
-
-    async def _next_confirmed(self) -> WaiterEntry | None:
-        """The first in the line whose client is there; None where there is none just now."""
-        while (waiting := self.queue.first(self._clock.monotonic_s(), self._manager.unresponsive_nodes())) is not None:
-            is_waiting = await self._manager.confirm(waiting)
-            if is_waiting:
-                return waiting
-            if is_waiting is False:
-                self.queue.remove(waiting.node_id, waiting.number)
-        return None
-
-    async def _wait_for_work(self) -> None:
-        """Until somebody asks for something, a lease is over, or it is time to look again."""
-        expiry_s = self._leases.next_expiry_s(self._lock.key)
-        recheck_s = self._observed_s + RECHECK_S - self._clock.monotonic_s()  # however often it is woken meanwhile
-        if recheck_s <= 0:
-            self._needs_recheck, self._observed_s = True, self._clock.monotonic_s()
-        longest_s = recheck_s if expiry_s is None else min(expiry_s, recheck_s)
-        if self._manager.unresponsive_nodes():
-            longest_s = min(longest_s, RETRY_DELAY_S)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(longest_s, SLEEP_S_MIN)):
-                await self._wake.wait()
-
-    def _offer(self, waiting: WaiterEntry, grant: LockGrant) -> None:
-        self.queue.remove(waiting.node_id, waiting.number)
-        self._manager.offer(waiting, grant)
-
-    def _on_state_observed(self) -> None:
-        self._observed_s = self._clock.monotonic_s()
-        self._manager.schedule_expiry(self._lock.key)
-        self._wake.set()
-
-    def _busy(self, request: LockRequest) -> LockBusy:
-        state = self._lock.state
-        if state is None or state.is_free:  # others wait, and come first
-            first = self.queue.first(self._clock.monotonic_s(), ())
-            return LockBusy(first.request.owner if first is not None else "", 0.0, request.permits)
-        return LockBusy(state.grants[0].owner, self._leases.next_expiry_s(self._lock.key) or 0.0, state.permits)
-
-
-def granted_outcome(grant: LockGrant, request: LockRequest) -> LockGranted:
-    """What is told of a grant."""
-    return LockGranted(grant.owner, grant.fence, grant.ttl_ms, request.permits)

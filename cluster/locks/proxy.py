@@ -1,25 +1,26 @@
-"""The desk: the node that a client came to. It holds the client's connection, and speaks with the keeper for it.
+"""The lock proxy, which runs on the node that a client is connected to and talks to the lock manager for that client.
 
-A wait lives here. The keeper has it in a line, which is lost with the keeper; so the desk announces who waits to
-whoever is the primary of the lock's key, when that changes and every now and then, and each keeps its place.
+The proxy owns each wait. The manager's queue is only a copy, which the proxy refreshes (waiters.py).
 
-A grant is told only after a look at the time. The keeper counts the lease from when it saw the grant, the client from
-when it asked or was told; between the two stands what this node knows, when the client was last known to be there
-before the grant. If that is long ago, by the lease's measure, the grant is renewed before it is told.
+The proxy checks the age of a grant before it delivers the grant to the client. The manager counts the lease from when
+it saw the grant, while the client counts from when it sent its request or received the response. The proxy knows a time
+that is certainly before the grant: when it last saw the client connected. If too much of the lease may have passed
+since then, the proxy renews the lease first.
 
-A grant that can't be told is given back: its client has gone, or was told something else meanwhile. Which grants were
-told is remembered for a while, for two keepers may offer the same one.
+A grant that cannot be delivered, because the client has disconnected or has already received another response, is
+released. The proxy remembers recently delivered grants, because two managers may offer the same grant.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict, defaultdict
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 
 from kvstore.cluster.coordination.driver import BUDGET_SHARE, ProtocolContext
 from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS
+from kvstore.cluster.locks.waiters import MANAGER_CHECK_S, LockWaiter, WaiterAnnouncer
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.locks.outcomes import (
@@ -41,61 +42,33 @@ from kvstore.cluster.protocol.lock_messages import (
     LockAcquire,
     LockConfirm,
     LockOffer,
-    LockQueueReply,
     LockStep,
     LockStepOutcome,
     LockStepReply,
     LockWaiterReply,
     LockWithdraw,
-    RegisterWaiters,
     WaiterEntry,
 )
 from kvstore.cluster.protocol.messages import NoReply, PeerResult, Respond
 from kvstore.cluster.runtime.tasks import Tasks, await_with_timer, set_result_once
 from kvstore.storage.keyspace import partition_of
 
-MANAGER_CHECK_S = 0.1
-"""How often the desk looks whether a keeper has changed, or died, while somebody waits for it."""
-ANNOUNCE_INTERVAL_S = 2.0
-"""How often a keeper is told of all who wait, whether it knows them or not."""
-ANNOUNCED_MAX = 1_000
-"""Waiters in one message."""
 LEASE_USED_SHARE_MAX = 0.25
-"""Of a lease: what may have passed of it when its holder is told."""
+"""If more than this fraction of a lease may have passed, the lease is renewed before the client gets the grant."""
 RELEASE_TIMEOUT_S = 5.0
-"""How long it is tried to give a grant back that nobody was told of; then its lease ends it."""
+"""The timeout for releasing a grant that no client received. If the release fails, the lease expires by itself."""
 DELIVERED_MAX = 20_000
-"""Grants remembered to have been told."""
+"""The number of delivered grants that a lock proxy remembers, in order to recognise a grant that is offered twice."""
 NUMBER_BITS = 60
-"""Of the first waiter's number: two runs of a node never meet, and a signed word has room for all that follow."""
+"""The size of the random first waiter number. It is large enough that two runs of a node never use the same numbers,
+and small enough that all later numbers fit in a signed 64-bit integer.
+"""
 
 ProxyRequest = LockConfirm | LockOffer | CollectWaiters
 
 
-class LockWaiter:
-    """One client that asks for a lock."""
-
-    def __init__(self, entry: WaiterEntry, client: WaiterConnection, waits: bool, now_s: float) -> None:
-        self.entry = entry
-        self.client = client
-        self.waits = waits
-        self.outcome: asyncio.Future[LockStepOutcome | None] = asyncio.get_running_loop().create_future()
-        """What became of it; None where the client has gone."""
-        self.confirmed_s = now_s
-        """When the client was last known to be there, before the grant."""
-        self.manager_id = -1
-        self.announced_s = float("-inf")
-        """The slot of the node that has it in its line, or is being told of it, and since when."""
-        self.attempts = 0
-        """How often a keeper was asked for it."""
-
-    def finish(self, outcome: LockStepOutcome | None) -> None:
-        """The first end counts."""
-        set_result_once(self.outcome, outcome)
-
-
 class LockProxy:
-    """Who waits for locks at this node, and the steps that its clients ask for."""
+    """Sends the lock requests of this node's clients to the lock managers, and tracks the clients that are waiting."""
 
     def __init__(self, context: ProtocolContext, topology: Callable[[], Topology], own_id: int, tasks: Tasks) -> None:
         self._context = context
@@ -105,17 +78,22 @@ class LockProxy:
         self._clock = context.clock
         self._waiters: dict[int, LockWaiter] = {}
         self._delivered: OrderedDict[int, int] = OrderedDict()
-        """Number -> the fence of the grant that its client was told of."""
-        self._last_number = self._forgotten_up_to = context.random.getrandbits(NUMBER_BITS)
-        """Not from 0: a keeper may still have those in its line who waited before this node died, and would offer
-        their grants to others of the same number. Of numbers up to the second one only those in _told are known."""
-        self._announcing: asyncio.Task[None] | None = None
+        """The fencing token of the grant that each recent waiter received, by waiter number."""
+        self._last_number = context.random.getrandbits(NUMBER_BITS)
+        """The number of the most recent waiter. Numbering starts at random, because a lock manager may still have
+        waiters from before this node restarted, and would offer their grants to new waiters with the same numbers.
+        """
+        self._forgotten_up_to = self._last_number
+        """For waiter numbers up to this one, a missing entry in `_delivered` does not prove that no grant was
+        delivered.
+        """
+        self._announcer = WaiterAnnouncer(context, topology, self._waiters, tasks)
         self._closed_reason = ""
 
     def __len__(self) -> int:
         return len(self._waiters)
 
-    # -- what clients ask --------------------------------------------------------------------------------------
+    # -- requests from clients ---------------------------------------------------------------------------------
 
     async def acquire(
         self,
@@ -126,7 +104,10 @@ class LockProxy:
         client: WaiterConnection,
         waited_s: float = 0.0,
     ) -> AcquireOutcome | None:
-        """See ClusterLocks. None where the wait is over, or nobody is there any more to be told."""
+        """Acquire the lock stored under `key`. ClusterLocks.acquire describes the arguments.
+
+        Return None if the wait timed out or the client disconnected.
+        """
         deadline_s = self._clock.monotonic_s() + wait_s
         self._last_number += 1
         ticket = max(1, self._clock.wall_ms() - round(waited_s * 1000)) * TICKETS_PER_MS if waited_s else 0
@@ -143,21 +124,21 @@ class LockProxy:
             result = await self._renew_if_stale(waiter, outcome, timeout_s)
             if result is not None:
                 return result
-            entry = waiter.entry  # its lease was over before it could be told: it has its place in the line again
+            entry = waiter.entry  # The lease expired before delivery, so wait again with the same ticket.
 
     async def _wait_for_outcome(self, waiter: LockWaiter, left_s: float, timeout_s: float) -> LockStepOutcome | None:
-        """What the keeper makes of it, within that time."""
+        """Send a waiter's request to the lock manager, and wait up to `left_s` seconds for the outcome."""
         number = waiter.entry.number
         if waiter.waits:
             if self._closed_reason:
                 return self._unavailable()
             self._waiters[number] = waiter
             waiter.client.on_disconnect(partial(waiter.finish, None))
-            self._announcing = self._tasks.keep_running(self._announcing, self._announce, "announce who waits")
+            self._announcer.ensure_running()
         self._send_acquire(waiter, timeout_s)
         ends_s = self._clock.monotonic_s() + left_s
 
-        def look() -> float:
+        def check_progress() -> float:
             left_s = ends_s - self._clock.monotonic_s()
             if left_s <= 0:
                 waiter.finish(None if waiter.waits else Unknown(self._topology().majority, 0, (), None))
@@ -167,10 +148,10 @@ class LockProxy:
 
         try:
             return await await_with_timer(
-                waiter.outcome, left_s if waiter.waits else min(left_s, MANAGER_CHECK_S), look
+                waiter.outcome, left_s if waiter.waits else min(left_s, MANAGER_CHECK_S), check_progress
             )
         finally:
-            is_delivered = number in self._delivered  # then the keeper knows
+            is_delivered = number in self._delivered  # If so, the manager has already dequeued the waiter.
             if self._waiters.pop(number, None) is not None and waiter.manager_id >= 0 and not is_delivered:
                 withdraw = LockWithdraw(waiter.entry.key, self._own_id, number)
                 self._context.transport.send(waiter.manager_id, withdraw, _ignore)
@@ -178,7 +159,10 @@ class LockProxy:
     async def _renew_if_stale(
         self, waiter: LockWaiter, granted: LockGranted, timeout_s: float
     ) -> AcquireOutcome | None:
-        """What its client is told of the grant; None where it is over already."""
+        """Renew a new grant if much of its lease may have passed, and return the outcome for the client.
+
+        Return None if the lease has already expired.
+        """
         key = waiter.entry.key
         request = waiter.entry.request
         if not waiter.client.is_connected:
@@ -195,19 +179,19 @@ class LockProxy:
         return Unknown(self._topology().majority, 0, (), None)
 
     async def renew(self, key: bytes, token: bytes, timeout_s: float) -> RenewOutcome:
-        """See ClusterLocks."""
+        """Ask the lock manager to renew the lease that belongs to `token`."""
         outcome = await self._renew_or_release(key, token, False, timeout_s)
         assert not isinstance(outcome, LockReleased)
         return outcome
 
     async def release(self, key: bytes, token: bytes, timeout_s: float) -> ReleaseOutcome:
-        """See ClusterLocks."""
+        """Ask the lock manager to release the grant that belongs to `token`."""
         outcome = await self._renew_or_release(key, token, True, timeout_s)
         assert not isinstance(outcome, LockGranted)
         return outcome
 
     def stop_waiting(self, reason: str) -> None:
-        """From now on nobody can wait here; those who do are told so."""
+        """Fail all current and future lock waits on this node with ReplicasUnavailable and the given reason."""
         self._closed_reason = reason
         for waiter in list(self._waiters.values()):
             waiter.finish(self._unavailable())
@@ -215,54 +199,56 @@ class LockProxy:
     def _unavailable(self) -> ReplicasUnavailable:
         return ReplicasUnavailable(self._topology().majority, 0, (), self._closed_reason)
 
-    # -- asking the keeper -------------------------------------------------------------------------------------
+    # -- requests to managers ----------------------------------------------------------------------------------
 
     def _send_acquire(self, waiter: LockWaiter, timeout_s: float) -> None:
-        """Asks the key's primary for the lock, or who is next in line to be it, until one could be asked.
+        """Send the acquire request to the primary of the lock's key, or to the next replica if the primary is unusable.
 
-        May be called again when that one is silent: asking twice takes no second grant, and one that comes too late
-        is given back.
+        It is safe to call this method again when a manager does not reply. A repeated request never takes a second
+        grant, and a grant that arrives too late is released.
         """
         key = waiter.entry.key
         deadline_s = self._clock.monotonic_s() + timeout_s
-        waiter.attempts = attempt = waiter.attempts + 1
+        waiter.attempts += 1
+        attempt = waiter.attempts
         candidates = self._manager_candidates(key)
         if isinstance(candidates, ReplicasUnavailable):
             waiter.finish(candidates)
             return
 
-        def offer() -> None:
+        def try_next_candidate() -> None:
             budget_s = deadline_s - self._clock.monotonic_s()
             if not candidates or budget_s <= 0:
                 waiter.finish(ReplicasUnavailable(self._topology().majority, 0, ()))
                 return
-            waiter.manager_id, waiter.announced_s = candidates.pop(0), self._clock.monotonic_s()
+            waiter.manager_id = candidates.pop(0)
+            waiter.announced_s = self._clock.monotonic_s()
             acquire = LockAcquire(waiter.entry, waiter.waits, int(budget_s * BUDGET_SHARE * 1000))
-            self._context.transport.send(waiter.manager_id, acquire, answered)
+            self._context.transport.send(waiter.manager_id, acquire, on_reply)
 
-        def answered(node_id: int, reply: PeerResult) -> None:
+        def on_reply(node_id: int, reply: PeerResult) -> None:
             if isinstance(reply, LockStepReply):
                 if waiter.attempts == attempt or isinstance(reply.outcome, LockGranted):
                     self._on_acquire_outcome(waiter, reply.outcome)
             elif waiter.attempts != attempt:
                 return
             elif not isinstance(reply, NoReply) or not reply.sent:
-                offer()
-            elif not waiter.waits:  # else whoever becomes the keeper is told of it
+                try_next_candidate()
+            elif not waiter.waits:  # A client that waits is announced to the next manager instead.
                 waiter.finish(Unknown(self._topology().majority, 0, (), None))
 
-        offer()
+        try_next_candidate()
 
     def _on_acquire_outcome(self, waiter: LockWaiter, outcome: LockStepOutcome) -> None:
         if isinstance(outcome, LockQueued):
-            self._placed(waiter, outcome.ticket)
+            waiter.set_ticket(outcome.ticket)
         elif not isinstance(outcome, LockGranted):
             waiter.finish(outcome)
         elif not self._deliver(waiter, outcome):
             self._release_undelivered(waiter.entry.key, waiter.entry.request.token)
 
     def _deliver(self, waiter: LockWaiter, granted: LockGranted) -> bool | None:
-        """Whether the client is, or was, told of this very grant; None where that can't be said."""
+        """Deliver a grant to a waiter. Return whether the client gets or got this grant, or None if that is unknown."""
         number = waiter.entry.number
         if waiter.outcome.done() or not waiter.client.is_connected:
             return self._was_delivered(number, granted)
@@ -274,18 +260,18 @@ class LockProxy:
         return True
 
     def _was_delivered(self, number: int, granted: LockGranted) -> bool | None:
-        """Of one that waits no longer, see _tell(). False: its client was told of no grant, and never will be."""
+        """Return whether a client that has stopped waiting received this grant, or None if that is unknown.
+
+        False means that the client received no grant and never will.
+        """
         fence = self._delivered.get(number)
         if fence is not None:
-            return fence == granted.fence or None  # it may have renewed this one, though it was told of another
+            # A client that received a different grant may still have renewed this one.
+            return fence == granted.fence or None
         return False if self._forgotten_up_to < number <= self._last_number else None
 
-    def _placed(self, waiter: LockWaiter, ticket: int) -> None:
-        one = waiter.entry
-        waiter.entry = WaiterEntry(one.key, one.node_id, one.number, ticket, one.request)
-
     def _manager_candidates(self, key: bytes) -> list[int] | ReplicasUnavailable:
-        """Whom to ask, in this order; why there is no use in asking."""
+        """Return the ids of the nodes to try as the lock manager, in order, or a failure if there is no quorum."""
         topology = self._topology()
         alive = self._context.peer_health.writable(topology.replicas_of(key), needs_space=False)
         if len(alive) < topology.majority:
@@ -295,7 +281,11 @@ class LockProxy:
     async def _renew_or_release(
         self, key: bytes, token: bytes, is_release: bool, timeout_s: float
     ) -> LockGranted | LockReleased | LockNotHeld | ReplicasUnavailable | NodeOverloaded | Unknown:
-        """Renewing twice does no harm, nor does releasing; so whoever may have done it is not waited for."""
+        """Send a renewal or a release to each candidate lock manager in turn, until one replies.
+
+        Both operations are idempotent, so the next candidate is tried even if the previous one may have applied the
+        request.
+        """
         candidates = self._manager_candidates(key)
         if isinstance(candidates, ReplicasUnavailable):
             return candidates
@@ -312,38 +302,40 @@ class LockProxy:
                 outcome = reply.outcome
                 assert not isinstance(outcome, LockBusy | LockQueued)
                 if isinstance(outcome, LockNotHeld) and is_release and may_be_done:
-                    break  # by the one that was asked before, or the token never held it
+                    break  # Either an earlier candidate released the lock, or the token never held it.
                 return outcome
             may_be_done = may_be_done or (isinstance(reply, NoReply) and reply.sent)
         return Unknown(majority, 0, (), None) if may_be_done else ReplicasUnavailable(majority, 0, ())
 
     async def _send_step(self, node_id: int, step: LockStep, deadline_s: float) -> PeerResult:
-        """What comes from that node, until the deadline, or until it seems to have died."""
-        answered: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
-        self._context.transport.send(node_id, step, lambda _, reply: set_result_once(answered, reply))
+        """Send a renewal or release to a node. Return its reply, or NoReply at the deadline or if the node fails."""
+        future: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
+        self._context.transport.send(node_id, step, lambda _, reply: set_result_once(future, reply))
 
-        def look() -> float:
+        def check_progress() -> float:
             left_s = deadline_s - self._clock.monotonic_s()
             if left_s <= 0 or not self._can_reply(node_id):
-                set_result_once(answered, NoReply(sent=True))
+                set_result_once(future, NoReply(sent=True))
             return min(left_s, MANAGER_CHECK_S)
 
-        return await await_with_timer(answered, min(deadline_s - self._clock.monotonic_s(), MANAGER_CHECK_S), look)
+        return await await_with_timer(
+            future, min(deadline_s - self._clock.monotonic_s(), MANAGER_CHECK_S), check_progress
+        )
 
     def _can_reply(self, node_id: int) -> bool:
-        """One that stops still answers what it was asked."""
+        """Return True if a reply from the node can be expected. A node that is shutting down finishes its requests."""
         peer_health = self._context.peer_health
         is_finishing = peer_health.flags.get(node_id) == HealthFlag.LEAVING and peer_health.is_readable(node_id)
         return is_finishing or peer_health.is_writable(node_id, needs_space=False)
 
     def _release_undelivered(self, key: bytes, token: bytes) -> None:
-        """Nobody was told of this grant, if there is one."""
-        self._tasks.spawn(self.release(key, token, RELEASE_TIMEOUT_S), "give a lock back")
+        """Release in the background any grant that `token` holds, because the client did not receive the grant."""
+        self._tasks.spawn(self.release(key, token, RELEASE_TIMEOUT_S), "release an undelivered lock grant")
 
-    # -- what keepers ask --------------------------------------------------------------------------------------
+    # -- requests from managers --------------------------------------------------------------------------------
 
     def handle(self, request: ProxyRequest, respond: Respond, token: int) -> None:
-        """Answers a keeper at once."""
+        """Reply immediately to a request from a lock manager."""
         match request:
             case LockConfirm(number=number):
                 respond(token, LockWaiterReply(self._confirm(number)))
@@ -371,46 +363,6 @@ class LockProxy:
             if not waiter.outcome.done() and partition_of(waiter.entry.key, partitions) == partition
         ]
 
-    # -- announcing --------------------------------------------------------------------------------------------
-
-    async def _announce(self) -> None:
-        while self._waiters:
-            await asyncio.sleep(MANAGER_CHECK_S)
-            self._announce_due()
-
-    def _announce_due(self) -> None:
-        """Tells keepers of those who wait: each that has changed, and the others every now and then."""
-        now_s = self._clock.monotonic_s()
-        topology = self._topology()
-        managers: dict[bytes, int | None] = {}
-        due: defaultdict[int, list[LockWaiter]] = defaultdict(list)
-        for waiter in self._waiters.values():
-            key = waiter.entry.key
-            if key not in managers:
-                managers[key] = self._context.peer_health.primary_of(topology.replicas_of(key))
-            manager_id = managers[key]
-            if manager_id is not None and (
-                manager_id != waiter.manager_id or now_s - waiter.announced_s >= ANNOUNCE_INTERVAL_S
-            ):
-                waiter.manager_id = manager_id
-                waiter.announced_s = now_s
-                due[manager_id].append(waiter)
-        for manager_id, waiters in due.items():
-            for start in range(0, len(waiters), ANNOUNCED_MAX):
-                chunk = waiters[start : start + ANNOUNCED_MAX]
-                message = RegisterWaiters([waiter.entry for waiter in chunk])
-                self._context.transport.send(manager_id, message, partial(self._noted, chunk))
-
-    def _noted(self, waiters: list[LockWaiter], node_id: int, reply: PeerResult) -> None:
-        if isinstance(reply, LockQueueReply):
-            for number, ticket in reply.tickets:
-                waiter = self._waiters.get(number)
-                if waiter is not None:
-                    self._placed(waiter, ticket)
-        else:
-            for waiter in waiters:
-                waiter.manager_id = -1  # it is told again at the next look
-
 
 def _ignore(node_id: int, reply: PeerResult) -> None:
-    """Nothing follows from it."""
+    """Discard a reply that needs no action."""

@@ -1,8 +1,8 @@
-"""The register through messages: a key of the cluster at the strong level.
+"""Implements the Register interface with a cluster key that is read and written at the strong consistency level.
 
-Where this node is the key's primary the function goes straight into its proposer, and a change is one round trip
-(CASPaxos, section 2.2). Anywhere else the change is a read and a conditional write, again and again until nobody came
-between: the function stays here, and only values travel.
+If this node is the key's primary, the change function runs inside its proposer, and a change takes one round trip
+(CASPaxos, section 2.2). On any other node, a change is a read followed by a conditional write, repeated until no other
+write comes in between. The function stays on this node, and only values are sent.
 """
 
 from __future__ import annotations
@@ -43,13 +43,14 @@ from kvstore.storage.record import Record
 
 CONTENT_TYPE = "application/x-kvstore-register"
 RETRY_AFTER_S = 1.0
+"""The retry delay suggested to a client whose change kept losing to concurrent changes until its timeout."""
 _ABSENT = Condition(ConditionKind.IF_ABSENT)
 
 ProposalOutcome = ChangeOutcome | ComputeResult
 
 
 class ReplicatedRegisters:
-    """Makes a register of a key."""
+    """Creates the ReplicatedRegister for a key, and holds the dependencies that all registers of a node share."""
 
     def __init__(
         self,
@@ -59,35 +60,35 @@ class ReplicatedRegisters:
         own_id: int,
         read: Callable[[ReadRequest], Awaitable[ReadOutcome]],
     ) -> None:
-        """read: the coordinator's."""
+        """Create the factory. `read` is the coordinator's function for reading a key."""
         self.context = context
         self.primary = primary
         self.read = read
         self.topology = topology
         self._own_id = own_id
         self.has_stepped_down = False
-        """Whether this node stops: its changes travel then, as those of any node that is not the primary."""
+        """True once this node is shutting down. It then forwards changes like any node that is not the primary."""
 
     def of(self, key: bytes) -> ReplicatedRegister:
-        """The register of this key."""
+        """Return the register that is stored under `key`."""
         return ReplicatedRegister(key, self)
 
     @property
     def majority(self) -> int:
-        """Replicas that must answer."""
+        """Return the number of replicas that form a majority."""
         return self.topology().majority
 
     def is_primary_of_key(self, key: bytes) -> bool:
-        """Whether this node is the key's primary, as far as it knows."""
+        """Return True if this node considers itself the primary of `key`."""
         return self.is_primary_among(self.topology().replicas_of(key))
 
     def is_primary_among(self, node_ids: Sequence[int]) -> bool:
-        """The same of a replica set."""
+        """Return True if this node considers itself the primary of the preference list `node_ids`."""
         return not self.has_stepped_down and self.context.peer_health.primary_of(node_ids) == self._own_id
 
 
 class ReplicatedRegister:
-    """One key. See Register."""
+    """Reads and atomically changes the value of one replicated key. It implements the Register protocol."""
 
     def __init__(self, key: bytes, registers: ReplicatedRegisters) -> None:
         self.key = key
@@ -95,12 +96,19 @@ class ReplicatedRegister:
         self._clock = registers.context.clock
 
     async def read(self, timeout_s: float) -> bytes | None:
-        """See Register. `why` is an Unavailable, Overloaded or TimedOut."""
+        """Return the register's value from a strong read, or None if the register has no value.
+
+        Raises NotChanged, whose reason is ReplicasUnavailable, NodeOverloaded or TimedOut.
+        """
         record = await self._read_record(timeout_s)
         return record.value if record is not None else None
 
     async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
-        """See Register. `why` is an Unavailable or Overloaded, or an Unknown."""
+        """Atomically apply `function` to the register's value, and return the result.
+
+        Raises NotChanged if the change was certainly not applied (ReplicasUnavailable or NodeOverloaded), and
+        MayBeChanged if the outcome is unknown.
+        """
         deadline_s = self._clock.monotonic_s() + timeout_s
         if self._registers.is_primary_of_key(self.key):
             return await self._compute(function, deadline_s)
@@ -123,7 +131,7 @@ class ReplicatedRegister:
                 return RegisterResult(after, is_new=True)
             if not isinstance(outcome, Conflict):
                 raise _register_error(outcome)
-        raise NotChanged(NodeOverloaded(RETRY_AFTER_S))  # others were faster each time
+        raise NotChanged(NodeOverloaded(RETRY_AFTER_S))  # Every attempt lost to a concurrent change.
 
     async def _read_record(self, timeout_s: float) -> Record | None:
         found = await self._registers.read(ReadRequest(self.key, Level.STRONG, self._registers.majority, timeout_s))
@@ -139,11 +147,11 @@ class ReplicatedRegister:
         raise _register_error(outcome)
 
     async def _propose(self, change: PutChange | Compute, deadline_s: float) -> ProposalOutcome:
-        """How it ended. Whoever awaits it may be cancelled; what was sent goes on."""
+        """Propose a change and return its outcome. Cancelling the caller does not stop a change that was submitted."""
         future: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
         majority = self._registers.majority
         on_outcome = partial(set_result_once, future)
-        if isinstance(change, Compute):  # its proposer is this node
+        if isinstance(change, Compute):  # A function cannot be forwarded, so this node proposes the change.
             self._registers.primary.submit(batch_of_one(self.key, change, majority, deadline_s, on_outcome))
         else:
             self._registers.context.submit(self.key, change, majority, deadline_s, on_outcome)
@@ -155,7 +163,7 @@ def _register_error(outcome: ProposalOutcome) -> NotChanged | MayBeChanged:
 
 
 def change_failure_of(failure: RegisterError) -> ReplicasUnavailable | NodeOverloaded | Unknown:
-    """What is told of a change that did not come about, or may have."""
+    """Return the outcome to report to the client for a register change that failed or whose outcome is unknown."""
     reason = failure.reason
     assert isinstance(reason, ReplicasUnavailable | NodeOverloaded | Unknown), reason
     return reason

@@ -1,6 +1,7 @@
-"""Locks and votes of a cluster, put together: what the layer above asks for.
+"""The entry point through which the HTTP layer uses the locks and votes of a cluster.
 
-Outcomes are values; an exception is a fault of ours. Cancelling an awaited call does not undo what was sent.
+Methods report failures as return values, and an exception indicates a bug. Cancelling a call does not undo requests
+that it has already sent.
 """
 
 from __future__ import annotations
@@ -42,17 +43,22 @@ from kvstore.cluster.protocol.messages import Respond, Unhealthy
 from kvstore.cluster.runtime.tasks import Tasks
 
 INSPECT_TIMEOUT_S = 0.5
-"""How long the keepers may take to say who waits, and how long leases still run; without it the rest is shown."""
+"""How long to wait for a lock manager to report waiters and remaining leases. On timeout the status omits them."""
 LIST_INSPECT_TIMEOUT_S = 1.5
-"""The same for a list, where its time allows: who looks for a stuck lock needs the word of a slow keeper, too."""
+"""The longest wait for the lock managers when listing locks. It is longer than for a single lock, because an operator
+who looks for a stuck lock needs the reply of a slow manager too.
+"""
 PAGE_KEYS = 500
+"""The number of lock registers that are read in one page when listing locks."""
 
 _Inspection = tuple[int, dict[int, float], Sequence[outcomes.WaiterStatus]]
-"""How many wait, the seconds left of each grant by its fence, and who waits first."""
+"""A lock manager's report on one lock: the number of waiters, the seconds left on each lease by fencing token, and the
+first waiters in the queue.
+"""
 
 
 class ClusterLocks:
-    """One node's part in the locks and votes of its cluster."""
+    """Provides lock and vote operations on one node, and owns that node's lock proxy and lock manager."""
 
     def __init__(
         self,
@@ -75,7 +81,11 @@ class ClusterLocks:
     def handle(
         self, request: LockPeerRequest, age_ms: int, rejection_reason: str | None, respond: Respond, token: int
     ) -> None:
-        """Answers another node, or this one. why_unfit: what stands against this node's proposing anything."""
+        """Route a lock message from a peer, or from this node, to the lock proxy or the lock manager.
+
+        `rejection_reason` says why this node cannot propose changes now. If it is set, requests for the lock manager
+        get an Unhealthy reply.
+        """
         if isinstance(request, ProxyRequest):
             self.proxy.handle(request, respond, token)
             return
@@ -88,7 +98,7 @@ class ClusterLocks:
         else:
             self.manager.handle(request, age_ms, respond, token)
 
-    # -- what clients ask --------------------------------------------------------------------------------------
+    # -- requests from clients ---------------------------------------------------------------------------------
 
     async def acquire(
         self,
@@ -99,10 +109,11 @@ class ClusterLocks:
         client: outcomes.WaiterConnection,
         waited_s: float = 0.0,
     ) -> outcomes.AcquireOutcome:
-        """Takes the lock, if need be after waiting in the order of arrival for up to wait_s.
+        """Acquire a lock, waiting in arrival order for up to `wait_s` seconds if it is busy.
 
-        A client that has gone meanwhile is passed over; what is answered then reaches nobody.
-        `waited_s` is how long the client has waited in earlier requests. It is queued as if it had arrived then.
+        `timeout_s` limits each request to the lock manager. `waited_s` is how long the client has waited in earlier
+        requests, and the client is queued as if it had arrived that long ago. A client that disconnects is skipped, and
+        the result then has no meaning.
         """
         outcome = await self.proxy.acquire(lock_key(name), request, wait_s, timeout_s, client, waited_s)
         if outcome is not None:
@@ -112,26 +123,26 @@ class ClusterLocks:
             return ReplicasUnavailable(status.needed, status.got, status.replicas)
         if isinstance(status, ReplicasUnavailable | NodeOverloaded):
             return status
-        if status is None or not status.holders:  # gone, or just released: those who waited before have the turn
+        if status is None or not status.holders:  # The client left, or the free lock goes to an earlier waiter.
             return outcomes.LockBusy("", 0.0, request.permits)
         holder = status.holders[0]
         left_s = holder.ttl_ms / 1000 if holder.left_s is None else holder.left_s
         return outcomes.LockBusy(holder.owner, left_s, status.permits)
 
     async def renew(self, name: str, token: bytes, timeout_s: float) -> outcomes.RenewOutcome:
-        """Begins the lease of the token with this digest anew."""
+        """Restart the lease of a lock. `token` is the digest of the holder's secret token."""
         return await self.proxy.renew(lock_key(name), token, timeout_s)
 
     async def release(self, name: str, token: bytes, timeout_s: float) -> outcomes.ReleaseOutcome:
-        """Gives back what the token with this digest holds."""
+        """Release a lock. `token` is the digest of the holder's secret token."""
         return await self.proxy.release(lock_key(name), token, timeout_s)
 
     def stop_waiting(self) -> None:
-        """Ends whoever waits here, at once, with Unavailable and the reason; nobody waits from now on. Idempotent."""
+        """Fail all current and future lock waits with ReplicasUnavailable because this node is stopping. Idempotent."""
         self.proxy.stop_waiting("it is stopping")
 
     async def show(self, name: str, timeout_s: float) -> outcomes.LockStatus | outcomes.LockReadFailure:
-        """The lock as it stands; without holders where nobody holds it."""
+        """Return the current status of a lock. A free lock has a status with no holders."""
         key = lock_key(name)
         try:
             value = await self.registers.of(key).read(timeout_s)
@@ -143,7 +154,7 @@ class ClusterLocks:
     async def list_held(
         self, prefix: str, after: str | None, limit: int, timeout_s: float
     ) -> outcomes.LockList | outcomes.LockReadFailure:
-        """The locks that somebody holds."""
+        """Return up to `limit` locks that are currently held and whose names start with `prefix`, after `after`."""
         deadline_s = self._context.clock.monotonic_s() + timeout_s
         held: list[outcomes.LockStatus] = []
         after_key = lock_key(after) if after is not None else None
@@ -169,7 +180,7 @@ class ClusterLocks:
     async def _statuses(
         self, values: Sequence[tuple[bytes, bytes]], inspect_timeout_s: float
     ) -> list[outcomes.LockStatus]:
-        """The locks in these registers, with what their keepers know of them."""
+        """Return the status of each lock, from its (key, register value) pair and the report of its lock manager."""
         states = {key: decode(value) if value else LockState() for key, value in values}
         by_manager: defaultdict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
         for key, value in values:
@@ -196,14 +207,14 @@ class ClusterLocks:
         }
 
     async def propose(self, name: str, proposal: Proposal, timeout_s: float) -> VoteOutcome | outcomes.LockFailure:
-        """Decides the vote, if nobody has."""
+        """Propose a value for a vote. The proposal becomes the decision unless the vote is already decided."""
         try:
             return await self._vote(name).propose(proposal, timeout_s)
         except RegisterError as failure:
             return change_failure_of(failure)
 
     async def decision(self, name: str, timeout_s: float) -> VoteDecision | outcomes.LockReadFailure | None:
-        """What the vote has decided; None while nothing is."""
+        """Return the decision of a vote, or None if the vote is undecided."""
         try:
             return await self._vote(name).decision(timeout_s)
         except NotChanged as error:
@@ -218,7 +229,7 @@ def _lock_status(name: str, state: LockState, inspection: _Inspection | None) ->
     holders = tuple(
         outcomes.HolderStatus(grant.owner, grant.fence, grant.ttl_ms, remaining.get(grant.fence), grant.renewals)
         for grant in state.grants
-        if remaining.get(grant.fence) != 0.0  # over, though its keeper has not ended it yet
+        if remaining.get(grant.fence) != 0.0  # Hide an expired grant that the manager has not removed yet.
     )
     return outcomes.LockStatus(name, state.fence, state.permits, holders, waiters, tuple(first_waiters))
 

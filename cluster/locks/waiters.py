@@ -1,0 +1,122 @@
+"""The lock proxy's record of a waiting client, and the task that keeps the lock managers informed of all waiters.
+
+A lock manager loses its queues when its node fails. Each proxy therefore announces its waiters to the primary of the
+lock's key, whenever the primary changes and also at regular intervals. Each waiter keeps its queue ticket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from kvstore.cluster.coordination.driver import ProtocolContext
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.locks.outcomes import (
+    WaiterConnection,
+)
+from kvstore.cluster.protocol.lock_messages import (
+    LockQueueReply,
+    LockStepOutcome,
+    RegisterWaiters,
+    WaiterEntry,
+)
+from kvstore.cluster.protocol.messages import PeerResult
+from kvstore.cluster.runtime.tasks import Tasks, set_result_once
+
+MANAGER_CHECK_S = 0.1
+"""How often a lock proxy checks whether the lock manager that it is waiting for has changed or failed."""
+ANNOUNCE_INTERVAL_S = 2.0
+"""How often a lock proxy announces each waiter again, even if the lock manager already knows it."""
+ANNOUNCED_MAX = 1_000
+"""The maximum number of waiters in one RegisterWaiters message."""
+
+
+class LockWaiter:
+    """Tracks one client's request to acquire a lock, on the node that the client is connected to."""
+
+    def __init__(self, entry: WaiterEntry, client: WaiterConnection, waits: bool, now_s: float) -> None:
+        self.entry = entry
+        self.client = client
+        self.waits = waits
+        self.outcome: asyncio.Future[LockStepOutcome | None] = asyncio.get_running_loop().create_future()
+        """The outcome of the request, or None if the client disconnected or its wait timed out."""
+        self.confirmed_s = now_s
+        """The last time before the grant at which the client was known to be connected."""
+        self.manager_id = -1
+        """The id of the node that has this waiter in its queue or is being told about it, or -1 if there is none."""
+        self.announced_s = float("-inf")
+        """When this waiter was last sent to its lock manager."""
+        self.attempts = 0
+        """The number of acquire attempts so far, used to recognise replies to earlier attempts."""
+
+    def finish(self, outcome: LockStepOutcome | None) -> None:
+        """Set the outcome of the acquire request, unless it already has one."""
+        set_result_once(self.outcome, outcome)
+
+    def set_ticket(self, ticket: int) -> None:
+        """Remember the queue ticket that a lock manager assigned, so that a later manager keeps the waiter's place."""
+        entry = self.entry
+        self.entry = WaiterEntry(entry.key, entry.node_id, entry.number, ticket, entry.request)
+
+
+class WaiterAnnouncer:
+    """Registers a node's waiting clients with the current lock managers, which keep their queues only in memory."""
+
+    def __init__(
+        self,
+        context: ProtocolContext,
+        topology: Callable[[], Topology],
+        waiters: Mapping[int, LockWaiter],
+        tasks: Tasks,
+    ) -> None:
+        """Create the announcer. `waiters` is the lock proxy's live table of waiters, by waiter number."""
+        self._context = context
+        self._topology = topology
+        self._waiters = waiters
+        self._tasks = tasks
+        self._clock = context.clock
+        self._task: asyncio.Task[None] | None = None
+
+    def ensure_running(self) -> None:
+        """Start the announcing task unless it is running. The task ends when there are no more waiters."""
+        self._task = self._tasks.keep_running(self._task, self._announce, "announce lock waiters")
+
+    async def _announce(self) -> None:
+        while self._waiters:
+            await asyncio.sleep(MANAGER_CHECK_S)
+            self._announce_due()
+
+    def _announce_due(self) -> None:
+        """Announce each waiter whose lock manager has changed, or that was last announced ANNOUNCE_INTERVAL_S ago."""
+        now_s = self._clock.monotonic_s()
+        topology = self._topology()
+        managers: dict[bytes, int | None] = {}
+        due: defaultdict[int, list[LockWaiter]] = defaultdict(list)
+        for waiter in self._waiters.values():
+            key = waiter.entry.key
+            if key not in managers:
+                managers[key] = self._context.peer_health.primary_of(topology.replicas_of(key))
+            manager_id = managers[key]
+            if manager_id is not None and (
+                manager_id != waiter.manager_id or now_s - waiter.announced_s >= ANNOUNCE_INTERVAL_S
+            ):
+                waiter.manager_id = manager_id
+                waiter.announced_s = now_s
+                due[manager_id].append(waiter)
+        for manager_id, waiters in due.items():
+            for start in range(0, len(waiters), ANNOUNCED_MAX):
+                chunk = waiters[start : start + ANNOUNCED_MAX]
+                message = RegisterWaiters([waiter.entry for waiter in chunk])
+                self._context.transport.send(manager_id, message, partial(self._on_reply, chunk))
+
+    def _on_reply(self, waiters: list[LockWaiter], node_id: int, reply: PeerResult) -> None:
+        if isinstance(reply, LockQueueReply):
+            for number, ticket in reply.tickets:
+                waiter = self._waiters.get(number)
+                if waiter is not None:
+                    waiter.set_ticket(ticket)
+        else:
+            for waiter in waiters:
+                waiter.manager_id = -1  # The next check announces the waiter again.
