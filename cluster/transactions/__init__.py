@@ -1,1 +1,5 @@
-"""Several keys at once, and requests that may be repeated. Begin with transaction.py."""
+"""Multi-key transactions, single atomic operations, and writes that carry an idempotency key.
+
+Start with transaction.py, which has the commit protocol for one attempt. service.py is the entry point: it retries
+attempts and resolves the intents of failed coordinators. outcomes.py has the request and result types.
+"""

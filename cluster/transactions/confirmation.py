@@ -19,14 +19,14 @@ from kvstore.storage.record import Record
 
 
 class IntentChecker:
-    """Runs these checks for one node."""
+    """Checks with digest reads that the intents of this node's transactions are still in place."""
 
     def __init__(self, services: NodeServices) -> None:
         self._services = services
         self._digest_reads = DigestReads(services.context)
 
     async def are_in_place(self, locked: Mapping[bytes, ReadBackResult], deadline_s: float) -> bool:
-        """Return True if every key still holds the record in `locked`. False means only that the check cannot tell."""
+        """Return True if every key still holds the record in `locked`. False means only that this is not certain."""
         topology = self._services.topology()
         reads: list[tuple[int, bytes, Record | None]] = []
         for key, outcome in locked.items():
@@ -42,7 +42,7 @@ class IntentChecker:
         return await check.result
 
     def _replicas_to_ask(self, key: bytes, outcome: ReadBackResult, topology: Topology) -> list[int] | None:
-        """Return the peers that complete a majority, among those that acknowledged the intent; None if they cannot."""
+        """Return enough peers that acknowledged an intent to complete a majority, or None if there are too few."""
         own_id = self._services.node_id
         replicas = topology.replicas_of(key)
         votes = topology.votes_of(key)
@@ -67,6 +67,7 @@ class _PendingCheck:
         self._missing = replies
 
     def agreed(self, record: Record | None, other: int) -> None:
+        """Count a replica that still holds the intent, and report success once all queried replicas have agreed."""
         self._missing -= 1
         if not self._missing:
             set_result_once(self.result, True)

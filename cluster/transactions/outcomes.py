@@ -1,4 +1,4 @@
-"""What the layer above asks of transactions, and is told; beside what requests.py has for every write."""
+"""The request and result types of transactions. Results shared with plain writes are in cluster/model/requests.py."""
 
 from __future__ import annotations
 
@@ -14,61 +14,70 @@ from kvstore.storage.keyspace import key_in_partition, partition_of
 
 
 class TxnIdempotencyKey(Struct, frozen=True):
-    """What makes a request one that may be repeated."""
+    """Identifies a request across retries, so that the request is applied at most once."""
 
     name: bytes
-    """The same each time: who asks, and the key that he gave it."""
+    """The caller's identity combined with the idempotency key that the caller sent. It is the same in every retry."""
     fingerprint: bytes
     """The legacy fingerprint of the request, which older releases compare."""
     is_unique: bool = False
-    """Whether nobody gives that name to a request for other keys. Then its own replicas can remember it."""
+    """True if the name is never used for a request on other keys. The idempotency record can then be stored on the same
+    replicas as the request's first key.
+    """
     versioned_fingerprint: bytes = b""
+    """The fingerprint of only what the caller sent, which does not depend on a node's settings."""
 
     def record_key(self, first_key: bytes, partitions: int) -> bytes:
-        """Return the key of its idempotency record. first_key is the lowest key of the request."""
+        """Return the key of the request's idempotency record. `first_key` is the lowest key in the request."""
         record_key = TXN_RECORD_PREFIX + blake2b(self.name, digest_size=16).hexdigest().encode()
         return in_partition_of(first_key, record_key, partitions) if self.is_unique else record_key
 
 
 def in_partition_of(key: bytes, record_key: bytes, partitions: int) -> bytes:
-    """Add a suffix to the register's name so that it has the same primary as the key, and both fail together."""
+    """Add a suffix to `record_key` that puts it in the partition of `key`, so that both depend on the same replicas."""
     return key_in_partition(record_key, partition_of(key, partitions), partitions)
 
 
 class TransactionRequest(Struct, frozen=True):
-    """Edits, all or none; those of one key in their order. One that is alone, and not `once`, takes one round."""
+    """A list of operations to apply atomically. Operations on the same key are applied in list order.
+
+    A single write without an idempotency key needs no intent, and takes one round.
+    """
 
     operations: Sequence[tuple[bytes, AtomicOperation]]
     needed: int
-    """Replicas that must have each key on disk: a majority at least."""
+    """The number of replicas that must have each key on disk. It is at least a majority."""
     timeout_s: float
     idempotency_key: TxnIdempotencyKey | None = None
     record_keys: list[bytes] = []
-    """Where its attempts are decided; filled while it is carried out, for who asks where its time went."""
+    """The keys of the transaction records that the request used. They are added during execution, for request tracing.
+    """
     rejection: OperationFailed | None = None
-    """Set if the transaction exceeds a size limit, so that no key may be locked. With `once` the refusal is recorded as
-    the verdict, unless an earlier request with the same idempotency key has one. Then that verdict is returned."""
+    """Set if the transaction exceeds a size limit, so that no key may be locked. With an idempotency key, the rejection
+    is stored as the outcome, unless an earlier request with that key has an outcome. Then that outcome is returned.
+    """
 
     @property
     def only_deletes(self) -> bool:
-        """Whether it is one that a plain deletion could do as well."""
+        """Return True if the request is a single delete, which could also run as a plain write."""
         return [operation.action for _, operation in self.operations] == [SetAction(None)]
 
 
 class TxnCompleted(Struct, frozen=True):
-    """All edits are applied, or one does not apply and none is."""
+    """Reports a definite result: either all operations were applied, or one failed and none was applied."""
 
     result: TxnApplied | OperationFailed
     replicas: tuple[str, ...]
-    """That stand behind it; of one of the keys."""
+    """The names of the replicas that confirmed the result for one of the transaction's keys."""
     is_replay: bool = False
-    """Whether that is what became of an earlier request of the same name."""
+    """True if this is the stored result of an earlier request with the same idempotency key."""
 
 
 class TxnKeyReused(Struct, frozen=True):
-    """The record under that name has another legacy fingerprint, and this attempt wrote nothing.
+    """Reports that the idempotency key is stored with a different legacy fingerprint. This attempt wrote nothing.
 
-    It can still be the same request, first sent to a node with other settings. The layer above decides that.
+    The request can still be a true retry that was first sent to a node with other settings. The HTTP layer decides
+    that.
     """
 
     stored_outcome: TxnOutcome
@@ -76,7 +85,7 @@ class TxnKeyReused(Struct, frozen=True):
 
 
 class NotYetSupported(Struct, frozen=True):
-    """These members run a program that knows neither edits nor intents; not applied."""
+    """Reports that some members run a release without atomic operations and transactions. Nothing was applied."""
 
     members: tuple[str, ...]
 

@@ -1,8 +1,9 @@
-"""Precedence: how a transaction gets keys that others want, too. Only speed and fairness rest on this.
+"""The strategies by which a transaction locks keys under contention. They affect only speed and fairness.
 
-To wait for keys one by one takes a round for each, and a hundred rounds with all the keys before held. So one attempt
-of the cluster at a time may wait for all of its keys at once: that which has locked the register PRECEDENCE. Who holds
-keys and meets it gives way (coordination/writing/lines.py), so that nobody waits in a circle.
+Waiting for keys one by one takes one round for each key, so a transaction with a hundred keys would hold its first keys
+for a hundred rounds. To avoid that, one attempt in the whole cluster at a time may wait for all its keys at once: the
+attempt that holds the *priority lock*. Any other attempt that already holds keys gives up instead of waiting for it
+(cluster/coordination/writing/intent_waiters.py), so there is no deadlock.
 """
 
 from __future__ import annotations
@@ -14,29 +15,34 @@ from enum import Enum, auto
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 
 PRIORITY_LOCK_KEY = REGISTER_PREFIX + b"precedence"
+"""The internal key that an attempt locks to get priority. All releases must use this same key."""
 IN_ORDER_KEYS_MAX = 12
-"""With more, its rounds take longer than to wait for precedence, which keys that have nothing in common share."""
+"""The largest transaction that locks its keys one by one. With more keys, that takes longer than waiting for the
+priority lock, even though unrelated transactions share that lock.
+"""
 IN_ORDER_TRIES = 3
-"""Who had to give way so often asks for precedence, too."""
+"""A multi-key transaction uses the priority lock after this many failed attempts to lock its keys one by one."""
 
 
 class LockStrategy(Enum):
-    """How an attempt asks for its keys."""
+    """The way in which a transaction attempt locks its keys."""
 
     AT_ONCE = auto()
-    """And waits for none."""
+    """Request all keys in one round. An attempt with several keys fails instead of waiting for a locked key."""
     IN_ORDER = auto()
+    """Lock the keys one by one in byte order, and wait for each key that is locked."""
     WITH_PRIORITY = auto()
+    """Take the priority lock first, then request all keys in one round and wait for those that are locked."""
 
 
 class LockStrategyChooser:
-    """Chooses them, for one node."""
+    """Chooses the lock strategy for each transaction attempt that this node coordinates."""
 
     def __init__(self) -> None:
         self._contested: list[Set[bytes]] = []
 
     def choose(self, keys: Set[bytes], conflicts: int) -> LockStrategy:
-        """For the next attempt at these keys, after so many that have met others."""
+        """Return the strategy for the next attempt to lock `keys`, after `conflicts` attempts have failed."""
         if len(keys) > IN_ORDER_KEYS_MAX:
             is_uncontended = not conflicts and all(keys.isdisjoint(others) for others in self._contested)
             return LockStrategy.AT_ONCE if is_uncontended else LockStrategy.WITH_PRIORITY
@@ -46,7 +52,10 @@ class LockStrategyChooser:
 
     @contextmanager
     def mark_contested(self, keys: Set[bytes]) -> Iterator[None]:
-        """While an attempt needs precedence for them, another would lock them at once in vain."""
+        """Mark `keys` as contested while an attempt needs the priority lock for them.
+
+        Other large transactions on these keys then skip the AT_ONCE strategy, which would fail.
+        """
         self._contested.append(keys)
         try:
             yield

@@ -1,4 +1,4 @@
-"""One node's part in transactions: it carries out those that it is asked for, and ends what others have left."""
+"""Runs the transactions that this node coordinates, and finishes those that other coordinators have abandoned."""
 
 from __future__ import annotations
 
@@ -59,21 +59,30 @@ from kvstore.cluster.transactions.write_batcher import (
 from kvstore.storage.record import is_intent
 
 LOCKING_SHARE = 0.8
-"""Of a request's time. Who got its last key at the last moment could only say that nobody knows."""
+"""The fraction of a request's timeout that may be spent on locking. The rest is kept for the commit, so that the
+request does not end with an unknown outcome.
+"""
 COORDINATOR_TIMEOUT_S = 0.5
+"""A transaction that blocks a key is aborted if its coordinator does not confirm within this time that it is running.
+"""
 HELD_S_MAX = 5.0
-"""An attempt is aborted whose coordinator is silent for the first time, or that keeps others waiting for the second."""
+"""A transaction is aborted once it has kept other requests waiting for a key for this long."""
 RESOLVE_TIMEOUT_S = 2.0
+"""The timeout for background steps, such as resolving an intent or letting a transaction record expire."""
 RETRY_DELAY_S = 0.02
+"""The delay before a commit is proposed again, and the upper limit of the random delay between two attempts."""
 PROTOCOL_WAIT_S = 0.5
+"""How long a request waits for live members to report their protocol versions, for example just after startup."""
 EXPIRY_BATCH_S = 0.1
-"""Decisions are gathered for so long, and closed in one round."""
+"""Finished transactions are collected for this long, so that one round sets the expiry of all their records."""
 SWEEP_EVERY_S = 600.0
+"""How often a node scans its transaction records for committed transactions that were never finished."""
 SWEEP_ROWS = 500
+"""The number of transaction records that the scan for unfinished transactions reads in one page."""
 
 
 class TransactionService:
-    """One node's."""
+    """Coordinates the transactions sent to this node, and resolves the intents that other coordinators left behind."""
 
     def __init__(self, services: NodeServices, coordinator: Coordinator, intent_waiters: IntentWaitQueues) -> None:
         self._services = services
@@ -81,18 +90,19 @@ class TransactionService:
         self._coordinator = coordinator
         self._now_s = services.context.clock.monotonic_s
         self._running: set[int] = set()
+        """The ids of the attempts that this node is currently coordinating."""
         self._expiry_steps: list[tuple[bytes, TransactionStep]] = []
         self._batcher = IdempotentWriteBatcher(services.tasks, self._run_batch)
         self._strategies = LockStrategyChooser()
         self._checker = IntentChecker(services)
         self.resolved = 0
-        """Intents that this node has ended in their coordinators' place."""
+        """The number of intents that this node has resolved on behalf of their coordinators."""
         intent_waiters.subscribe_slow_intents(self._check_slow_intent)
 
-    # -- what applications ask ---------------------------------------------------------------------------------
+    # -- client requests ----- ---------------------------------------------------------------------------------
 
     async def execute(self, request: TransactionRequest) -> TransactionOutcome:
-        """Within its time."""
+        """Run a transaction and return its outcome. Conflicts are retried within the request's timeout."""
         deadline_s = self._now_s() + request.timeout_s
         if (rejection := await self._check_request(request, deadline_s)) is not None:
             return rejection
@@ -110,7 +120,8 @@ class TransactionService:
         return outcome or await self._run_with_retries(pending)
 
     async def _check_request(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
-        if self.older_members():  # or it has not said yet what it speaks
+        """Return the reason to reject a transaction before any key is locked, or None if the transaction may run."""
+        if self.older_members():  # A member may only have not reported its protocol version yet.
             await poll_until(
                 lambda: self._context.peer_health.protocols.keys() >= set(self.older_members()), PROTOCOL_WAIT_S
             )
@@ -123,16 +134,19 @@ class TransactionService:
                 continue
             rejection = await self._coordinator.check_fence(operation.fence, key, deadline_s - self._now_s())
             if isinstance(rejection, Conflict):
-                if (
-                    request.idempotency_key is None and operation.request_id is None
-                ):  # else the key refuses it, too, unless an earlier attempt got through
+                # A retryable request continues, because an earlier attempt may have been applied. If none was, the
+                # key itself rejects the stale fencing token.
+                if request.idempotency_key is None and operation.request_id is None:
                     return TxnCompleted(OperationFailed(index, rejection), rejection.replicas)
             elif rejection is not None:
                 return rejection
         return None
 
     def older_members(self, protocol: int = TRANSACTION_PROTOCOL) -> list[int]:
-        """Those that don't speak it, as far as this node has heard: by default, who would show an intent as a value."""
+        """Return the ids of the members that report a version below `protocol`, or are alive and have reported none.
+
+        With the default protocol, these are the members that could return an intent to a client as if it were a value.
+        """
         protocols = self._context.peer_health.protocols
         is_alive = self._context.transport.is_alive
         members = self._services.topology().by_node_id
@@ -156,6 +170,7 @@ class TransactionService:
         return outcome
 
     async def _run_batch(self, batch: Sequence[PendingTransaction]) -> Sequence[TransactionOutcome | None]:
+        """Run idempotent writes to one key as one transaction. Return None for each write that must run alone."""
         if len(batch) == 1:
             return [await self._run_with_retries(batch[0])]
         first = min(batch, key=lambda pending: pending.deadline_s)
@@ -170,6 +185,7 @@ class TransactionService:
         return [None] * len(batch)
 
     async def _run_with_retries(self, pending: PendingTransaction) -> TransactionOutcome:
+        """Run attempts of one transaction until an attempt has no conflict or the time for locking runs out."""
         request = pending.request
         conflicts = 0
         keys = {key for key, _ in request.operations}
@@ -188,7 +204,10 @@ class TransactionService:
         return BUSY
 
     def _can_use_priority(self, request: TransactionRequest) -> bool:
-        """At an older primary nobody would give way to it, and they would wait in a circle."""
+        """Return True if the priority lock is reachable and all members support it.
+
+        A primary that runs an older release would not make other attempts yield, which could cause a deadlock.
+        """
         return (
             not self.older_members(PRIORITY_LOCK_PROTOCOL) and self._check_replicas(request, PRIORITY_LOCK_KEY) is None
         )
@@ -201,6 +220,7 @@ class TransactionService:
         *,
         is_first: bool,
     ) -> TransactionOutcome:
+        """Run one attempt of a transaction with the given lock strategy. Return BUSY if the attempt hit a conflict."""
         (request, record_key, deadline_s) = pending
         context = self._context
         if (unavailable := self._check_replicas(request, record_key)) is not None:
@@ -215,14 +235,15 @@ class TransactionService:
         if is_first and (
             request.idempotency_key is not None or any(operation.writes for _, operation in request.operations)
         ):
-            # This prepares a ballot for the register while the keys are locked, so the decision needs one round.
+            # Prepare a ballot for the transaction record while the keys are being locked, so the commit takes one
+            # round.
             context.submit(record_key, READ_BACK, majority, deadline_s, _ignore)
         self._running.add(attempt.number)
         try:
             if attempt.has_priority:
                 with self._strategies.mark_contested({key for key, _ in request.operations}):
                     return await self._run_with_priority(txn, _lock_deadline_s(pending))
-            # A weak read at an older node does not look up verdicts, and would miss an acknowledged transaction.
+            # A weak read at an older node does not look up outcomes, and would miss an acknowledged transaction.
             may_unlock_later = request.needed <= majority and not self.older_members(OUTCOME_LOOKUP_PROTOCOL)
             return await txn.run(in_order=strategy is LockStrategy.IN_ORDER, may_unlock_later=may_unlock_later)
         finally:
@@ -243,7 +264,10 @@ class TransactionService:
             self._allow_expiry(txn.attempt)
 
     async def _run_with_priority(self, txn: transaction.Transaction, lock_deadline_s: float) -> TransactionOutcome:
-        """Waits for it until then. It is locked like a key, so it is taken from a coordinator that dies like one."""
+        """Wait for the priority lock until `lock_deadline_s`, run the attempt, and release the priority lock.
+
+        The priority lock is an ordinary intent, so it is recovered from a failed coordinator like any locked key.
+        """
         outcome = await self._submit(PRIORITY_LOCK_KEY, WriteIntent(txn.attempt, (), waits=True), 0, lock_deadline_s)
         if isinstance(outcome, NodeOverloaded):
             return outcome
@@ -253,7 +277,7 @@ class TransactionService:
         return result
 
     def _record_key_of(self, request: TransactionRequest) -> bytes:
-        """Return the key at which the request is decided. Without an idempotency key it has a random name."""
+        """Return the key of the request's transaction record. The key is random if there is no idempotency key."""
         first_key = min(key for key, _ in request.operations)
         partitions = self._services.topology().partitions
         if request.idempotency_key is not None:
@@ -265,21 +289,29 @@ class TransactionService:
     def _check_replicas(
         self, request: TransactionRequest, record_key: bytes
     ) -> ReplicasUnavailable | NoDiskSpace | None:
-        """Asked before anything is locked: an intent that can't be decided would close its key to everybody."""
+        """Return a failure if the transaction record or any key has too few writable replicas, or else None.
+
+        This check runs before locking, because an intent whose transaction cannot be decided blocks its key for all
+        clients.
+        """
         topology = self._services.topology()
         writable = self._context.peer_health.writable
         for key, needed in [(record_key, topology.majority), *((key, request.needed) for key, _ in request.operations)]:
             alive = writable(node_ids := topology.replicas_of(key))
             if (reachable := topology.votes_of(key)(alive)) < min(needed, topology.n):
                 if request.only_deletes and alive != writable(node_ids, needs_space=False):
-                    return NoDiskSpace("the disks of its replicas are full, and take only plain deletions")
+                    return NoDiskSpace("the key's replicas have no free disk space, and accept only plain deletes")
                 return ReplicasUnavailable(needed, reachable, topology.names(alive))
         return None
 
     async def _propose(
         self, steps: Sequence[tuple[bytes, Change]], deadline_s: float, lock_deadline_s: float = 0, needed: int = 0
     ) -> list[ChangeOutcome]:
-        """See Propose. A verdict is insisted on: until it is settled, nobody knows."""
+        """Propose all steps concurrently, and return their outcomes in the same order.
+
+        A CommitOrAbort step is retried until it is chosen or the deadline passes, because the transaction's outcome is
+        unknown until then.
+        """
 
         def begin(key: bytes, step: Change) -> asyncio.Future[ChangeOutcome]:
             by_s = lock_deadline_s if type(step) is WriteIntent and step.operations else deadline_s
@@ -290,9 +322,8 @@ class TransactionService:
             for (key, step), outcome in zip(steps, outcomes, strict=True):
                 if isinstance(outcome, ReadBackResult) and outcome.record is not None:
                     self._context.ballots.absorb(outcome.record.ballot)
-                elif type(step) is ResolveIntent and not isinstance(
-                    outcome, ReadBackResult
-                ):  # once more, with time of its own
+                elif type(step) is ResolveIntent and not isinstance(outcome, ReadBackResult):
+                    # Retry the unlock once in the background, with a new deadline.
                     self._submit(key, step, 0, self._now_s() + RESOLVE_TIMEOUT_S)
             is_undecided = any(type(step) is CommitOrAbort for _, step in steps) and not isinstance(
                 outcomes[0], ReadBackResult
@@ -308,50 +339,59 @@ class TransactionService:
         return future
 
     def _allow_expiry(self, attempt: TxnAttempt) -> None:
-        async def close_all() -> None:
+        """Let the transaction record of a finished attempt expire. The changes are proposed in batches."""
+
+        async def propose_batch() -> None:
             await asyncio.sleep(EXPIRY_BATCH_S)
             steps = self._expiry_steps
             self._expiry_steps = []
             await self._propose(steps, self._now_s() + RESOLVE_TIMEOUT_S)
 
         if not self._expiry_steps:
-            self._services.tasks.spawn(close_all(), "close decisions")
+            self._services.tasks.spawn(propose_batch(), "let transaction records expire")
         self._expiry_steps.append((attempt.record_key, AllowExpiry(attempt.number)))
 
-    # -- what others have left ---------------------------------------------------------------------------------
+    # -- abandoned transactions --------------------------------------------------------------------------------
 
     def handle(self, request: IsTxnRunning, respond: Respond, token: int) -> None:
-        """Answers the primary of a key that one of this node's attempts holds."""
+        """Tell the primary of a locked key whether this node is still running the attempt that locked the key."""
         respond(token, TxnRunningReply(request.number in self._running))
 
     def _check_slow_intent(self, queue: IntentWaitQueue, attempt: TxnAttempt) -> None:
-        async def look() -> None:
+        """Resolve an intent that blocks a key, unless its coordinator is still running it and HELD_S_MAX has not
+        passed.
+        """
+
+        async def check() -> None:
             is_overdue = bool(queue.waiting) and self._now_s() - queue.held_since_s > HELD_S_MAX
             if (not is_overdue and await self._is_running(attempt)) or queue.holder != attempt:
                 queue.on_checked(attempt, is_over=False)
                 return
-            queue.reject_intents(
-                lambda lock: lock.attempt.node_id == attempt.node_id
-            )  # each would hold the key in vain
+            # Other transactions of that coordinator would most likely abandon the key too, so reject their intents.
+            queue.reject_intents(lambda lock: lock.attempt.node_id == attempt.node_id)
             propose = partial(self._propose, deadline_s=self._now_s() + RESOLVE_TIMEOUT_S)
             is_resolved = await transaction.resolve(attempt, queue.key, propose)
             self.resolved += is_resolved
-            queue.on_checked(attempt, is_over=is_resolved or not queue.waiting)  # the next who comes finds it again
+            # If the queue is empty, stop tracking the intent. The next request for the key will find it again.
+            queue.on_checked(attempt, is_over=is_resolved or not queue.waiting)
 
-        self._services.tasks.spawn(look(), "look after an intent")
+        self._services.tasks.spawn(check(), "check a slow intent")
 
     async def _is_running(self, attempt: TxnAttempt) -> bool:
+        """Return True if the attempt's coordinator confirms in time that the attempt is still running."""
         transport = self._context.transport
         node_id = attempt.node_id
-        can_answer = self._context.peer_health.protocols.get(node_id, 0) >= TRANSACTION_PROTOCOL and transport.is_alive(
-            node_id
-        )
-        return can_answer and await send_request(
-            transport, node_id, IsTxnRunning(attempt.number), COORDINATOR_TIMEOUT_S
-        ) == TxnRunningReply(True)
+        protocol = self._context.peer_health.protocols.get(node_id, 0)
+        if protocol < TRANSACTION_PROTOCOL or not transport.is_alive(node_id):
+            return False
+        reply = await send_request(transport, node_id, IsTxnRunning(attempt.number), COORDINATOR_TIMEOUT_S)
+        return reply == TxnRunningReply(True)
 
     async def run(self) -> None:
-        """Finishes, for ever, what was committed by coordinators that died then, at keys that nobody asks for."""
+        """Periodically finish transactions whose coordinator failed after the commit. Runs until it is cancelled.
+
+        This covers intents on keys that no request touches, which would otherwise never be resolved.
+        """
         while True:
             await asyncio.sleep(SWEEP_EVERY_S)
             after = None
@@ -366,20 +406,21 @@ class TransactionService:
                     break
 
     async def _finish_abandoned(self, record_key: bytes) -> None:
+        """Resolve the remaining intents of a committed transaction, and then let its transaction record expire."""
         propose = partial(self._propose, deadline_s=self._now_s() + HELD_S_MAX)
         (found,) = await propose([(record_key, READ_BACK)])
         txn_outcome = txn_record_of(found.record).outcome if isinstance(found, ReadBackResult) else None
         if txn_outcome is not None and not self.older_members():
-            read_backs = await propose(
-                [(key, READ_BACK) for key in txn_outcome.versions]
-            )  # which waits for the end of an intent
+            # Reading a key back waits until any intent on the key is resolved.
+            read_backs = await propose([(key, READ_BACK) for key in txn_outcome.versions])
             if all(isinstance(outcome, ReadBackResult) and not is_intent(outcome.record) for outcome in read_backs):
                 await propose([(record_key, AllowExpiry(txn_outcome.number))])
 
 
 def _ignore(outcome: ChangeOutcome) -> None:
-    """Drop the outcome of a step on which only speed depends."""
+    """Discard the outcome of a step that affects only speed."""
 
 
 def _lock_deadline_s(pending: PendingTransaction) -> float:
+    """Return the time by which a transaction must have locked all its keys."""
     return pending.deadline_s - (1 - LOCKING_SHARE) * pending.request.timeout_s

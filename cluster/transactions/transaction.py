@@ -1,21 +1,26 @@
-"""One attempt of a transaction, and what others do for one that was left. No I/O: tests/protocol runs this as it is.
+"""The commit protocol for one attempt of a transaction, and the recovery of an attempt that was abandoned.
 
-    lock      each key gets an intent, those that are only compared or read, too
-    confirm   all intents still stand
-    decide    the verdict goes into a register, unless somebody has aborted the attempt there: this is the commit
-    unlock    each intent becomes its value, or what was there
+This module does no I/O itself, so the tests in tests/simulation/protocol run it unchanged. An attempt has four phases:
 
-The response follows the decision. The unlock may come after it, because a request that meets an intent waits for its
-end or looks up the verdict.
+    lock      Write an intent to each key, including keys that are only compared or read.
+    confirm   Check that all intents are still in place.
+    decide    Commit by storing the outcome in the transaction record, unless the attempt was aborted there.
+    unlock    Replace each intent with the new value, or with the old value.
 
-Why confirm: plain and weak writes don't ask what is there, so they can go over an intent. Once it is known that all
-intents stood at one moment, that is when the transaction happens; what goes over one later comes after it, whichever
-way it is decided. All that depends on a value waits for the intent's end (coordination/writing/lines.py).
+The response is sent after the decide phase. The unlock may come later, because a request that finds an intent waits
+until the intent is resolved, or looks up the transaction's outcome.
 
-Nobody waits in a circle: who asks for all keys at once waits for none, and who waits takes them in byte order. The one
-exception is an attempt with precedence, for which nobody waits who holds a key (precedence.py).
+The confirm phase is needed because unconditional and weak writes do not read the key, so they can overwrite an intent.
+The transaction takes effect at a moment when all its intents are known to have been in place. A write that overwrites
+an intent after that moment is ordered after the transaction, whether it commits or aborts. Every request that depends
+on the key's value waits for the intent to be resolved (cluster/coordination/writing/intent_waiters.py).
 
-A request that may be repeated is a transaction whose register is named after it. Of its attempts one gives the verdict.
+There are no deadlocks: an attempt that requests several keys at once waits for none of them, and an attempt that waits
+takes its keys in byte order. The one exception is the attempt with the priority lock, and no attempt that holds a key
+ever waits for that one (priority_lock.py).
+
+A request with an idempotency key is a transaction whose record key is derived from the idempotency key. Only one of all
+its attempts, including client retries, can store the outcome.
 """
 
 from __future__ import annotations
@@ -52,18 +57,20 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import is_intent
 
 RETURNED_BYTES_MAX = 16 << 20
-"""Of the values that one transaction reads: they are kept with its verdict."""
+"""The limit on the total size of the values that one transaction returns, because they are stored with its outcome."""
 LATE_UNLOCK_BYTES_MAX = 64 << 10
 """Larger intents are unlocked before the response, so that the request's memory budget covers their values."""
 
 Propose = Callable[[Sequence[tuple[bytes, TransactionStep]]], Awaitable[Sequence[ChangeOutcome]]]
-"""Proposes all at once. What is not Settled, or a Conflict, may take effect all the same."""
+"""Proposes several steps concurrently. A step whose outcome is neither ReadBackResult nor Conflict may still take
+effect.
+"""
 Check = Callable[[Mapping[bytes, ReadBackResult]], Awaitable[bool]]
-"""Returns True if every key still holds the record that its lock left, and False if that is not certain."""
+"""Returns True if every key still holds the intent that was written to it, and False if that is not certain."""
 
 
 class Transaction:
-    """One attempt; used once."""
+    """Runs one attempt of a transaction through its four phases. Each instance is used only once."""
 
     def __init__(self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check) -> None:
         self._request = request
@@ -71,25 +78,29 @@ class Transaction:
         self._propose = propose
         self._check = check
         self._locks: dict[bytes, ReadBackResult] = {}
-        """The outcomes of the locks that succeeded."""
+        """The outcome of each successful WriteIntent, by key."""
         self._deferred_outcome: TxnOutcome | None = None
         self.must_finish = False
         """True if run() has left the unlock to finish()."""
         self._indexes_by_key: dict[bytes, list[int]] = {}
+        """For each key, the positions of its operations in the request."""
         for index, (key, _) in enumerate(request.operations):
             self._indexes_by_key.setdefault(key, []).append(index)
         self.intents: dict[bytes, Intent | None] = {}
-        """Of the keys that may be locked; None where that is not known."""
+        """The intent on each key that this attempt may have locked. None means that it is unknown whether the lock
+        succeeded.
+        """
         self._replicas: tuple[str, ...] = ()
         self.may_expire_record = False
-        """Whether it has committed, and none of its intents is left."""
+        """True once the attempt has committed and all its intents are resolved."""
 
     async def run(
         self, *, in_order: bool, may_unlock_later: bool = False
     ) -> TxnCompleted | TxnKeyReused | Unknown | ReplicasUnavailable | NodeOverloaded:
-        """Run the attempt. After Unavailable or Overloaded it is not applied, and another attempt may follow.
+        """Run the attempt. After ReplicasUnavailable or NodeOverloaded nothing was applied, and a retry is safe.
 
-        With `may_unlock_later` it can return before its intents are resolved. The caller then has to run finish().
+        With `may_unlock_later`, the method can return before the intents are resolved. It then sets `must_finish`, and
+        the caller has to call finish().
         """
         result = (
             self._request.rejection or await self._lock_all(in_order) or await self.confirm() or self._compute_result()
@@ -117,6 +128,7 @@ class Transaction:
         return sum([len(record.value or b"") for record in records if record is not None]) <= LATE_UNLOCK_BYTES_MAX
 
     async def _lock_all(self, in_order: bool) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
+        """Write an intent to every key. Return None on success, or else the reason why the attempt must stop."""
         keys = sorted(self._indexes_by_key)
         now_ms = self._request.operations[0][1].now_ms
         has_priority = self.attempt.has_priority
@@ -142,9 +154,13 @@ class Transaction:
     def _on_lock_outcome(
         self, key: bytes, outcome: ChangeOutcome
     ) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
-        """What stands in the way, if anything. An edit that failed at any moment is reason enough to apply none."""
+        """Record the outcome of locking one key. Return None if the key is locked, or else the reason why it is not.
+
+        An operation that failed at any moment is enough to fail the whole transaction.
+        """
         if not isinstance(outcome, ReadBackResult | Conflict):
-            if not isinstance(outcome, NodeOverloaded):  # to unlock in vain would take a turn at a key that has too few
+            # An overloaded primary has not locked the key, and a needless unlock would only add to its load.
+            if not isinstance(outcome, NodeOverloaded):
                 self.intents[key] = None
             return outcome if isinstance(outcome, ReplicasUnavailable | NodeOverloaded) else BUSY
         self._replicas = outcome.replicas
@@ -152,7 +168,7 @@ class Transaction:
             return OperationFailed(self._indexes_by_key[key][0], outcome)
         if (intent := intent_of(outcome.record)) is None:
             failed = evaluate(self._operations_on(key), outcome.record, NONE)
-            assert isinstance(failed, OperationFailed), "else it would be locked"
+            assert isinstance(failed, OperationFailed), "a key is left unlocked only if one of its operations fails"
             return replace(failed, index=self._indexes_by_key[key][failed.index])
         if intent.attempt != self.attempt:
             return BUSY
@@ -170,16 +186,16 @@ class Transaction:
         outcomes = await self._propose(
             [(key, WriteIntent(self.attempt, (), holds_other_keys=True)) for key in self.intents]
         )
-        found = (
-            intent_of(read.record) if isinstance(read, ReadBackResult) else None for read in outcomes
-        )  # one copy at a time
+        # A generator, so that only one decoded copy of an intent is in memory at a time.
+        found = (intent_of(read.record) if isinstance(read, ReadBackResult) else None for read in outcomes)
         return None if all(read == held for read, held in zip(found, self.intents.values(), strict=True)) else BUSY
 
     def _compute_result(self) -> TxnApplied | OperationFailed:
+        """Evaluate the operations against the locked values, and return their results in request order."""
         results: dict[int, OperationResult] = {}
         for key, intent in self.intents.items():
             evaluated = intent and evaluate(self._operations_on(key), intent.before, intent.version)
-            assert isinstance(evaluated, Evaluated), "else it would not be locked"
+            assert isinstance(evaluated, Evaluated), "a key is locked only if all its operations succeed"
             results.update(zip(self._indexes_by_key[key], evaluated.results, strict=True))
         ordered = [results[index] for index in range(len(results))]
         bytes_left = RETURNED_BYTES_MAX
@@ -194,6 +210,7 @@ class Transaction:
     async def _decide(
         self, result: TxnApplied | OperationFailed, may_unlock_later: bool
     ) -> TxnCompleted | TxnKeyReused | Unknown | NodeOverloaded:
+        """Try to store `result` in the transaction record, then resolve the intents according to the stored outcome."""
         idempotency_key = self._request.idempotency_key
         needed = self._request.needed
         versions = {
@@ -211,7 +228,7 @@ class Transaction:
         version = next(iter(versions.values())) if len(versions) == 1 else None
         (outcome,) = await self._propose([(self.attempt.record_key, CommitOrAbort(self.attempt, proposed))])
         if not isinstance(outcome, ReadBackResult) or is_intent(outcome.record):
-            return Unknown(needed, 0, (), version)  # who meets an intent finds out
+            return Unknown(needed, 0, (), version)  # The next request that finds an intent resolves it.
         txn_outcome = txn_record_of(outcome.record).outcome
         is_ours = txn_outcome is not None and txn_outcome.number == proposed.number
         if is_ours and versions and may_unlock_later and self._is_small():
@@ -224,12 +241,13 @@ class Transaction:
             return BUSY
         if txn_outcome.fingerprint != proposed.fingerprint:
             return TxnKeyReused(txn_outcome, self._replicas)
-        if versions and not is_unlocked and len(self._replicas) < needed:  # more copies than a majority were asked for
+        if versions and not is_unlocked and len(self._replicas) < needed:
+            # The client asked for more replicas than a majority, and too few have confirmed the write.
             return Unknown(needed, len(self._replicas), self._replicas, version if is_ours else None)
         return TxnCompleted(result if is_ours else txn_outcome.result, self._replicas, is_replay=not is_ours)
 
     async def unlock(self, txn_outcome: TxnOutcome | None) -> bool:
-        """Whether all intents are known to have ended."""
+        """Commit or roll back the attempt's intents according to `txn_outcome`. Return True if all are resolved."""
         outcomes = await self._propose([(key, _resolve_step(self.attempt, key, txn_outcome)) for key in self.intents])
         copies = [outcome.replicas for outcome in outcomes if isinstance(outcome, ReadBackResult)]
         if copies and len(copies) == len(outcomes):
@@ -241,7 +259,10 @@ class Transaction:
 
 
 async def resolve(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
-    """Ends an intent in its coordinator's place, which is safe at any time; whether that is known to be done."""
+    """Resolve an attempt's intent on `key` on behalf of its coordinator. Return True if that certainly succeeded.
+
+    The attempt is aborted unless it has already committed, so this function is safe to call at any time.
+    """
     (outcome,) = await propose([(attempt.record_key, CommitOrAbort(attempt))])
     if not isinstance(outcome, ReadBackResult) or is_intent(outcome.record):
         return False

@@ -1,7 +1,8 @@
-"""Groups: repeatable writes that wait for one key at one node are one transaction, or a busy counter would crawl.
+"""Combines idempotent writes that wait for the same key on one node into one transaction, to keep hot keys fast.
 
-Its keys are that key and the registers of its members, each of which must be empty, and is given its member's verdict.
-So a repetition finds there what it would find of a write that went alone. Whatever is in a group's way dissolves it.
+The combined transaction locks the written key and the idempotency record of each write. Each of those records must be
+absent, and receives the outcome of its write. A retry therefore finds the same record as if its write had run alone. If
+the combined transaction hits any conflict or failure, each of its writes runs alone instead.
 """
 
 from __future__ import annotations
@@ -31,15 +32,20 @@ from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
 from kvstore.storage.ballot import NONE, node_id_of
 
 BATCH_WRITES_MAX = 64
+"""The maximum number of writes that are combined into one transaction."""
 VALUE_BYTES_MAX = 16 * 1024
+"""A write with a larger value than this is never combined with other writes."""
 TIMEOUT_S_MIN = 0.5
+"""A write with a shorter timeout than this runs alone, because a batch uses the earliest deadline of its writes."""
 WAITING_SHARE = 0.5
-"""The earliest deadline is the group's. So who has less time goes alone, and who has waited for so much is refused."""
+"""A write is rejected as overloaded after it has waited this fraction of its timeout for a batch, because it would
+leave the whole batch too little time.
+"""
 RECORD_ABSENT = Condition(ConditionKind.IF_ABSENT)
 
 
 class PendingTransaction(NamedTuple):
-    """A request, where it is decided, and by when. Of a group it has one edit."""
+    """A transaction request with its transaction record key and its deadline. In a batch it has one operation."""
 
     request: TransactionRequest
     record_key: bytes
@@ -47,7 +53,7 @@ class PendingTransaction(NamedTuple):
 
 
 def can_be_batched(request: TransactionRequest, majority: int) -> bool:
-    """Whether it is a small write that asks for nothing but to be made once."""
+    """Return True if the request is a single small write with an idempotency key and no other requirement."""
     (_, operation), *others = request.operations
     is_plain = operation.writes and not (
         others or operation.condition.kind or operation.fence or request.needed > majority
@@ -57,7 +63,7 @@ def can_be_batched(request: TransactionRequest, majority: int) -> bool:
 
 
 class BatchTransaction(Transaction):
-    """One attempt; its results are those of its members, in order. No I/O."""
+    """Runs one attempt for a batch of idempotent writes to one key. Its results are in the order of the writes."""
 
     def __init__(
         self, writes: Sequence[PendingTransaction], attempt: TxnAttempt, propose: Propose, check: Check
@@ -70,10 +76,14 @@ class BatchTransaction(Transaction):
         self._results = list[OperationResult]()
 
     async def confirm(self) -> NodeOverloaded | None:
-        """Locks the registers instead. No plain write goes there, so their intents stand."""
+        """Lock the idempotency record of each write, in place of the usual confirm phase. Return BUSY on a conflict.
+
+        No plain write ever goes to an idempotency record, so these intents cannot be overwritten and need no check.
+        """
         (intent,) = self.intents.values()
         assert intent is not None
-        # Only the last version is ever stored. The others lie just below it, in slots that are given out last.
+        # Only the last version is ever stored. The earlier writes get the numbers just below it, whose node id bits are
+        # the highest node ids, which are assigned last.
         below = intent.version - node_id_of(intent.version)
         record = intent.before
         versions = [*range(below - len(self._writes) + 1, below), intent.version]
@@ -81,7 +91,7 @@ class BatchTransaction(Transaction):
             return BUSY
         for (_, operation), version in zip(self._request.operations, versions, strict=True):
             evaluated = evaluate([operation], record, version)
-            assert isinstance(evaluated, Evaluated), "else it would not be locked"
+            assert isinstance(evaluated, Evaluated), "a key is locked only if all its operations succeed"
             record = evaluated.record
             self._results = self._results + evaluated.results
         locks = list(map(self._record_intent, self._writes, self._results))
@@ -91,6 +101,7 @@ class BatchTransaction(Transaction):
         return None if all(self.intents.values()) else BUSY
 
     def _record_intent(self, write: PendingTransaction, result: OperationResult) -> tuple[bytes, WriteIntent]:
+        """Return the key of a write's idempotency record, and the intent that stores the write's result there."""
         idempotency_key = write.request.idempotency_key
         began_ms = self.attempt.began_ms
         assert idempotency_key is not None
@@ -112,12 +123,13 @@ class BatchTransaction(Transaction):
 
 
 RunBatch = Callable[[Sequence[PendingTransaction]], Awaitable[Sequence[TransactionOutcome | None]]]
-"""Carries them out. None: that one is surely not applied, and goes on alone."""
+"""Runs a batch of writes and returns an outcome for each. None means that the write was not applied and must run alone.
+"""
 _Waiting = dict["asyncio.Future[TransactionOutcome | None]", PendingTransaction]
 
 
 class IdempotentWriteBatcher:
-    """One node's. Who comes while others are carried out at his key is of the next group."""
+    """Batches idempotent writes by key. Writes that arrive while a batch for their key runs form the next batch."""
 
     def __init__(self, tasks: Tasks, run_batch: RunBatch) -> None:
         self._tasks = tasks
@@ -125,7 +137,7 @@ class IdempotentWriteBatcher:
         self._waiting: dict[bytes, _Waiting] = {}
 
     async def submit(self, write: PendingTransaction) -> TransactionOutcome | None:
-        """See Together."""
+        """Run a write in the next batch for its key. Return None if the write was not applied and must run alone."""
         loop = asyncio.get_running_loop()
         key = write.request.operations[0][0]
         if key not in self._waiting:
@@ -148,10 +160,9 @@ class IdempotentWriteBatcher:
     async def _run_batches(self, key: bytes) -> None:
         waiting = self._waiting[key]
         while waiting:
+            # Of several retries of one request, only one joins this batch. The others wait for a later batch.
             by_record_key = {write.record_key: future for future, write in list(waiting.items())[:BATCH_WRITES_MAX]}
-            batch = {
-                future: waiting.pop(future) for future in by_record_key.values()
-            }  # a repetition waits for the next
+            batch = {future: waiting.pop(future) for future in by_record_key.values()}
             try:
                 for future, outcome in zip(batch, await self._run_batch(list(batch.values())), strict=True):
                     set_result_once(future, outcome)
