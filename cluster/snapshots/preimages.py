@@ -1,4 +1,8 @@
-"""Cuts: one replica's part in snapshots. From a cut on it keeps what each key held before its first change."""
+"""A replica's side of a snapshot: pauses commits briefly, and then preserves old records by copy-on-write.
+
+A *preimage* is the record that a key had when the snapshot was taken. The replica saves it just before the key's first
+change. A page of the snapshot is a scan of the current data, with each changed record replaced by its preimage.
+"""
 
 from __future__ import annotations
 
@@ -25,31 +29,41 @@ from kvstore.storage.engine import StorageError
 from kvstore.storage.record import Record
 
 PAUSE_S_MAX = 2.0
-"""So long writes wait where who takes a snapshot dies in the middle."""
+"""The longest time for which commits stay paused, in case the node that takes the snapshot fails before it resumes
+them.
+"""
 IDLE_S_MAX = 90.0
+"""A replica drops a snapshot that has not been read for this long."""
 SNAPSHOTS_MAX = 8
+"""The maximum number of snapshots on a replica. A new snapshot replaces the least recently used one."""
 MEMORY_BYTES_MAX = 16 << 20
-"""Of one cut's old records; more go to a file without a name."""
+"""The memory limit for one snapshot's preimages. Beyond this size they are moved to an anonymous temporary file."""
 PAGE_KEYS = 2_000
+"""The maximum number of keys in one page of a snapshot."""
 SNAPSHOT_GONE = Unhealthy("it does not have the snapshot")
+"""The reply of a replica that does not have the requested snapshot. Peers, including older releases, compare the text,
+so it must not change.
+"""
 
 _decode = msgpack.Decoder(Record).decode
 
 
 class PreimageStore:
-    """What has been written over since one moment."""
+    """Stores, for one snapshot, the original record of each key that has changed since the snapshot was taken."""
 
     def __init__(self, data_directory: str | None, generation: object, now_s: float) -> None:
         self.generation = generation
+        """The snapshot is valid while SnapshotPreimages._generation() returns this value. None marks it as invalid."""
         self.used_s = now_s
-        """It counts while Cuts._standing() gives the same."""
+        """When the snapshot was created or last used."""
         self.resumed = asyncio.Event()
-        self._file = SpooledTemporaryFile(MEMORY_BYTES_MAX, dir=data_directory)  # noqa: SIM115 - until close()
+        self._file = SpooledTemporaryFile(MEMORY_BYTES_MAX, dir=data_directory)  # noqa: SIM115 - see close()
         self._locations: dict[bytes, tuple[int, int] | None] = {}
+        """The (offset, size) of each changed key's preimage in the file, or None if the key had no record."""
         self._end = 0
 
     def save(self, key: bytes, before: Record | None) -> None:
-        """The key changes."""
+        """Save the record that a key had before a change, unless the key has already changed since the snapshot."""
         if key in self._locations:
             return
         self._locations[key] = None
@@ -64,7 +78,7 @@ class PreimageStore:
             self._end = self._end + size
 
     def page_of(self, current: ScanReply) -> ReadSnapshotReply:
-        """The same keys as they were. Raises OSError."""
+        """Convert a page of current records to the records that those keys had in the snapshot. Raises OSError."""
         records = {}
         bytes_left = SCAN_VALUE_BYTES_MAX
         for entry in current.entries:
@@ -81,7 +95,7 @@ class PreimageStore:
         return _decode(self._file.read(location[1]))
 
     def close(self) -> None:
-        """Gives memory and disk back."""
+        """Invalidate the snapshot, resume commits if they are paused, and free the snapshot's memory and disk space."""
         self.generation = None
         self._locations.clear()
         self.resumed.set()
@@ -90,7 +104,7 @@ class PreimageStore:
 
 
 class SnapshotPreimages:
-    """One replica's."""
+    """Holds the open snapshots of one replica, and handles the requests that take, read and drop them."""
 
     def __init__(self, services: NodeServices, data_directory: str | None) -> None:
         self._services = services
@@ -99,14 +113,19 @@ class SnapshotPreimages:
         self._stores: dict[str, PreimageStore] = {}
         self._hooks = services.replica.states.preimage_hooks
         self.saved_ms = 0
-        """When it last heard that a backup was made; Unix time."""
+        """When this node last learned that a backup was completed, in Unix milliseconds, or 0 if it has not since
+        startup.
+        """
 
     def oldest(self, partition: int) -> int | None:
-        """For floors, which must wait: a cut finds its keys by their rows."""
+        """Return the oldest version that tombstone GC must keep: NONE while any snapshot is open, or else None.
+
+        A snapshot finds its keys by scanning the current rows, so no row may be purged while a snapshot is open.
+        """
         return NONE if self._stores else None
 
     def handle(self, request: SnapshotRequest, respond: Respond, token: int) -> None:
-        """Answers another node, or this one."""
+        """Handle a snapshot request from a peer or from this node, and send the reply with `respond(token, reply)`."""
         name = request.snapshot
         spawn = self._services.tasks.spawn
         store = self._stores.get(name)
@@ -119,17 +138,20 @@ class SnapshotPreimages:
             self._drop(name)
             respond(token, Unhealthy(reason))
         elif not isinstance(request, ResumeCommits) and request.epoch != self._services.topology().epoch:
-            respond(token, Unhealthy("the members are changing"))
+            respond(token, Unhealthy("a membership change is in progress"))
         elif isinstance(request, PauseCommits):
             self._pause(name, respond, token)
         elif store is None or store.resumed.is_set() == isinstance(request, ResumeCommits):
             respond(token, SNAPSHOT_GONE)
         else:
             store.resumed.set()
-            spawn(self._serve(store, request, respond, token), "answer for a snapshot")
+            spawn(self._serve(store, request, respond, token), "serve a snapshot request")
 
     def _pause(self, name: str, respond: Respond, token: int) -> None:
-        """Two pauses at once would wait for each other, at different members."""
+        """Start a snapshot by pausing commits, unless another snapshot has them paused.
+
+        Two concurrent pauses could deadlock, each waiting for the other on a different member.
+        """
         if name in self._stores or not all(store.resumed.is_set() for store in self._stores.values()):
             respond(token, Unhealthy("another snapshot is being taken"))
             return
@@ -139,6 +161,10 @@ class SnapshotPreimages:
         self._services.tasks.spawn(self._hold_snapshot(name, store, respond, token), "keep a snapshot")
 
     async def _hold_snapshot(self, name: str, store: PreimageStore, respond: Respond, token: int) -> None:
+        """Pause commits until they are resumed, and then keep the snapshot until it is dropped or has been idle too
+        long.
+        """
+
         async def pause() -> None:
             if name not in self._stores:
                 respond(token, SNAPSHOT_GONE)
@@ -173,20 +199,22 @@ class SnapshotPreimages:
         respond(token, reply)
 
     async def _resume_reply(self) -> SnapshotAck:
+        """Return the reply to ResumeCommits, with the cluster's number of values extrapolated from one partition."""
         services = self._services
         sample = next(filter(services.holds_partition, range(services.trees.partitions)), 0)
         values, _ = await services.engine.estimate_size(*services.trees.partition_bounds(sample))
         return SnapshotAck(values * services.trees.partitions)
 
     async def _page(self, store: PreimageStore, after: bytes) -> PeerReply:
-        await self._services.commits.wait(self._services.commits.ticket)  # what was only in memory at the cut
+        # Wait until the writes that were only in memory when the snapshot was taken are on disk.
+        await self._services.commits.wait(self._services.commits.ticket)
         current = await self._services.replica.scan(Scan(b"", after, PAGE_KEYS, values=True))
         if store.generation != self._generation():
             return SNAPSHOT_GONE
         return store.page_of(current) if isinstance(current, ScanReply) else current
 
     def _generation(self) -> object:
-        """Changes where rows may come or go by another way than accepts."""
+        """Return a value that changes whenever rebalancing or recovery may change rows without saving preimages."""
         return self._services.topology().epoch, self._services.replica.restorer.changes
 
     def _drop(self, name: str) -> None:

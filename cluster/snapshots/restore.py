@@ -1,9 +1,10 @@
-"""Fills an empty cluster from a backup, part by part. Any part may come again, and to any node.
+"""Restores a backup into an empty cluster, one part at a time. Any part may be retried, on any node.
 
-The old cluster went on after its backup. So every key gets a new version, above all that anybody may remember, and
-every lock is free, with a fence above all that anybody may hold.
+The original cluster kept running after the backup was made. Every restored key therefore gets a new version that is
+higher than any version a client may remember. Every lock is restored as free, with a fencing token higher than any that
+a client may hold.
 
-From the first part to the last, every node refuses requests for data: see restore_status.py.
+From the first part until the last, every node rejects requests for data (restore_status.py).
 """
 
 from __future__ import annotations
@@ -38,18 +39,23 @@ from kvstore.storage.record import NonNegativeInt64
 LOCK_PREFIX = state.lock_key("")
 VOTE_PREFIX = vote_key("")
 ENTRIES_MAX = 1_000
+"""The maximum number of entries in one part of a restore."""
 REGISTERS_AT_ONCE = 32
+"""The number of locks and votes that are restored concurrently."""
 STEP_TIMEOUT_S = 10.0
+"""The timeout for each read or write that a restore makes in the cluster."""
 STRAGGLERS_S = 3.0
+"""How long a restore waits for the remaining replicas after a majority has stored a part."""
 MARKER_RETRY_S = 0.2
+"""The delay between attempts to read the restore marker at startup."""
 MARKER_POLL_S = 1.0
-"""How soon the mark is read again after a failed read, and while a restore is unfinished."""
+"""How often the restore marker is read while a restore is unfinished."""
 EXCLUSIVE_MS = 60_000
-"""So long no other backup takes the place of one whose restore has begun, and may have written nothing yet."""
-_ALREADY_FINISHED = "Another command has restored all of this backup meanwhile"
+"""For this long after a restore has begun, no other backup may be restored, even if the cluster is still empty."""
+_ALREADY_FINISHED = "Restore already finished: another command has restored all of this backup in the meantime"
 _NOT_BEGUN = (
-    "This restore did not begin here, or it was ended with --accept-partial. If the cluster was emptied meanwhile, or "
-    "the endpoints belong to two clusters, run it again"
+    "Restore not in progress: this restore did not begin here, or it was ended with --accept-partial. If the cluster "
+    "was emptied in the meantime, or the endpoints belong to two different clusters, run the restore again"
 )
 _OTHER_UNFINISHED = (
     "The cluster holds part of another backup, whose restore is unfinished. Restore that backup again, or start a new "
@@ -58,7 +64,7 @@ _OTHER_UNFINISHED = (
 
 
 class RestorePart(Struct, frozen=True, forbid_unknown_fields=True):
-    """Of a restore. The first and the last have no entries."""
+    """One request of a restore, with some of the backup's entries. The first and the last part have no entries."""
 
     backup: Annotated[str, Meta(min_length=1, max_length=64, description="The name of the backup.")]
     version: Annotated[Ballot, Meta(description="The highest version in the whole backup.")] = NONE
@@ -74,7 +80,7 @@ class RestorePart(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class BackupRestorer:
-    """One node's."""
+    """Writes the parts of a backup to the cluster, and maintains the marker that tracks the restore's progress."""
 
     def __init__(
         self,
@@ -84,7 +90,7 @@ class BackupRestorer:
         status: RestoreStatus,
         send_heartbeats: Callable[[float], Awaitable[None]],
     ) -> None:
-        """send_heartbeats(deadline_s) returns when the live peers have received a heartbeat from this node."""
+        """Create the restorer. `send_heartbeats(deadline_s)` returns once all live peers have received a heartbeat."""
         self._status = status
         self._send_heartbeats = send_heartbeats
         self._services = services
@@ -94,27 +100,35 @@ class BackupRestorer:
         self._marker_register = registers.of(RESTORE_KEY)
 
     async def restore_part(self, part: RestorePart) -> None:
-        """Raises Refusal, and has written nothing; or TooFewReplicas or RegisterError, and may have written some."""
+        """Write one part of a backup. The first part starts the restore, and the last part finishes it.
+
+        Raises:
+            TooFewReplicas: Too few replicas were available. Some entries may have been written.
+            RegisterError: A lock, a vote or the marker could not be accessed. Some entries may have been written.
+            SnapshotError: The part was rejected for another reason, and nothing was written.
+        """
         clock = self._context.ballots
         if part.version >= clock.credible_max:
-            raise SnapshotError("The backup is more than a year ahead of this cluster's clocks; set those right")
+            raise SnapshotError(
+                "Clock skew: the backup is more than a year ahead of this cluster's clocks. Correct the nodes' clocks"
+            )
         if reason := self._services.health.write_rejection(needs_space=True):
             raise TooFewReplicas(reason)
         clock.absorb(part.version)
-        ballots = clock.next_ballots(
-            ENTRIES_MAX
-        )  # before the mark is read: a late part loses against what follows the end
+        # Reserve the ballots before reading the marker, so that a delayed part loses to writes made after the restore.
+        ballots = clock.next_ballots(ENTRIES_MAX)
         marker = await self._read_marker()
         if marker.backup == part.backup and marker.is_done and part.is_last:
             await self._announce()
             return
         if marker.backup != part.backup or marker.is_done:
-            if part.entries or part.is_last:  # to begin with it would pass a part off as the whole
+            # Starting with such a part would let an incomplete restore pass for a complete entry.
+            if part.entries or part.is_last:
                 raise SnapshotError(_ALREADY_FINISHED if marker.backup == part.backup else _NOT_BEGUN)
             marker = await self._begin(part, marker)
         await self._restore_locks_and_votes(part.entries, marker.fence)
         await self._write_entries(
-            [one for one in part.entries if not one.key.startswith(REGISTER_PREFIX)], ballots, marker.fence
+            [entry for entry in part.entries if not entry.key.startswith(REGISTER_PREFIX)], ballots, marker.fence
         )
         if part.is_last:
             await self._swap_marker(marker, replace(marker, is_done=True))
@@ -124,19 +138,21 @@ class BackupRestorer:
     async def accept_partial(self) -> bool:
         """End an unfinished restore and keep what it has written. Return False if no restore was unfinished.
 
-        Raises Refusal if a restore began or ended at the same moment, and RegisterError without a quorum.
+        Raises SnapshotError if a restore began or ended at the same moment, and RegisterError without a quorum.
         """
         marker = await self._read_marker()
         was_unfinished = self._status.is_unfinished or not marker.is_done
-        if was_unfinished:  # The new mark names no backup, so a restore that is still running cannot report success.
+        if was_unfinished:
+            # The new marker names no backup, so a restore that is still running cannot report success.
             await self._swap_marker(marker, RestoreMarker("", marker.fence, self._status.began_ms, True))
         await self._announce()
         return was_unfinished
 
     async def follow_marker(self) -> None:
-        """Read the mark once at startup, and regularly while a restore is unfinished. Runs until it is cancelled.
+        """Read the restore marker at startup, and regularly while a restore is unfinished. Runs until it is cancelled.
 
-        Heartbeats do not cover a mark that an older release wrote, or one whose writer crashed before its next beat.
+        Heartbeats do not cover a marker that an older release wrote, or one whose writer crashed before its next
+        heartbeat.
         """
         has_read = False
         while True:
@@ -152,61 +168,71 @@ class BackupRestorer:
         return marker
 
     async def _announce(self) -> None:
-        """Tell the live members now, so that they have changed their behaviour when the client gets its response."""
+        """Send the restore status to all live members, so that they act on it before the client gets its response."""
         await self._send_heartbeats(self._context.clock.monotonic_s() + STEP_TIMEOUT_S)
 
     async def _begin(self, part: RestorePart, before: RestoreMarker) -> RestoreMarker:
+        """Check that the cluster is empty, and store the marker of a new restore. Return the stored marker."""
         now_ms = self._context.ballots.now_ms()
         majority = self._registers.majority
-        # Locks that are free count, too: nodes remember the fences that were granted here, and would go on taking them.
+        # Released locks count as data too: nodes remember the fencing tokens that this cluster granted, and would keep
+        # accepting them.
         for prefix, description in ((b"", "keys"), (VOTE_PREFIX, "votes"), (LOCK_PREFIX, "locks that have been used")):
             found = await self._page(ListRequest(prefix, None, 1, False, Level.STRONG, majority, STEP_TIMEOUT_S))
             if not isinstance(found, ListOk):
-                raise TooFewReplicas("too few members answer to tell whether the cluster is empty")
+                raise TooFewReplicas("too few members replied to check whether the cluster is empty")
             if found.entries and not before.is_done:
                 raise SnapshotError(_OTHER_UNFINISHED)
             if found.entries:
-                again = ", and all of this backup was restored into it before" if before.backup == part.backup else ""
+                again = ", and this backup was already fully restored into it" if before.backup == part.backup else ""
                 raise SnapshotError(
-                    f"The cluster is not empty: it has data ({description}){again}. Start a new one on empty folders"
+                    f"The cluster is not empty: it has data ({description}){again}. "
+                    "Restore into a new cluster that was started on empty data directories"
                 )
         if not before.is_done and now_ms < before.began_ms + EXCLUSIVE_MS:
-            raise SnapshotError("Another backup is being restored; if that was given up, try again in a minute")
+            raise SnapshotError(
+                "Another backup is being restored. If that restore was abandoned, try again in a minute"
+            )
         fence = max(now_ms, part.fence + 1, before.fence)
         began_ms = max(now_ms, self._status.began_ms + 1)
         return await self._swap_marker(before, RestoreMarker(part.backup, fence, began_ms, False))
 
     async def _swap_marker(self, before: RestoreMarker, after: RestoreMarker) -> RestoreMarker:
-        def exchanged(value: bytes | None, _: int) -> bytes | None:
+        """Change the restore marker from `before` to `after` by compare-and-set. Raises if another backup owns it."""
+
+        def swap(value: bytes | None, _: int) -> bytes | None:
             return msgpack.encode(after) if RestoreMarker.decode(value) == before else None
 
-        marker = RestoreMarker.decode((await self._marker_register.change(exchanged, STEP_TIMEOUT_S)).value)
+        marker = RestoreMarker.decode((await self._marker_register.change(swap, STEP_TIMEOUT_S)).value)
         self._status.observe(marker)
         if marker.backup != after.backup:
             raise SnapshotError("Another backup is being restored")
         return marker
 
     async def _restore_locks_and_votes(self, entries: Sequence[SnapshotEntry], fence: int) -> None:
-        """What has been granted or decided here since the restore began stands."""
+        """Restore the votes in `entries`, and raise the fencing token of each lock that they mention to `fence`.
 
-        def freed(value: bytes | None, _: int) -> bytes | None:
+        A lock that was granted or a vote that was decided in this cluster since the restore began is left unchanged.
+        """
+
+        def free_lock(value: bytes | None, _: int) -> bytes | None:
             return state.encode(state.LockState(fence)) if state.decode(value).fence < fence else None
 
-        def decided(decision: bytes | None, value: bytes | None, _: int) -> bytes | None:
+        def restore_vote(decision: bytes | None, value: bytes | None, _: int) -> bytes | None:
             return None if value else decision
 
         async def change(key: bytes) -> None:
             await self._registers.of(key).change(
-                partial(decided, votes[key]) if key in votes else freed, STEP_TIMEOUT_S
+                partial(restore_vote, votes[key]) if key in votes else free_lock, STEP_TIMEOUT_S
             )
 
-        votes = {one.key: one.value for one in entries if one.key.startswith(VOTE_PREFIX)}
-        locks = {one.key for one in entries if one.key.startswith(LOCK_PREFIX)}
-        locks.update(state.lock_key(name) for one in entries for name in one.fences or ())
+        votes = {entry.key: entry.value for entry in entries if entry.key.startswith(VOTE_PREFIX)}
+        locks = {entry.key for entry in entries if entry.key.startswith(LOCK_PREFIX)}
+        locks.update(state.lock_key(name) for entry in entries for name in entry.fences or ())
         await for_each_concurrently([*votes, *sorted(locks)], change, REGISTERS_AT_ONCE)
 
     async def _write_entries(self, entries: Sequence[SnapshotEntry], ballots: range, fence: int) -> None:
-        """By accepts without a prepare, as of any put that does not depend on what is there."""
+        """Write application keys to their replicas with accepts and no prepare phase, as an unconditional put does."""
         await self._services.ballots_durable()
         context = self._context
         topology = self._services.topology()
@@ -218,7 +244,7 @@ class BackupRestorer:
             for node_id in topology.replicas_of(entry.key):
                 accepts_by_node[node_id].append(accept)
 
-        def suffice(replies: dict[int, PeerResult]) -> bool:
+        def is_enough(replies: dict[int, PeerResult]) -> bool:
             holders: dict[bytes, list[int]] = defaultdict(list)
             for node_id, reply in replies.items():
                 if isinstance(reply, AcceptedMany):
@@ -230,7 +256,9 @@ class BackupRestorer:
         requests = {
             node_id: context.for_epoch(topology.epoch, AcceptMany(accepts_by_node[node_id])) for node_id in alive
         }
-        if not suffice(
-            await broadcast(context.transport, requests, STEP_TIMEOUT_S, is_enough=suffice, stragglers_s=STRAGGLERS_S)
+        if not is_enough(
+            await broadcast(context.transport, requests, STEP_TIMEOUT_S, is_enough=is_enough, stragglers_s=STRAGGLERS_S)
         ):
-            raise TooFewReplicas("too few replicas have taken it; `kvstore status` shows who is away or has no room")
+            raise TooFewReplicas(
+                "too few replicas stored the data; `kvstore status` shows which nodes are down or have a full disk"
+            )

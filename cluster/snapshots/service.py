@@ -1,7 +1,8 @@
-"""Takes a snapshot, and reads it. Nothing is remembered here, so any node can go on where another has died.
+"""Takes a snapshot of the cluster and reads its pages. It keeps no state, so any node can continue reading a snapshot.
 
-All members pause their commits, and with them all acknowledgements, until the last one has. At that moment their cuts
-hold what a power failure would have left: all that was acknowledged, and nothing that was sent later.
+All members pause their commits, and therefore all acknowledgements, until the last member has paused. At that moment
+the members hold what a power failure of all nodes would have left: every acknowledged write, and no write that was sent
+later. Each member preserves that state while the snapshot is read (preimages.py).
 """
 
 from __future__ import annotations
@@ -32,36 +33,39 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
 PAUSED_STRAGGLERS_S = 0.25
+"""How long to wait for the remaining members once a quorum has paused. The time is short because writes are blocked."""
 STRAGGLERS_S = 2.0
-"""How long a member is waited for that can be done without, while writes wait, too, and afterwards. It may have weak
-writes that no other has."""
+"""How long to wait for the remaining members once a quorum has replied, when writes are not blocked. A slow member may
+have weak writes that no other member has.
+"""
 REPLY_TIMEOUT_S = 15.0
+"""The timeout for the members' replies to ResumeCommits and ReadSnapshot."""
 
 
 class Snapshot(Struct, frozen=True):
-    """One that can be read."""
+    """Describes a snapshot that has been taken and can be read."""
 
     name: str
     moment_ms: int
-    """Unix time, by the clock of the node that took it."""
+    """When the snapshot was taken, in Unix milliseconds by the clock of the node that took it."""
     cluster_id: str
     values: int
-    """An estimate, with the cluster's own."""
+    """The estimated number of values in the snapshot, including those of the cluster's internal keys."""
 
 
 class SnapshotGone(SnapshotError):
-    """Too many have lost the snapshot: it has to be taken anew."""
+    """Too many members have lost the snapshot, so a new snapshot must be taken."""
 
 
 class SnapshotService:
-    """One node's."""
+    """Takes, reads and drops cluster-wide snapshots by sending requests to all members."""
 
     def __init__(self, services: NodeServices) -> None:
         self._context = services.context
         self._topology = services.topology
 
     async def take(self) -> Snapshot:
-        """Raises Refusal."""
+        """Take a snapshot of the whole cluster. Raises SnapshotError if any partition lacks a majority."""
         name = self._context.random.randbytes(16).hex()
         topology = self._topology()
         participants = self._capable_members()
@@ -76,7 +80,10 @@ class SnapshotService:
         return Snapshot(name, moment_ms, topology.cluster_id, max(ack.values for ack in resumed.values()))
 
     async def page(self, name: str, after: bytes) -> tuple[ReadSnapshotReply, tuple[str, ...]]:
-        """The records behind that key, in order, and the members that had no say in them. Raises Refusal."""
+        """Return the snapshot's next page of records after the key `after`, and the members that did not contribute.
+
+        The records are in key order. Raises SnapshotGone or TooFewReplicas if any partition lacks a majority.
+        """
         topology = self._topology()
         pages: dict[int, ReadSnapshotReply] = await self._request_from_quorum(
             topology, self._capable_members(), ReadSnapshot(name, topology.epoch, after)
@@ -87,10 +94,11 @@ class SnapshotService:
         return ReadSnapshotReply(records, last), topology.names(sorted(topology.by_node_id.keys() - pages))
 
     def drop(self, name: str, *, is_saved: bool) -> None:
-        """Who does not hear of it drops his cut once nobody has read it for a while."""
+        """Tell all members to discard a snapshot. A member that misses the request drops it after an idle timeout."""
         self._notify(self._capable_members(), DropSnapshot(name, is_saved))
 
     def _capable_members(self) -> set[int]:
+        """Return the ids of the members that seem alive and run a release that supports snapshots."""
         protocols = self._context.peer_health.protocols
         is_alive = self._context.transport.is_alive
         return {
@@ -106,13 +114,16 @@ class SnapshotService:
     async def _request_from_quorum(
         self, topology: Topology, node_ids: Collection[int], request: SnapshotRequest
     ) -> dict[int, Any]:
-        """The grants, which are a majority of each partition's replicas."""
+        """Send a request to the given nodes, and return the successful replies by node id.
 
-        def grants(replies: dict[int, PeerResult]) -> dict[int, PeerResult]:
+        Raises SnapshotGone or TooFewReplicas unless those replies come from a majority of every partition's replicas.
+        """
+
+        def accepted(replies: dict[int, PeerResult]) -> dict[int, PeerResult]:
             return {node_id: reply for node_id, reply in replies.items() if isinstance(reply, request.reply_type)}
 
-        def suffice(replies: dict[int, PeerResult]) -> bool:
-            return _has_all_majorities(topology, grants(replies))
+        def is_enough(replies: dict[int, PeerResult]) -> bool:
+            return _has_all_majorities(topology, accepted(replies))
 
         timeout_s, stragglers_s = (
             (PAUSE_S_MAX * 0.75, PAUSED_STRAGGLERS_S)
@@ -121,11 +132,11 @@ class SnapshotService:
         )
         requests = dict.fromkeys(node_ids, request)
         replies = await broadcast(
-            self._context.transport, requests, timeout_s, is_enough=suffice, stragglers_s=stragglers_s
+            self._context.transport, requests, timeout_s, is_enough=is_enough, stragglers_s=stragglers_s
         )
-        if suffice(replies):
-            return grants(replies)
-        missing = sorted(topology.by_node_id.keys() - grants(replies))
+        if is_enough(replies):
+            return accepted(replies)
+        missing = sorted(topology.by_node_id.keys() - accepted(replies))
         reasons = "; ".join(
             f"{topology.by_node_id[node_id].name}: {self._failure_reason(node_id, replies)}" for node_id in missing
         )
@@ -136,11 +147,14 @@ class SnapshotService:
         if isinstance(reply := replies.get(node_id), Unhealthy):
             return reply.reason
         is_older = self._context.peer_health.protocols.get(node_id, SNAPSHOT_PROTOCOL) < SNAPSHOT_PROTOCOL
-        return "it runs an older version" if is_older else "it does not answer"
+        return "it runs an older release without snapshots" if is_older else "it did not reply"
 
 
 def _choose_record(key: bytes, pages: dict[int, ReadSnapshotReply], topology: Topology) -> Record | None:
-    """As a strong read decides: that of a majority, else the newest. A weak write counts wherever it is."""
+    """Choose a key's record as a strong read would: the record that a majority holds, or else the newest one.
+
+    A newer weak write wins even if only one replica has it.
+    """
     held = {node_id: pages[node_id].records.get(key) for node_id in topology.replicas_of(key) if node_id in pages}
     copies = list(held.values())
     if copies.count(copies[0]) == len(copies):
@@ -159,6 +173,7 @@ def _choose_record(key: bytes, pages: dict[int, ReadSnapshotReply], topology: To
 
 
 def _has_all_majorities(topology: Topology, node_ids: Iterable[int]) -> bool:
+    """Return True if `node_ids` includes a majority of the replicas of every partition."""
     replied = set(node_ids)
     sets = zip(topology.replica_ids, topology.votes, strict=True)
     return all(votes(replied.intersection(replica_ids)) >= topology.majority for replica_ids, votes in sets)
