@@ -1,1 +1,6 @@
-"""Watches: replicas note what they accept, and a node with watchers makes events of that. See docs/watch.md."""
+"""Watches: turns the writes that replicas accept into a stream of change events for clients.
+
+Each replica appends what it accepts to an in-memory change log (change_log.py). A node with watch subscribers tails the
+logs of all members (log_tailer.py), and emits an event for each committed change (feed.py). Start with service.py, the
+entry point. See docs/watch.md.
+"""

@@ -1,4 +1,4 @@
-"""Which keys may have changed since an id: the logs say, whichever node gave it."""
+"""Finds the keys that may have changed since an event id, so that a client can resume its watch on any node."""
 
 from __future__ import annotations
 
@@ -13,16 +13,22 @@ from kvstore.cluster.watching.peer_requests import WatchRequester
 from kvstore.storage.record import is_intent
 
 LOOKBACK_ENTRIES = 256
-"""An event does not wait for the slowest replica, whose note so lies behind its id. That it is no news is seen from the
-notes of the others, just before the id."""
+"""How many change log entries before a resumed event id are read as well. An event does not wait for the slowest
+replica, so that replica's entry lies after the event id. The other replicas' entries just before the id show that the
+change was already sent.
+"""
 KEYS_MAX = 10_000
-"""Beyond that a listing is cheaper than reading each."""
+"""If more keys than this have changed, the watch is reset, because listing the prefix is cheaper than reading each key.
+"""
 
 
 async def missed_since(
     requester: WatchRequester, cursor: WatchCursor, prefix: bytes
 ) -> dict[bytes, list[ChangeLogEntry]] | None:
-    """Their notes, in the order of their last writes; None where it can't be known."""
+    """Return the change log entries after `cursor` for each key with `prefix`, ordered by each key's last write.
+
+    Return None if the missed changes cannot be determined, or if they affect more than KEYS_MAX keys.
+    """
     topology = requester.services.topology()
     if cursor.epoch != topology.epoch:
         return None
@@ -55,6 +61,7 @@ async def missed_since(
 
 
 async def _read_log(requester: WatchRequester, node_id: int, request: ReadChangeLog) -> list[ChangeLogEntry] | None:
+    """Read a member's change log to its end, without values. Return None on a failure or if entries are missing."""
     entries: list[ChangeLogEntry] = []
     while isinstance(page := await requester.send(node_id, request), ChangeLogPage) and page.is_contiguous:
         entries += [replace(entry, record=entry.record.without_value(), has_value=False) for entry in page.entries]

@@ -1,6 +1,7 @@
-"""ChangeLog: what one replica has accepted lately, in order, in memory.
+"""The change log: an ordered, in-memory log of the records that one replica has recently accepted.
 
-It is kept while nobody watches, too, for somebody may resume. That costs a write one note, and no message or timer.
+The log is kept even while there are no watches, because a client may resume one later. That costs each write one log
+entry, and no message or timer.
 """
 
 from __future__ import annotations
@@ -20,31 +21,43 @@ from kvstore.cluster.watching.events import rank_of
 from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState, is_intent
 
 PAGES_MAX = 32
+"""The number of pages that the change log keeps. Together they hold about 35,000 entries with small values."""
 PAGE_BYTES = 512 * 1024
+"""The size of one page of the change log. A reply contains at most one page."""
 ENTRY_BYTES = 400
-"""Some 35,000 notes of small values. An answer has one page at most."""
+"""The estimated memory use of one change log entry, without its key and value."""
 VALUE_BYTES_MAX = 16 * 1024
-"""A larger one would push out too many notes: who wants it reads the key."""
+"""Larger values are left out of the change log, because they would evict too many entries. A node that needs such a
+value reads the key.
+"""
 LONG_POLL_S = 0.5
-"""After so long a follower is told that nothing has happened."""
+"""How long a read of the change log waits for new entries before it returns an empty page."""
 READ_TIMEOUT_S = 2.0
+"""The timeout for a read of the change log, including the wait for its entries to reach the disk."""
 
 
 class ChangeLog:
-    """One replica's."""
+    """Records the changes that this replica accepts, and serves them to the nodes that have watch subscribers."""
 
     def __init__(self, services: NodeServices, boot_id: int) -> None:
-        """boot: tells this run of the process from others."""
+        """Create an empty log. `boot_id` distinguishes this run of the process from earlier and later runs."""
         self._services = services
         self._boot_id = boot_id & 0xFFFF_FFFF
         self._pages: deque[list[ChangeLogEntry]] = deque(maxlen=PAGES_MAX)
-        self._end = self._page_bytes_left = self._ticket = 0
+        self._end = 0
+        """The position that the next entry will get."""
+        self._page_bytes_left = 0
+        self._ticket = 0
+        """The commit ticket of the newest entry. All entries are on disk once that commit is."""
         self._waiters: dict[int, asyncio.Event] = {}
         self._incoming_partitions: set[int] = set()
         self.on_topology_changed()
 
     def on_topology_changed(self) -> None:
-        """There is a new topology. What is streamed here is no news, and what is written meanwhile others note, too."""
+        """Update the set of partitions that this node is receiving through rebalancing, which are not logged.
+
+        Streamed records are not new changes, and the current owners log any write that is made in the meantime.
+        """
         topology = self._services.topology()
         node_id = self._services.node_id
         is_streaming = topology.change is not None and topology.change.phase is ChangePhase.STREAMING
@@ -55,7 +68,11 @@ class ChangeLog:
         }
 
     def add(self, key: bytes, before: Record | None, record: Record, ticket: int) -> None:
-        """The record has taken the other's place, and is on disk with that commit."""
+        """Log that `record` has replaced `before` at `key`. The record is on disk once the commit `ticket` is.
+
+        Internal keys are not logged, and neither are records that leave the key's rank unchanged, except for intents
+        and their resolution.
+        """
         if not key[0] or (
             self._incoming_partitions and self._services.trees.partition_of(key) in self._incoming_partitions
         ):
@@ -84,17 +101,17 @@ class ChangeLog:
             self._waiters.popitem()[1].set()
 
     def _rank_of_absent_key(self, key: bytes) -> int:
-        """That of the tombstone which an absent key is given to bear a fence or an intent."""
+        """Return the rank of the placeholder tombstone that lets an absent key carry a fencing token or an intent."""
         return 2 * max(self._services.watermarks.apply(key, ReplicaState()).watermark, LOWEST_BALLOT) + 1
 
     async def read(self, request: ReadChangeLog) -> PeerReply:
-        """The notes that it asks for."""
+        """Return the requested page of the change log once its entries are on disk, or Unhealthy on a timeout."""
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 page = await self._long_poll(request)
                 await self._services.commits.wait(self._ticket)
         except TimeoutError:
-            return Unhealthy("nothing can be written to its disk just now")
+            return Unhealthy("timeout while waiting for a write to reach the disk")
         return page
 
     async def _long_poll(self, request: ReadChangeLog) -> ChangeLogPage:
@@ -104,9 +121,9 @@ class ChangeLog:
                 while (
                     request.long_poll_node_id is not None and page.is_contiguous and page.complete and not page.entries
                 ):
-                    grown = self._waiters[request.long_poll_node_id] = (
-                        asyncio.Event()
-                    )  # what he asked before he has given up
+                    grown = asyncio.Event()
+                    # This replaces the node's previous long poll, which the node has already abandoned.
+                    self._waiters[request.long_poll_node_id] = grown
                     await grown.wait()
                     page = self._page_from(page.position, request)
         return page

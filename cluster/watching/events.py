@@ -1,7 +1,8 @@
-"""Events, their order within a key, and their ids. Pure.
+"""Watch events, their ids, and their order within a key. This module does no I/O.
 
-The *rank* of a record is its place in the history of its key: by origin, and a value before the tombstone that it
-becomes when it expires. What is proposed again keeps its rank, and an intent has that of what it stands in for.
+The *rank* of a record is its position in the history of its key. Records are ordered by version, and a value comes just
+before the tombstone that replaces it when it expires. A record that is proposed again keeps its rank, and an intent has
+the rank of the record that it temporarily replaces.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _ID = re.compile(r"N-N(\.N-N-N)+".replace("N", "[0-9a-f]{1,15}"))
 
 
 class WatchEvent(NamedTuple):
-    """A key has come to hold this record."""
+    """Reports that a key has changed, with the key's new record and the event id from which a watch can resume."""
 
     key: bytes
     kind: EventKind
@@ -30,33 +31,33 @@ class WatchEvent(NamedTuple):
 
 
 class WatchSubscriber(Protocol):
-    """Who is told. None of these may wait."""
+    """Receives the events of one watch. Its methods must not block."""
 
     wants_values: bool
-    """Else an empty value may stand for a large one."""
+    """False if the subscriber ignores values. A large value may then be replaced by an empty one in its events."""
 
     def on_event(self, event: WatchEvent) -> None:
-        """The next one."""
+        """Receive the next event of the watch."""
 
     def reset(self, reason: str) -> None:
-        """Events may have been missed; from now on none is."""
+        """Learn that events may have been missed. The watch continues, and is complete again from this point on."""
 
     def end(self, reason: str) -> None:
-        """This node can't go on. Another may, from the last id."""
+        """Learn that this node cannot continue the watch. Another node may resume it from the last event id."""
 
 
 class WatchUnavailable(Exception):
-    """This node can't know what changes, and says why."""
+    """This node cannot observe changes, so it cannot serve a watch. The message gives the reason."""
 
 
 class WatchCursor(NamedTuple):
-    """Up to where all was told: what an event's id says."""
+    """The decoded form of an event id: the point in each change log up to which all events have been sent."""
 
     epoch: int
     expired_ms: int
-    """Values that expired before this Unix time have their tombstones."""
+    """Every watched value that expired before this Unix time has been replaced by a tombstone."""
     positions: dict[int, tuple[int, int]]
-    """By slot: a run of its process, and a position in the log of that."""
+    """For each node id, the boot id of that node's process and a position in that process's change log."""
 
     def __str__(self) -> str:
         logs = [f".{node_id:x}-{boot_id:x}-{position:x}" for node_id, (boot_id, position) in self.positions.items()]
@@ -64,7 +65,7 @@ class WatchCursor(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> WatchCursor | None:
-        """None for what is no id."""
+        """Parse an event id. Return None if the text is not a valid event id."""
         if not _ID.fullmatch(text):
             return None
         (epoch, expired_ms), *logs = ([int(number, 16) for number in part.split("-")] for part in text.split("."))
@@ -72,14 +73,14 @@ class WatchCursor(NamedTuple):
 
 
 def rank_of(record: Record) -> int:
-    """Of one that has come with its value."""
+    """Return the position of a record in the history of its key. The record must include its value."""
     if record.content_type == INTENT_TYPE:
         return 2 * record.version + locks_absent_key(record)
     return 2 * record.version + (record.value is None)
 
 
 def kind_of(record: Record, entries: Sequence[ChangeLogEntry]) -> EventKind | None:
-    """What has happened to a key that holds this record after these notes; None where they have come to nothing."""
+    """Return the kind of event for a key that holds `record` after these log entries, or None if they had no effect."""
     rank = rank_of(record)
     if all(rank <= entry.previous_rank for entry in entries):
         return None
@@ -89,13 +90,13 @@ def kind_of(record: Record, entries: Sequence[ChangeLogEntry]) -> EventKind | No
 
 
 def purged_tombstone(entries: Sequence[ChangeLogEntry]) -> Record:
-    """What stands for the record of a key that has none: the tombstone that it had, if these notes tell of one."""
+    """Return a tombstone for a key that has no record, with the version of the last delete in `entries`, or else 0."""
     version = max((entry.rank // 2 for entry in entries if entry.rank % 2), default=0)
     return Record(version, version, False, None)
 
 
 def intersects_all_quorums(topology: Topology, node_ids: Collection[int]) -> bool:
-    """Whether no record can be chosen without one of these members."""
+    """Return True if every majority of every replica set contains one of these nodes, so they see every commit."""
     replica_sets = {replica_set for sets in topology.replica_sets for replica_set in sets}
     return all(
         sum(node_id not in node_ids for node_id in replica_set) < majority(len(replica_set))

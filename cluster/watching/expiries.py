@@ -1,6 +1,8 @@
-"""Expiries: reads each watched value when its time is over. That leaves a tombstone, which is noted like any record.
+"""Produces expiry events by reading each watched value at the moment when it expires.
 
-Only the next minute is in memory: from notes as they come, and from what the replicas find on their disks.
+The strong read replaces the expired value with a tombstone, which enters the change logs like any other record. Only
+the expiries of the next minute are kept in memory. They come from new log entries, and from periodic searches of the
+replicas' disks.
 """
 
 from __future__ import annotations
@@ -19,13 +21,16 @@ from kvstore.cluster.watching.subscriber_index import SubscriberIndex, covering_
 from kvstore.storage.engine import StorageError
 
 LOOKAHEAD_S = 60
+"""Only values that expire within this many seconds are scheduled, to limit memory use."""
 NEVER_MS = 1 << 60
 PAGE_KEYS = 2_000
+"""The maximum number of keys in one reply to ListExpiringKeys."""
 PAGE_TIMEOUT_S = 20.0
+"""The timeout for one ListExpiringKeys request."""
 
 
 async def find_expiring(services: NodeServices, request: ListExpiringKeys) -> PeerReply:
-    """A replica's answer."""
+    """Return one page of the keys on this replica whose values expire in the requested period."""
     if (reason := services.health.read_rejection()) is not None:
         return Unhealthy(reason)
     try:
@@ -38,7 +43,7 @@ async def find_expiring(services: NodeServices, request: ListExpiringKeys) -> Pe
 
 
 class ExpiryScheduler:
-    """Lasts as long as its tasks."""
+    """Reads each watched key when its value expires. It runs until the tasks in `tasks` are cancelled."""
 
     def __init__(self, requester: WatchRequester, tasks: Tasks, subscribers: SubscriberIndex) -> None:
         self._requester = requester
@@ -47,33 +52,39 @@ class ExpiryScheduler:
         self._due: dict[bytes, int] = {}
         self._heap: list[tuple[int, bytes]] = []
         self._reading: list[int] = []
-        """When those were due that are being read."""
+        """The expiry times of the values that are currently being read."""
         self._pending_prefixes: set[bytes] = set()
-        self._pending_from_ms = self._searching_from_ms = NEVER_MS
-        """From which moment on these prefixes are to be searched, and others are being."""
+        """The prefixes that the next search for expiring values must cover."""
+        self._pending_from_ms = NEVER_MS
+        """The earliest expiry time that the next search must cover."""
+        self._searching_from_ms = NEVER_MS
+        """The earliest expiry time that the running search covers."""
         self._searching: asyncio.Task[None] | None = None
         self.failing_since_s: float | None = None
 
     @property
     def done_ms(self) -> int:
-        """See Cursor.expired_ms."""
+        """Return the Unix time before which all expired values that are watched have been replaced by tombstones."""
         next_due = [due_ms for due_ms, _ in self._heap[:1]]
         return min(self._requester.now_ms(), self._pending_from_ms, self._searching_from_ms, *next_due, *self._reading)
 
     def schedule(self, key: bytes, due_ms: int) -> None:
-        """Its value may expire then; 0 is never. The earliest counts: the read tells of a later one."""
+        """Schedule a read of `key` for the Unix time `due_ms`, at which its value may expire. Zero means no expiry.
+
+        Only the earliest time for a key is kept, because the read reveals any later expiry.
+        """
         if due_ms and due_ms < self._due.get(key, self._requester.now_ms() + 1000 * LOOKAHEAD_S):
             self._due[key] = due_ms
             heapq.heappush(self._heap, (due_ms, key))
 
     def read_due(self) -> None:
-        """To be called often."""
+        """Start reads of the keys whose expiry time has passed. The owner must call this method frequently."""
         while self._heap and self._heap[0][0] <= self._requester.now_ms() and len(self._reading) < READS_AT_ONCE:
             due_ms, key = heapq.heappop(self._heap)
             if self._due.get(key) == due_ms:
                 del self._due[key]
                 self._reading.append(due_ms)
-                self._tasks.spawn(self._read(key, due_ms), "end a value")
+                self._tasks.spawn(self._read(key, due_ms), "expire a watched value")
 
     async def _read(self, key: bytes, due_ms: int) -> None:
         try:
@@ -86,10 +97,10 @@ class ExpiryScheduler:
         self.read_due()
 
     def search(self, prefixes: Iterable[bytes], from_ms: int) -> None:
-        """Has the replicas asked what expires there, from then on."""
+        """Ask the replicas in the background which values under `prefixes` expire from the Unix time `from_ms` on."""
         self._pending_prefixes.update(prefixes)
         self._pending_from_ms = min(from_ms, self._pending_from_ms) if self._pending_prefixes else NEVER_MS
-        self._searching = self._tasks.keep_running(self._searching, self._search, "find what expires")
+        self._searching = self._tasks.keep_running(self._searching, self._search, "search for expiring values")
 
     async def _search(self) -> None:
         while self._pending_prefixes:
@@ -102,14 +113,15 @@ class ExpiryScheduler:
                 await asyncio.sleep(RETRY_DELAY_S)
             self._searching_from_ms = NEVER_MS
             self.failing_since_s = None
-            await asyncio.sleep(RETRY_DELAY_S)  # those who come together share a search
+            await asyncio.sleep(RETRY_DELAY_S)  # Watches that start close together share one search.
 
     async def _search_members(self, prefixes: Sequence[bytes]) -> bool:
+        """Search all reachable members for expiring values. Return True once enough of them have replied in full."""
         topology = self._requester.services.topology()
         replied = set()
         node_ids = self._requester.reachable(topology.by_node_id)
         searches = [
-            self._tasks.spawn(self._search_member(node_id, prefixes, self._searching_from_ms), "ask what expires")
+            self._tasks.spawn(self._search_member(node_id, prefixes, self._searching_from_ms), "search a member")
             for node_id in node_ids
         ]
         for search in asyncio.as_completed(searches):
@@ -120,7 +132,7 @@ class ExpiryScheduler:
         return False
 
     async def _search_member(self, node_id: int, prefixes: Sequence[bytes], from_ms: int) -> int | None:
-        """The slot, once it has told all."""
+        """Schedule the expiring values that one member reports. Return its node id, or None if a request failed."""
         until_ms = self._requester.now_ms() + 1000 * LOOKAHEAD_S
         for prefix in prefixes:
             after: bytes | None = b""

@@ -1,8 +1,9 @@
-"""Feed: makes events of notes, once for all watchers of a node.
+"""The event feed, which turns change log entries into events, once for all the watch subscribers of a node.
 
-A record that a majority has noted under one ballot is chosen, and an event at once. Any other note is *open*: of a
-write that is under way or has failed, of a repair, of an intent. If nothing newer is chosen soon, a strong read says
-what the key holds. An id never goes past an open note.
+A record that a majority of replicas has logged under the same ballot is chosen, and becomes an event immediately. Any
+other entry is *pending*: it belongs to a write that is in progress or has failed, to a repair, or to an intent. If no
+newer record is chosen soon, a strong read determines what the key holds. An event id never advances past a pending
+entry.
 """
 
 from __future__ import annotations
@@ -29,19 +30,24 @@ from kvstore.cluster.watching.subscriber_index import SubscriberIndex, covering_
 from kvstore.storage.record import Record, is_intent
 
 TICK_S = 0.05
+"""How often the event feed checks for overdue log entries, expired values and reasons to stop."""
 READ_AFTER_S = 0.3
-"""Longer than a write or a transaction takes, as a rule: a read would skip versions, and get in their way."""
-OPEN_MAX = TOLD_MAX = 50_000
-"""Open notes of one log; keys of which the last event is remembered."""
+"""How long a log entry may stay pending before its key is read. Writes and transactions normally finish sooner. An
+earlier read would skip versions and interfere with them.
+"""
+PENDING_MAX = 50_000
+"""The event feed stops if one member's change log has more pending entries than this, to limit memory use."""
+LAST_EVENTS_MAX = 50_000
+"""The number of keys for which the event feed remembers the last event, in order to drop duplicates."""
 IDLE_S = 5.0
-"""So long it outlasts its last watcher."""
-NO_QUORUM = "this node does not hear from a majority of the replicas of all keys, or their release has no watches"
+"""How long the event feed keeps running after its last subscriber has left."""
+NO_QUORUM = "this node cannot reach a majority of the replicas of every key, or they run a release without watches"
 Votes = dict[int, ChangeLogEntry]
-"""The notes of one ballot, by slot."""
+"""The change log entries for one ballot of one key, by node id."""
 
 
 class EventFeed:
-    """From a node's first watcher until it has none, or can't go on."""
+    """Produces the events for all watches on a node. It runs from the first watch until it is idle or fails."""
 
     def __init__(self, requester: WatchRequester) -> None:
         self._requester = requester
@@ -50,20 +56,28 @@ class EventFeed:
         self._expiries = ExpiryScheduler(requester, self._tasks, self.subscribers)
         self._tailer = LogTailer(requester, self._tasks, self._on_entry, self._on_gap)
         self._pending: dict[bytes, dict[int, Votes]] = {}
+        """The pending change log entries, by key and ballot."""
         self._pending_by_log: defaultdict[int, OrderedDict[ChangeLogEntry, float]] = defaultdict(OrderedDict)
-        """The same notes, and when they came."""
+        """The pending change log entries by node id, in log order, each with its arrival time."""
         self._to_read: OrderedDict[bytes, None] = OrderedDict()
         self._reading: set[bytes] = set()
         self._last_events: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
-        """Rank and ballot."""
+        """The rank and the ballot of the last event of each recently changed key."""
         self._evicted_rank = 0
-        """The highest rank that was pushed out of that."""
-        self._began_s = self._needed_s = self._searched_s = requester.now_s()
+        """The highest rank that has been evicted from `_last_events`."""
+        self._began_s = requester.now_s()
+        self._needed_s = self._began_s
+        """When the feed last had a subscriber."""
+        self._searched_s = self._began_s
+        """When the last search for expiring values started."""
         self._joining = 0
         self.stop_reason: str | None = None
 
     async def include(self, prefix: bytes, timeout_s: float, *, resumes: bool) -> None:
-        """Returns when all that happens there from now on can be told. Raises Blind."""
+        """Add a prefix to the feed, and return once every later change under the prefix will produce an event.
+
+        Raises WatchUnavailable if that is not achieved within the timeout, or if the feed has stopped.
+        """
         tailer = self._tailer
         if not prefix.startswith(tailer.prefixes):
             tailer.prefixes = covering_prefixes([*tailer.prefixes, prefix])
@@ -83,7 +97,11 @@ class EventFeed:
             self.expire_from(prefix, self._requester.now_ms())
 
     async def _wait_for_pending(self, prefix: bytes) -> None:
-        """What is open here another node may have told already, and what came after it: versions would go backwards."""
+        """Wait until the log entries that are now pending under `prefix` are resolved.
+
+        A resuming client may already have received these changes and later ones from another node. Sending them again
+        would make versions go backwards.
+        """
         pending = [
             (entries, entry)
             for entries in self._pending_by_log.values()
@@ -93,20 +111,20 @@ class EventFeed:
         await poll_until(lambda: not any(entry in entries for entries, entry in pending), float("inf"))
 
     def expire_from(self, prefix: bytes, from_ms: int) -> None:
-        """What expires there from that moment on is to be an event."""
+        """Produce events for the values under `prefix` that expire at or after the Unix time `from_ms`."""
         self._expiries.search([prefix], from_ms)
 
     def on_topology_changed(self) -> None:
-        """There is a new topology."""
+        """Start tailing the change logs of the members of the new topology."""
         self._tailer.on_topology_changed()
 
     @property
     def epoch(self) -> int:
-        """The earliest of whose replicas it still has to hear."""
+        """Return the earliest topology epoch whose replicas' change logs the feed still has to read."""
         return self._tailer.topology.epoch
 
     def id(self) -> str:
-        """Of all that was told so far."""
+        """Return the event id that covers all the events sent so far."""
         positions = {}
         for node_id, log in self._tailer.contiguous_logs().items():
             oldest = next(iter(self._pending_by_log[node_id]), None)
@@ -114,7 +132,7 @@ class EventFeed:
         return str(WatchCursor(self.epoch, self._expiries.done_ms, positions))
 
     async def run(self) -> None:
-        """Does what is a matter of time."""
+        """Do the feed's periodic work until there is a reason to stop, and then end all its watches."""
         reason = None
         try:
             while (reason := self._reason_to_stop()) is None:
@@ -124,7 +142,7 @@ class EventFeed:
                     self._search_expiries()
                 await asyncio.sleep(TICK_S)
         finally:
-            self.stop_reason = reason or "this node stops"
+            self.stop_reason = reason or "this node is stopping"
             for subscriber in self.subscribers.all():
                 subscriber.end(self.stop_reason)
             await self._tasks.cancel_all()
@@ -134,16 +152,16 @@ class EventFeed:
         if self._joining or self.subscribers.by_prefix:
             self._needed_s = now_s
         if self._requester.services.node_id not in self._requester.services.topology().by_node_id:
-            return "this node is no member of its cluster any more"
+            return "this node is no longer a member of its cluster"
         if now_s - UNAVAILABLE_AFTER_S > min(
             max(self._began_s, self._tailer.complete_until_s), self._expiries.failing_since_s or now_s
         ):
             return NO_QUORUM
         if not self._requester.services.context.peer_health.is_clock_right:
-            return "this node's clock is off, so it can't tell when values expire"
-        if any(len(entries) > OPEN_MAX for entries in self._pending_by_log.values()):
-            return "more changes than this node can follow"
-        return "nobody watches" if now_s > self._needed_s + IDLE_S else None
+            return "this node's clock is wrong, so it cannot tell when values expire"
+        if any(len(entries) > PENDING_MAX for entries in self._pending_by_log.values()):
+            return "keys are changing faster than this node can process the changes"
+        return "no watches are open" if now_s > self._needed_s + IDLE_S else None
 
     def _search_expiries(self) -> None:
         if not self._joining:
@@ -152,14 +170,16 @@ class EventFeed:
         self._expiries.search(self._tailer.prefixes, self._requester.now_ms())
 
     def _on_gap(self) -> None:
+        """Reset all watches, because changes may have been missed."""
         for subscriber in self.subscribers.all():
-            subscriber.reset("too many replicas have started again, or run ahead of this node")
+            subscriber.reset("events may have been missed because several replicas restarted or this node fell behind")
         if self.subscribers.by_prefix:
             self._search_expiries()
 
-    # -- from notes to events ----------------------------------------------------------------------------------------
+    # -- from log entries to events ----------------------------------------------------------------------------------
 
     def _on_entry(self, node_id: int, entry: ChangeLogEntry) -> None:
+        """Count a log entry as its replica's vote, and emit an event once a majority has logged the same ballot."""
         key = entry.key
         record = entry.record
         last_event = self._last_events.get(key)
@@ -183,7 +203,11 @@ class EventFeed:
             self._begin_reads()
 
     def _on_chosen(self, key: bytes, record: Record, read_entries: list[tuple[int, ChangeLogEntry]]) -> None:
-        """The record is chosen. That ends the notes up to its ballot, and those that were open before it was read."""
+        """Resolve the pending entries that a chosen record covers, and emit an event if the key has changed.
+
+        The record covers the entries up to its ballot. It also covers `read_entries`, which were pending before the
+        strong read that returned the record.
+        """
         ballots = self._pending.get(key, {})
         resolved = read_entries + [
             vote for ballot in ballots if ballot <= record.ballot for vote in ballots[ballot].items()
@@ -201,7 +225,7 @@ class EventFeed:
             return
         self._last_events[key] = rank, record.ballot
         self._last_events.move_to_end(key)
-        if len(self._last_events) > TOLD_MAX:
+        if len(self._last_events) > LAST_EVENTS_MAX:
             self._evicted_rank = max(self._evicted_rank, self._last_events.popitem(last=False)[1][0])
         self._expiries.schedule(key, record.expires_at_ms)
         event = WatchEvent(key, kind, record, self.id())
@@ -226,9 +250,10 @@ class EventFeed:
                 self._to_read[key] = None
             elif key in self._pending:
                 self._reading.add(key)
-                self._tasks.spawn(self._read(key), "read what may have changed")
+                self._tasks.spawn(self._read(key), "read a watched key")
 
     async def _read(self, key: bytes) -> None:
+        """Resolve the pending entries of a key with a strong read. If the read fails, end the watches on that key."""
         read_entries = [vote for votes in self._pending.get(key, {}).values() for vote in votes.items()]
         try:
             record = await self._requester.read(key) or purged_tombstone([entry for _, entry in read_entries])

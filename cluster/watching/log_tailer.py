@@ -1,7 +1,8 @@
-"""Following: reads the logs of all members as they grow, and knows up to when it has missed nothing.
+"""Tails the change logs of all members, and tracks the time up to which no committed change has been missed.
 
-A record is chosen by a majority, so the logs of some members are enough (are_witnesses). One that breaks, for its node
-has started again or has run ahead, is followed from its end, and counts again once the others have told up to there.
+Every chosen record is on a majority, so the logs of some members are enough (intersects_all_quorums). A log has a gap
+if its node restarted, or if it dropped entries before they were read. Such a log is tailed from its end, and counts
+again once the other logs have been read up to that time.
 """
 
 from __future__ import annotations
@@ -19,25 +20,28 @@ from kvstore.cluster.watching.events import intersects_all_quorums
 from kvstore.cluster.watching.peer_requests import RETRY_DELAY_S, UNAVAILABLE_AFTER_S, WatchRequester
 
 QUORUM_CACHE_MAX = 1_000
-"""Groups of members of which it is known whether they are enough."""
+"""The maximum number of member sets for which the result of intersects_all_quorums is cached."""
 STRAGGLER_S = 0.5
-"""How long a new watcher waits for logs that it can do without: its first id is the better for each."""
+"""How long a new watch waits for change logs that are not strictly needed. Each extra log makes it more likely that the
+watch can be resumed from its first event id.
+"""
 
 
 @dataclass(slots=True)
 class TailedLog:
-    """One member's log. Times are this node's."""
+    """Tracks how far one member's change log has been read. Times are from this node's monotonic clock."""
 
     boot_id: int = -1
     position: int = 0
     since_s: float = inf
     until_s: float = -inf
-    """All that it has noted between these two is here."""
+    """Every entry that the member logged between `since_s` and this time has been received."""
     long_poll: asyncio.Future[PeerResult | None] | None = None
+    """The reply future of the latest request if it is a long poll. Setting it to None as a result abandons the poll."""
 
 
 class LogTailer:
-    """Lasts as long as its tasks."""
+    """Reads new entries from the change logs of all members. It runs until the tasks in `tasks` are cancelled."""
 
     def __init__(
         self,
@@ -46,16 +50,23 @@ class LogTailer:
         on_entry: Callable[[int, ChangeLogEntry], None],
         on_gap: Callable[[], None],
     ) -> None:
-        """on_note(slot, note) is told of each, in the order of its log; on_gap, that too many logs broke at once."""
+        """Start tailing the change logs.
+
+        `on_entry(node_id, entry)` is called for each entry, in the order of its log. `on_gap()` is called when so many
+        logs have a gap at the same time that changes may have been missed.
+        """
         self._requester = requester
         self._tasks = tasks
         self._on_entry = on_entry
         self._on_gap = on_gap
         self.prefixes: tuple[bytes, ...] = ()
-        self.complete_until_s = self._wanted_s = -inf
-        """Of every record that was chosen before, a note has come."""
-        self.topology = self._latest = requester.services.topology()
-        """That of then."""
+        self.complete_until_s = -inf
+        """For every record that was chosen before this time, at least one log entry has been received."""
+        self._wanted_s = -inf
+        """Each log is read without long polling until it has been read up to this time."""
+        self.topology = requester.services.topology()
+        """The topology that was in effect at `complete_until_s`."""
+        self._latest = self.topology
         self._topology_changed_s = -inf
         self._logs: dict[int, TailedLog] = {}
         self._quorum_cache: dict[tuple[int, ...], bool] = {}
@@ -63,11 +74,11 @@ class LogTailer:
         self._tail_new_members()
 
     def contiguous_logs(self) -> dict[int, TailedLog]:
-        """The logs that count, by slot."""
+        """Return the change logs that have had no gap since `complete_until_s`, by node id."""
         return {node_id: log for node_id, log in self._logs.items() if log.since_s <= self.complete_until_s}
 
     async def wait_until_caught_up(self) -> None:
-        """Returns when all is here that was noted before the call."""
+        """Wait until a log entry has been received for every change that was committed before this call."""
         wanted_s = self._poll_now()
         while self.complete_until_s < wanted_s:
             await self._advanced.wait()
@@ -78,11 +89,11 @@ class LogTailer:
                     await self._advanced.wait()
 
     def on_topology_changed(self) -> None:
-        """There is a new topology. Those who leave have to tell of the last one while they still can be asked."""
+        """Switch to the new topology. The logs of departing members are read now, while those members are reachable."""
         self._advance()
 
     def _poll_now(self) -> float:
-        """Has all asked anew, for an answer at once; the time."""
+        """Abandon all long polls so that every log is read again immediately. Return the current time."""
         self._wanted_s = self._requester.now_s()
         for log in self._logs.values():
             if log.long_poll is not None:
@@ -92,7 +103,7 @@ class LogTailer:
     def _tail_new_members(self) -> None:
         for node_id in sorted(self._latest.by_node_id.keys() - self._logs.keys()):
             self._logs[node_id] = TailedLog()
-            self._tasks.spawn(self._tail(node_id, self._logs[node_id]), "follow a log")
+            self._tasks.spawn(self._tail(node_id, self._logs[node_id]), "tail a change log")
 
     async def _tail(self, node_id: int, log: TailedLog) -> None:
         while node_id in self._latest.by_node_id or node_id in self.topology.by_node_id:
@@ -108,6 +119,7 @@ class LogTailer:
         del self._logs[node_id]
 
     async def _read_page(self, node_id: int, log: TailedLog) -> PeerResult | None:
+        """Request the next page of a member's change log. Return None if the request timed out or was abandoned."""
         services = self._requester.services
         waits = log.until_s >= self._wanted_s
         future: asyncio.Future[PeerResult | None] = asyncio.get_running_loop().create_future()
@@ -135,8 +147,13 @@ class LogTailer:
         self._advanced.clear()
 
     def _advance(self) -> None:
+        """Advance `complete_until_s` as far as the received pages allow, and report a gap if too few logs are
+        contiguous.
+        """
         if (latest := self._requester.services.topology()) is not self._latest:
-            self._latest, self._topology_changed_s, self._quorum_cache = latest, self._poll_now(), {}
+            self._latest = latest
+            self._topology_changed_s = self._poll_now()
+            self._quorum_cache = {}
             self._tail_new_members()
         contiguous = self.contiguous_logs()
         for until_s in sorted((log.until_s for log in contiguous.values()), reverse=True):

@@ -1,4 +1,4 @@
-"""How a node with watchers asks the members, and reads keys."""
+"""The requests that a node makes on behalf of its watch subscribers: messages to members, and strong reads of keys."""
 
 from __future__ import annotations
 
@@ -17,16 +17,21 @@ from kvstore.cluster.watching.events import WatchUnavailable
 from kvstore.storage.record import Record
 
 READS_AT_ONCE = 64
+"""The maximum number of concurrent key reads by the event feed, and separately by the expiry scheduler."""
 READ_BYTES_MAX = 8 << 20
-"""The bytes of values that a node reads for its watchers at the same time. A larger value is read alone."""
+"""The total size of the values that a node reads for its watches at the same time. A larger value is read alone."""
 READ_TIMEOUT_S = 2.0
+"""The timeout for one read of a watched key, and the default timeout for a watch request to a member."""
 RETRY_DELAY_S = 0.1
+"""The delay before a failed read or request on behalf of a watch is retried."""
 UNAVAILABLE_AFTER_S = 5.0
-"""So long watchers are left without news; then they had better ask elsewhere. A lost node is routed around sooner."""
+"""A node ends its watches after it has been unable to observe changes for this long, so that clients move to another
+node. The failure of a single peer is detected and bypassed sooner than this.
+"""
 
 
 class WatchRequester:
-    """One node's."""
+    """Sends requests to members and reads keys on behalf of this node's watches, within a memory limit."""
 
     def __init__(
         self, services: NodeServices, read: Callable[[ReadRequest], Awaitable[ReadOutcome]], sizes: ValueSizes
@@ -39,7 +44,7 @@ class WatchRequester:
         self.now_ms = services.context.ballots.now_ms
 
     def reachable(self, node_ids: Iterable[int]) -> list[int]:
-        """Those of them that seem alive, and keep a log."""
+        """Return the nodes in `node_ids` that seem alive and run a release that keeps a change log."""
         protocols = self.services.context.peer_health.protocols
         is_alive = self.services.context.transport.is_alive
         return [
@@ -47,11 +52,11 @@ class WatchRequester:
         ]
 
     async def send(self, node_id: int, request: PeerRequest, timeout_s: float = READ_TIMEOUT_S) -> PeerResult:
-        """What that member answers."""
+        """Send a request to a member, and return its reply or NoReply."""
         return await send_request(self.services.context.transport, node_id, request, timeout_s)
 
     async def first_that_fit(self, keys: Sequence[bytes]) -> Sequence[bytes]:
-        """Return the leading keys whose values may be held in memory together, one key at least."""
+        """Return the leading keys whose values may be held in memory together. At least one key is returned."""
         return next(in_chunks(keys, await self._sizes_of(keys), READ_BYTES_MAX // 4))
 
     async def _sizes_of(self, keys: Sequence[bytes]) -> dict[bytes, int]:
@@ -60,7 +65,10 @@ class WatchRequester:
         return {key: found[key].size if key in found else known[key] or 0 for key in keys}
 
     async def read(self, key: bytes) -> Record | None:
-        """By a strong read, which also ends an intent that was left, and a value that has expired. Raises Blind."""
+        """Read a key at the strong level, which also resolves an abandoned intent and removes an expired value.
+
+        Raises WatchUnavailable if the read keeps failing for UNAVAILABLE_AFTER_S.
+        """
         reservation = await self._read_budget.reserve((await self._sizes_of([key]))[key])
         try:
             return await self._read_with_retries(key)
@@ -76,4 +84,4 @@ class WatchRequester:
             if isinstance(outcome, ReadOk):
                 return outcome.record
             await asyncio.sleep(RETRY_DELAY_S)
-        raise WatchUnavailable("a key that may have changed can't be read from a majority of its replicas")
+        raise WatchUnavailable("a watched key cannot be read from a majority of its replicas")

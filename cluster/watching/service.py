@@ -1,4 +1,4 @@
-"""Watches: one node's part in them, as a replica and for its own watchers."""
+"""The entry point for watches on a node: starts and resumes watches, and serves the change log to peers."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from kvstore.cluster.watching.feed import EventFeed
 from kvstore.cluster.watching.peer_requests import UNAVAILABLE_AFTER_S, WatchRequester
 
 RESUMING_AT_ONCE = 16
+"""The maximum number of resuming watches that read logs or keys at the same time. The limit is needed because all the
+clients of a failed node reconnect together.
+"""
 KEYS_AT_ONCE = 16
-"""Watchers for whom logs or keys are being read, and keys for each: all those of a node that died come together."""
+"""The maximum number of keys that one resuming watch reads at the same time."""
 
 
 class WatchService:
-    """One node's."""
+    """Owns a node's change log and event feed, and creates the subscriptions for its clients' watches."""
 
     def __init__(self, requester: WatchRequester, boot_id: int, purge_after_s: float) -> None:
         self.requester = requester
@@ -30,18 +33,18 @@ class WatchService:
         self._feed: EventFeed | None = None
 
     def on_topology_changed(self) -> None:
-        """There is a new topology."""
+        """Notify the change log and the running event feed that the cluster has a new topology."""
         self.log.on_topology_changed()
         if self._feed is not None and self._feed.stop_reason is None:
             self._feed.on_topology_changed()
 
     def needs_previous_epoch(self) -> bool:
-        """Whether this node's watchers still depend on the replicas of an earlier epoch."""
+        """Return True if this node's watches still depend on the replicas of an earlier topology epoch."""
         feed = self._feed
         return feed is not None and feed.stop_reason is None and feed.epoch < self.requester.services.topology().epoch
 
     async def handle(self, request: ReadChangeLog | ListExpiringKeys, respond: Respond, token: int) -> None:
-        """What a node with watchers asks."""
+        """Reply to a node that requests this replica's change log or expiring keys for its watches."""
         if isinstance(request, ReadChangeLog):
             respond(token, await self.log.read(request))
         else:
@@ -50,17 +53,21 @@ class WatchService:
     async def subscribe(
         self, prefix: bytes, after: str, subscriber: WatchSubscriber, timeout_s: float
     ) -> WatchSubscription:
-        """He is told of all that is written from now on. after: the last id that he has, if any. Raises Blind."""
+        """Start a watch that sends `subscriber` an event for every later change under `prefix`.
+
+        `after` is the last event id that the client received, or empty for a new watch. Raises WatchUnavailable if this
+        node cannot serve a watch.
+        """
         feed = self._feed
         if feed is None or feed.stop_reason is not None:
             feed = self._feed = EventFeed(self.requester)
-            self.requester.services.tasks.spawn(feed.run(), "feed watchers")
+            self.requester.services.tasks.spawn(feed.run(), "run the watch event feed")
         await feed.include(prefix, timeout_s, resumes=bool(after))
         return WatchSubscription(self, feed, prefix, after, subscriber)
 
 
 class WatchSubscription:
-    """One watcher's place in a feed, until close(). What he has missed is told among what happens meanwhile."""
+    """Connects one subscriber to the event feed until close(). Missed changes are interleaved with live events."""
 
     def __init__(
         self, service: WatchService, feed: EventFeed, prefix: bytes, after: str, subscriber: WatchSubscriber
@@ -73,21 +80,23 @@ class WatchSubscription:
         self.end = subscriber.end
         self.wants_values = subscriber.wants_values
         self._after = after and str(WatchCursor.parse(after) or "0")
-        """Stays his id until he has caught up."""
+        """The event id from which the watch resumes. It is the id of all events until the subscriber has caught up."""
         self._ranks: dict[bytes, int] = {}
-        """Of what he was told until then: a read may be ahead of the feed, or behind it."""
+        """The rank of the last event for each key during catch-up. It keeps a key's events in order, because a catch-up
+        read may be ahead of the feed or behind it.
+        """
         feed.subscribers.add(prefix, self)
 
     def close(self) -> None:
-        """Once."""
+        """Unsubscribe from the event feed. This method must be called only once."""
         self._feed.subscribers.remove(self._prefix, self)
 
     def id(self) -> str:
-        """Of all that he was told so far."""
+        """Return the event id that covers all the events sent to this subscriber so far."""
         return self._after or self._feed.id()
 
     def on_event(self, event: WatchEvent) -> None:
-        """See Watcher."""
+        """Pass an event to the subscriber, unless catch-up has already sent the same or a newer state of the key."""
         if self._ranks and rank_of(event.record) <= self._ranks.get(event.key, 0):
             return
         if self._after:
@@ -96,24 +105,26 @@ class WatchSubscription:
         self._subscriber.on_event(event)
 
     async def catch_up(self, wait_for_capacity: Callable[[], Awaitable[bool]]) -> None:
-        """Tells the present state of each key that he has missed a change of, or a reset. Raises Blind.
+        """Send the current state of each key whose changes the subscriber missed, or a reset if those are unknown.
 
-        has_room(): waits until he has read what he was told; False where he has no use for the rest.
+        `wait_for_capacity()` waits until the client has read the events sent so far, and returns False if the remaining
+        events are no longer needed. Raises WatchUnavailable if a key cannot be read.
         """
         if not self._after:
             return
         if (missed := await self._find_missed()) is None:
-            self.reset("what has happened since that id is not known")
+            self.reset("the changes since the given event id are not available")
         else:
             await self._send_missed(missed, wait_for_capacity)
         self._after = ""
-        asyncio.get_running_loop().call_later(2 * UNAVAILABLE_AFTER_S, self._ranks.clear)  # no feed is so far behind
+        # The ranks can be dropped after this delay, because a feed that lags so far behind stops itself.
+        asyncio.get_running_loop().call_later(2 * UNAVAILABLE_AFTER_S, self._ranks.clear)
 
     async def _find_missed(self) -> dict[bytes, list[ChangeLogEntry]] | None:
         service = self._service
         cursor = WatchCursor.parse(self._after)
         if cursor is None or cursor.expired_ms < service.requester.now_ms() - 1000 * service.purge_after_s:
-            return None  # what has expired since may be gone without a trace
+            return None  # The tombstones of values that expired since then may already be purged.
         async with service.resuming:
             missed = await missed_since(service.requester, cursor, self._prefix)
         if missed is not None:

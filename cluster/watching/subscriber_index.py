@@ -1,4 +1,4 @@
-"""Audience: who watches which prefix at one node."""
+"""The index from watched key prefixes to their subscribers on one node."""
 
 from __future__ import annotations
 
@@ -8,34 +8,34 @@ from collections.abc import Iterable
 from kvstore.cluster.watching.events import WatchSubscriber
 
 PREFIXES_MAX = 32
-"""That replicas are asked for: each request names them."""
+"""The maximum number of prefixes in a request to a replica. The limit keeps requests small, as each lists them all."""
 
 
 class SubscriberIndex:
-    """Finding those of a key costs a look-up for each length of a prefix, however many there are."""
+    """Finds the subscribers of a key with one lookup per distinct prefix length, however many subscribers there are."""
 
     def __init__(self) -> None:
         self.by_prefix: dict[bytes, dict[WatchSubscriber, None]] = {}
         self._lengths: Counter[int] = Counter()
 
     def add(self, prefix: bytes, subscriber: WatchSubscriber) -> None:
-        """One more."""
+        """Register a subscriber for all keys that start with `prefix`."""
         self.by_prefix.setdefault(prefix, {})[subscriber] = None
         self._lengths[len(prefix)] += 1
 
     def remove(self, prefix: bytes, subscriber: WatchSubscriber) -> None:
-        """One that was added."""
+        """Unregister a subscriber that was added with `prefix`."""
         del self.by_prefix[prefix][subscriber]
         if not self.by_prefix[prefix]:
             del self.by_prefix[prefix]
         self._lengths -= Counter([len(prefix)])
 
     def is_watched(self, key: bytes) -> bool:
-        """Whether anybody watches it."""
+        """Return True if any subscriber watches a prefix of `key`."""
         return any(key[:length] in self.by_prefix for length in self._lengths)
 
     def subscribers_of(self, key: bytes) -> list[WatchSubscriber]:
-        """Those who do."""
+        """Return the subscribers that watch a prefix of `key`."""
         return [
             subscriber
             for length in self._lengths
@@ -44,12 +44,12 @@ class SubscriberIndex:
         ]
 
     def all(self) -> list[WatchSubscriber]:
-        """Whatever they watch."""
+        """Return the subscribers of all prefixes."""
         return [subscriber for subscribers in self.by_prefix.values() for subscriber in subscribers]
 
 
 def covering_prefixes(prefixes: Iterable[bytes]) -> tuple[bytes, ...]:
-    """No more than PREFIXES_MAX that cover these: the longest are cut short."""
+    """Return at most PREFIXES_MAX prefixes that cover all the given ones, shortening the longest as needed."""
     kept = set(prefixes)
     while len(kept) > PREFIXES_MAX:
         length = max(map(len, kept)) * 3 // 4
