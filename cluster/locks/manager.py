@@ -170,7 +170,8 @@ class LockManager:
         lock = self._locks.get(key)
         if lock is None:
             register_lock = RegisterLock(key, self._registers.of(key), self._leases)
-            lock = self._locks[key] = ManagedLock(register_lock, self._leases, self, self._clock, self._tasks)
+            lock = ManagedLock(register_lock, self._leases, self, self._clock, self._tasks)
+            self._locks[key] = lock
         return lock
 
     # -- callbacks from each ManagedLock -- --------------------------------------------------------------------
@@ -186,7 +187,8 @@ class LockManager:
         if collected is None:
             if not self._registers.is_primary_of_key(key):
                 return
-            collected = self._collections[partition] = asyncio.get_running_loop().create_future()
+            collected = asyncio.get_running_loop().create_future()
+            self._collections[partition] = collected
             self._collect_waiters(partition, collected)
         if not collected.done():
             await asyncio.wait([collected], timeout=COLLECT_TIMEOUT_S)

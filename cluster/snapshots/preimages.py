@@ -157,7 +157,8 @@ class SnapshotPreimages:
             return
         if len(self._stores) == SNAPSHOTS_MAX:
             self._drop(min(self._stores, key=lambda other: self._stores[other].used_s))
-        self._stores[name] = store = PreimageStore(self._data_directory, self._generation(), self._now_s())
+        store = PreimageStore(self._data_directory, self._generation(), self._now_s())
+        self._stores[name] = store
         self._services.tasks.spawn(self._hold_snapshot(name, store, respond, token), "keep a snapshot")
 
     async def _hold_snapshot(self, name: str, store: PreimageStore, respond: Respond, token: int) -> None:

@@ -122,7 +122,7 @@ class BackupRestorer:
             await self._announce()
             return
         if marker.backup != part.backup or marker.is_done:
-            # Starting with such a part would let an incomplete restore pass for a complete entry.
+            # Starting with such a part would let an incomplete restore pass for a complete one.
             if part.entries or part.is_last:
                 raise SnapshotError(_ALREADY_FINISHED if marker.backup == part.backup else _NOT_BEGUN)
             marker = await self._begin(part, marker)

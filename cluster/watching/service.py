@@ -60,7 +60,8 @@ class WatchService:
         """
         feed = self._feed
         if feed is None or feed.stop_reason is not None:
-            feed = self._feed = EventFeed(self.requester)
+            feed = EventFeed(self.requester)
+            self._feed = feed
             self.requester.services.tasks.spawn(feed.run(), "run the watch event feed")
         await feed.include(prefix, timeout_s, resumes=bool(after))
         return WatchSubscription(self, feed, prefix, after, subscriber)
