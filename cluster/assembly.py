@@ -43,7 +43,8 @@ from kvstore.cluster.rebalancing.throttle import BYTES_PER_S, Throttle
 from kvstore.cluster.rebalancing.topology_register import TopologyRegister
 from kvstore.cluster.recovery.state_loss import StateLossDetector
 from kvstore.cluster.repair.anti_entropy.loop import INTERVAL_S, AntiEntropy
-from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S, GcParticipant, TombstoneCollector
+from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S, TombstoneCollector
+from kvstore.cluster.repair.tombstone_gc.participant import GcParticipant
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.watermarks import PartitionWatermarks

@@ -24,7 +24,7 @@ from kvstore.cluster.protocol.rebalancing_messages import (
     StreamRequest,
 )
 from kvstore.cluster.rebalancing.throttle import Throttle
-from kvstore.cluster.recovery.partition_recovery import PAGE_ROWS_MAX
+from kvstore.cluster.recovery.source import PAGE_ROWS_MAX
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, StorageError
 from kvstore.storage.record import ReplicaState

@@ -15,13 +15,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
-from functools import partial
 
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.protocol.messages import ReadRecord, RecordReply, Respond, Unhealthy
+from kvstore.cluster.protocol.messages import ReadRecord, RecordReply
 from kvstore.cluster.protocol.repair_messages import Inventory, InventoryReply, PromiseRaised, RaisePromise
 from kvstore.cluster.recovery.plan import common_end, plan_recovery, record_identities
 from kvstore.cluster.recovery.rounds import RecoveryRounds
@@ -29,13 +28,11 @@ from kvstore.cluster.recovery.startup_check import RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import LOG_TRUNCATED_METADATA, RowSummary, StorageError
+from kvstore.storage.engine import LOG_TRUNCATED_METADATA, RowSummary
 from kvstore.storage.record import Record
 
 CONCURRENT_PARTITIONS = 4
 PAGE_ROWS = 500
-PAGE_ROWS_MAX = 2_000
-"""Rows of one page that a witness lists: with the longest keys, 2 MiB."""
 CONCURRENT_FETCHES = 16
 """Keys of one partition that are fetched, or settled, at a time: bounds the memory of it."""
 RETRY_S = 0.5
@@ -314,44 +311,3 @@ def _batches(keys: Iterable[bytes]) -> list[list[bytes]]:
     """The keys, some at a time."""
     listed = list(keys)
     return [listed[start : start + CONCURRENT_FETCHES] for start in range(0, len(listed), CONCURRENT_FETCHES)]
-
-
-class RecoverySource:
-    """What a replica tells one that lost its memory: it is a witness of what was true.
-
-    It promises a ballot for a whole partition, which is the prepare of a round over all of its keys, and then lists
-    what it holds. Both are answered when what they show is on disk.
-    """
-
-    def __init__(self, services: NodeServices) -> None:
-        self._services = services
-
-    def handle(self, request: RaisePromise | Inventory, respond: Respond, token: int) -> None:
-        """Answers a replica that recovers."""
-        services = self._services
-        partition = request.partition
-        reason = services.no_replica_reason(partition) or services.health.partition_rejection(partition, is_read=False)
-        if reason is not None:
-            respond(token, Unhealthy(reason))
-        elif isinstance(request, Inventory):
-            services.tasks.spawn(self._list_rows(request, respond, token), "list for a replica that recovers")
-        elif request.ballot >= services.context.ballots.credible_max:
-            respond(token, Unhealthy("a ballot lies more than a year ahead; the clock of its node is wrong"))
-        else:
-            ticket = services.replica.partitions.raise_promise(partition, request.ballot)
-            watermark = services.watermarks.gc_watermarks.get(partition, NONE)
-            services.commits.on_durable(ticket, partial(respond, token, PromiseRaised(watermark)))
-
-    async def _list_rows(self, inventory: Inventory, respond: Respond, token: int) -> None:
-        services = self._services
-        limit = min(max(inventory.limit, 1), PAGE_ROWS_MAX)
-        try:
-            await services.commits.wait(services.commits.ticket)
-            page = await services.engine.rows(
-                *services.trees.partition_bounds(inventory.partition), inventory.after, limit
-            )
-        except StorageError as error:
-            log.error("rows can't be listed for a replica that recovers", error=str(error))
-            respond(token, Unhealthy(str(error)))
-        else:
-            respond(token, InventoryReply(page.rows, page.complete))

@@ -16,7 +16,7 @@ would then look like one never heard of, and is noted on disk before.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 
 import msgspec
 import structlog
@@ -25,8 +25,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
 from kvstore.cluster.recovery.rounds import RecoveryRounds
-from kvstore.cluster.runtime.clock import Clock
-from kvstore.storage.engine import CorruptRow, RepairFailed, StorageEngine, StorageError
+from kvstore.storage.engine import CorruptRow, RepairFailed, StorageEngine
 
 QUARANTINE = "quarantine"
 """The fact that lists the keys whose damaged rows were removed and that are not settled yet."""
@@ -34,9 +33,6 @@ CONCURRENT_KEYS = 8
 INTERVAL_S = 0.5
 RETRY_S = 5.0
 """Pause after a round that could not settle a key."""
-STEP_ROWS = 250
-ROWS_PER_S = 5_000
-"""Rows that a sweep looks at, at a time and in a second."""
 _UNREADABLE = -1
 """The number that a scrub gives to what it can't read."""
 log = structlog.get_logger()
@@ -179,49 +175,3 @@ def mark_database_corrupt(engine: StorageEngine, reason: str) -> bool:
         log.error("it can't be noted that the database is damaged", error=str(error))
         return False
     return True
-
-
-class Scrubber:
-    """The sweeps over one node's rows: once a period, and slowly, so that requests don't feel it.
-
-    A large database takes longer than a period, and the next sweep begins when one has ended.
-    """
-
-    def __init__(
-        self,
-        engine: StorageEngine,
-        clock: Clock,
-        period_s: float,
-        on_corrupt: Callable[[list[CorruptRow]], Awaitable[None]],
-    ) -> None:
-        """on_rot is told of damaged rows, and awaited before the sweep goes on."""
-        self._engine = engine
-        self._clock = clock
-        self._period_s = period_s
-        self._on_corrupt = on_corrupt
-        self.rows = 0
-        """Rows looked at since the start."""
-
-    async def run(self) -> None:
-        """Sweeps, for ever."""
-        while True:
-            started_s = self._clock.monotonic_s()
-            try:
-                await self.sweep()
-            except StorageError as error:
-                log.error("the scrub could not read; it tries again with its next sweep", error=str(error))
-            except Exception:
-                log.exception("a scrub failed; it tries again with its next sweep")
-            await asyncio.sleep(max(self._period_s - (self._clock.monotonic_s() - started_s), self._period_s / 10))
-
-    async def sweep(self) -> None:
-        """Looks at every row once."""
-        last: int | None = 0
-        while last is not None:
-            page = await self._engine.scrub(last, STEP_ROWS)
-            self.rows += page.checked
-            if page.corrupt:
-                await self._on_corrupt(page.corrupt)
-            last = page.last
-            if last is not None:
-                await asyncio.sleep(STEP_ROWS / ROWS_PER_S)

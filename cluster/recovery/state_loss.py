@@ -33,9 +33,11 @@ from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.peer_history import PEERS, PeerHistory
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat, HeartbeatReply, RememberedState
-from kvstore.cluster.recovery.partition_recovery import PartitionRecovery, RecoverySource
-from kvstore.cluster.recovery.quarantine import Quarantine, Scrubber
+from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
+from kvstore.cluster.recovery.quarantine import Quarantine
 from kvstore.cluster.recovery.rounds import RecoveryRounds
+from kvstore.cluster.recovery.scrubber import Scrubber
+from kvstore.cluster.recovery.source import RecoverySource
 from kvstore.cluster.recovery.startup_check import (
     DIRECTORY_IDENTITY,
     RECOVERY,
