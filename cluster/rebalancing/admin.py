@@ -1,4 +1,7 @@
-"""What an operator asks for: stage, look, commit; abort; recover. Any member can be asked. Errors: outcomes.py."""
+"""The operator's membership commands: stage, plan, commit, progress, abort and recover.
+
+Any member can run these commands. Their results and errors are defined in outcomes.py.
+"""
 
 from __future__ import annotations
 
@@ -32,17 +35,23 @@ from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.storage.ballot import NODE_IDS_MAX
 
 CANDIDATE_TIMEOUT_S = 3.0
-"""A node that waits to be admitted calls several times within this time."""
+"""How long a node counts as waiting to join after its last request. A waiting node asks several times in this period.
+"""
 DOWN_GRACE_S = 1.5
-"""How long a member must stay silent before it is given up: one that has just started is dialled within a second."""
+"""How long a command waits for a silent member before treating it as down.
+
+A member that has just started is connected to within a second.
+"""
 MEASURE_TIMEOUT_S = 3.0
+"""The maximum time that a plan spends on measuring the sizes of the partitions that would move."""
 SAMPLE_KEYS = 10_000
+"""Measuring stops early once more than this many keys, in at least SAMPLE_PARTITIONS_MIN partitions, were counted."""
 SAMPLE_PARTITIONS_MIN = 8
-"""Partitions are weighed for so long, or until so many keys in so many of them make a fair sample."""
+"""The minimum number of measured partitions that gives a fair estimate for the sizes of the others."""
 
 
 class MembershipAdmin:
-    """One node's."""
+    """Runs the operator's membership commands on this node, and tracks the nodes that are waiting to join."""
 
     def __init__(
         self,
@@ -59,7 +68,7 @@ class MembershipAdmin:
         self._candidate_seen_s: dict[Member, float] = {}
 
     def note_candidate(self, candidate: Member) -> None:
-        """A node that knows the secret asks to be admitted."""
+        """Record that a node which knows the cluster secret has asked to join."""
         self._candidate_seen_s = {
             known: self._candidate_seen_s[known]
             for known in self.candidates()[-NODE_IDS_MAX:]
@@ -68,7 +77,7 @@ class MembershipAdmin:
         self._candidate_seen_s[candidate] = self._now_s()
 
     def candidates(self) -> list[Member]:
-        """The nodes that wait to be admitted."""
+        """Return the nodes that are waiting to join the cluster, sorted by name."""
         since_s = self._now_s() - CANDIDATE_TIMEOUT_S
         members = self._services.topology().by_name
         waiting = [
@@ -78,34 +87,37 @@ class MembershipAdmin:
         ]
         return sorted(waiting, key=lambda candidate: (candidate.name, candidate.peer))
 
-    # -- stage, look, commit -----------------------------------------------------------------------------------
+    # -- stage, plan, commit -----------------------------------------------------------------------------------
 
     async def stage(self, step: MembershipStep) -> ChangePlan:
-        """Adds the step to those that are staged; nothing else changes. Staging it again does nothing."""
+        """Add a step to the staged membership change, and return the new plan. Staging a step twice has no effect."""
         topology, value = await self._update_register()
         try:
             await self._first_topology(topology, add_step(value.staged, step))
         except epochs.InvalidChange as reason:
             others = ", ".join(map(str, value.staged))
-            advice = f". Staged are: {others}; `kvstore cluster abort` drops them" if others else ""
-            raise ChangeRefused(f"`{step}` is not staged: {reason}{advice}") from None
+            advice = f". Already staged: {others}. Run `kvstore cluster abort` to discard those steps" if others else ""
+            raise ChangeRefused(f"Cannot stage `{step}`. {reason}{advice}") from None
         topology, value = await self._update_register(lambda value: RegisterValue(add_step(value.staged, step)))
         return (await self._plan(topology, value.staged))[0]
 
     async def plan(self) -> ChangePlan:
-        """What the staged steps would do."""
+        """Return the plan that shows what the staged steps would do."""
         topology, value = await self._update_register()
         return (await self._plan(topology, value.staged))[0]
 
     async def commit(self, plan_id: str | None = None) -> ChangePlan:
-        """Begins what is staged, which then goes on by itself. plan_id: only if it is still that plan."""
+        """Start the staged membership change, which then runs in the background, and return its plan.
+
+        If `plan_id` is given, the change starts only if the current plan still has that id.
+        """
         topology, committed = await self._update_register()
         if not committed.staged:
-            raise ChangeRefused("Nothing is staged; stage a step first, such as `kvstore cluster join NAME`")
+            raise ChangeRefused("Nothing is staged. Stage a step first, for example with `kvstore cluster join NAME`")
         await poll_until(lambda: not self._down_members(topology), DOWN_GRACE_S)
         plan, first = await self._plan(topology, committed.staged)
         if first is None or plan.refusals:
-            raise ChangeRefused(f"Nothing was changed: {'; and '.join(plan.refusals)}")
+            raise ChangeRefused(f"Cannot commit the plan. Nothing was changed. {'. '.join(plan.refusals)}")
         if plan_id in (None, plan.id):
             with suppress(EpochEnded):
                 await self._register.update(
@@ -116,28 +128,35 @@ class MembershipAdmin:
                 return plan
             if change is not None and change.number > topology.epoch + 1:
                 raise ChangeUnknown(
-                    "A later change has begun meanwhile, and this node can't tell whether this one came before it. "
-                    "`kvstore status` shows the members as they are now"
+                    "Unknown outcome: a later membership change has started, so this node cannot tell whether your "
+                    "plan was committed before it. Run `kvstore status` to see the current members"
                 )
-        raise ChangeRefused("The plan is another one by now, and this one was not committed; look at it again")
+        raise ChangeRefused(
+            "Plan out of date: the staged steps or the cluster changed after the plan was made, so it was not "
+            "committed. Review the current plan with `kvstore cluster plan`"
+        )
 
     async def _update_register(
         self, function: Callable[[RegisterValue], RegisterValue] = lambda value: value
     ) -> tuple[Topology, RegisterValue]:
-        """The present epoch and its cell, as the function has left it; refused while a change is under way."""
+        """Apply `function` to the topology register, and return the current topology and the register's new value.
+
+        Raises ChangeRefused while a membership change is in progress.
+        """
         while True:
             topology = await self._changeable_topology()
             with suppress(EpochEnded):
                 if topology.change is None:
                     return topology, await self._register.update(topology, function)
-                await self._register.update(topology)  # it may be over, and others know
+                await self._register.update(topology)  # finds out if the change has already finished
                 raise ChangeRefused(
-                    f"A change is under way ({', '.join(topology.change.steps)}), and there is one at a time. Nothing "
-                    "else was changed; follow it with `kvstore cluster progress`, or abort it"
+                    f"A membership change is already in progress ({', '.join(topology.change.steps)}), and only one "
+                    "can run at a time. Nothing else was changed. Follow it with `kvstore cluster progress`, or "
+                    "cancel it with `kvstore cluster abort`"
                 )
 
     async def _changeable_topology(self) -> Topology:
-        """That of a member, among members that can change."""
+        """Return the current topology, after checking that this node is a member and all nodes support changes."""
         services = self._services
 
         def older() -> list[int]:
@@ -147,11 +166,13 @@ class MembershipAdmin:
         await poll_until(lambda: not older(), DOWN_GRACE_S)
         topology = services.topology()
         if services.node_id not in topology.by_node_id or not topology.epoch:
-            raise ChangeUnavailable("This node is no member of a cluster. Nothing was changed; ask a member")
+            raise ChangeUnavailable(
+                "This node is not a member of a cluster. Nothing was changed. Send the command to a member"
+            )
         if node_ids := older():
             raise ChangeRefused(
-                f"An older version, whose members are fixed, runs on {', '.join(topology.names(node_ids))}. Nothing was"
-                " changed; upgrade all nodes first"
+                "Upgrade required: an older release that does not support membership changes runs on "
+                f"{', '.join(topology.names(node_ids))}. Nothing was changed. Upgrade all nodes first"
             )
         return topology
 
@@ -171,7 +192,10 @@ class MembershipAdmin:
         ), first
 
     async def _first_topology(self, topology: Topology, steps: Sequence[MembershipStep]) -> Topology:
-        """Raises Impossible."""
+        """Return the first topology of the change that `steps` describe. Raises InvalidChange if there is none.
+
+        Waits briefly for joining nodes that have not contacted this node yet.
+        """
         names = {
             item.name if isinstance(item, Join) else item.new for item in steps if isinstance(item, Join | Replace)
         }
@@ -185,7 +209,7 @@ class MembershipAdmin:
     async def _measure_partitions(
         self, topology: Topology, partitions: Iterable[int]
     ) -> dict[int, MeasurePartitionReply]:
-        """Those that are not weighed count as the mean of the others: keys lie evenly."""
+        """Return the size of each partition. Keys are spread evenly, so unmeasured partitions get the mean size."""
         context = self._services.context
         sizes = dict[int, MeasurePartitionReply]()
 
@@ -213,10 +237,10 @@ class MembershipAdmin:
         )
         return dict.fromkeys(partitions, mean) | sizes
 
-    # -- while it moves ----------------------------------------------------------------------------------------
+    # -- while a change is in progress -------------------------------------------------------------------------
 
     async def progress(self) -> ChangeProgress:
-        """How far the change is, by what the members say now."""
+        """Ask the members for their progress, and return the state of the current or last membership change."""
         while True:
             with suppress(EpochEnded):
                 return await self._progress(self._services.topology())
@@ -224,7 +248,7 @@ class MembershipAdmin:
     async def _progress(self, topology: Topology) -> ChangeProgress:
         change = topology.last_change
         if not topology.epoch:
-            raise ChangeUnavailable("This node is no member of a cluster; ask a member")
+            raise ChangeUnavailable("This node is not a member of a cluster. Send the request to a member")
         if change is None:
             return ChangeProgress("none", topology.epoch)
         reports = {} if topology.change is None else await self._rebalancer.collect_reports(topology)
@@ -250,7 +274,10 @@ class MembershipAdmin:
         )
 
     async def abort(self) -> ChangeProgress:
-        """Drops what is staged, or turns the change back that is under way; refused after its last step."""
+        """Discard the staged steps, or roll back the membership change in progress.
+
+        Raises ChangeRefused if the change has already switched to the new replicas, or is a forced recovery.
+        """
         is_in_progress = False
         while True:
             topology = await self._changeable_topology()
@@ -260,10 +287,10 @@ class MembershipAdmin:
             if change is not None and change.phase in (ChangePhase.RETURNING, ChangePhase.ABORTED):
                 break
             if change is not None and not change.may_abort:
-                cause = "gives up a lost majority" if change.is_forced else "has taken its last step"
+                cause = "is a forced recovery" if change.is_forced else "has already switched to the new replicas"
                 raise ChangeRefused(
-                    f"The change ({', '.join(change.steps)}) {cause}, and can't be aborted. It ends by itself; to undo "
-                    "it, stage the opposite then"
+                    f"Cannot abort: the membership change ({', '.join(change.steps)}) {cause}. It will finish by "
+                    "itself. To undo it, wait until then and stage the opposite steps"
                 )
             if change is not None:
                 wanted = RegisterValue(following=epochs.abort_change(topology))
@@ -275,9 +302,11 @@ class MembershipAdmin:
     # -- when a majority is lost -------------------------------------------------------------------------------
 
     async def recover(self, accept: bool, loss_id: str | None = None) -> DataLoss:
-        """What is forgotten if the members that answer go on without the others; with `accept` they do.
+        """Preview or run a forced recovery, in which the reachable members continue without a lost majority.
 
-        loss_id: only if it is still that loss.
+        Args:
+            accept: True to run the recovery and accept the data loss. False only reports what would be lost.
+            loss_id: If given, the recovery runs only if the current loss still has this id.
         """
         await poll_until(lambda: not self._down_members(self._services.topology()), DOWN_GRACE_S)
         topology = await self._changeable_topology()
@@ -288,7 +317,9 @@ class MembershipAdmin:
             return await self.recover(accept, loss_id)
         if slow := topology.by_node_id.keys() - reports.keys() - set(self._down_members(topology)):
             names = ", ".join(topology.names(slow))
-            raise ChangeUnavailable(f"Alive, but too slow to answer: {names}. Nothing was changed; try again")
+            raise ChangeUnavailable(
+                f"Timeout: these members are up but did not reply in time: {names}. Nothing was changed. Try again"
+            )
         intact = [node_id for node_id, report in reports.items() if not report.health_flags & HealthFlag.RECOVERING]
         voting = [node_id for node_id in intact if reports[node_id].is_voting]
         can_decide = len(set(voting).intersection(topology.voters)) >= majority(len(topology.voters))
@@ -298,15 +329,19 @@ class MembershipAdmin:
         )
         if can_decide and not is_stuck and not epochs.surviving_replicas(topology, intact):
             raise ChangeRefused(
-                "No majority is lost, so nothing has to be forgotten, and nothing was changed. For a member that is "
-                "dead there are `kvstore cluster replace` and `leave`; for a change that waits, `abort`"
+                "No majority is lost, so a forced recovery is not needed. Nothing was changed. To remove a dead "
+                "member, use `kvstore cluster replace` or `kvstore cluster leave`. To cancel a stuck membership "
+                "change, use `kvstore cluster abort`"
             )
         forced = epochs.force_change(topology, reports, intact, voting or intact[:1] or [own], own)
         loss = assess_data_loss(topology, forced, intact)
         if not accept:
             return loss
         if loss_id not in (None, loss.id):
-            raise ChangeRefused("What would be forgotten is something else by now. Nothing was changed; look again")
+            raise ChangeRefused(
+                "Loss id out of date: the members or data that would be lost are no longer the ones that you reviewed. "
+                "Nothing was changed. Run `kvstore cluster recover` again to review the current loss"
+            )
         self._adopt_topology(forced)
         await self._services.commits.wait(self._services.commits.ticket)
         return replace(loss, is_done=True)

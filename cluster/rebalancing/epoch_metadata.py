@@ -1,4 +1,4 @@
-"""What a folder notes when its node enters an epoch, or a cluster."""
+"""The node metadata that a node stores when it enters a new epoch or joins a cluster."""
 
 from __future__ import annotations
 
@@ -9,27 +9,32 @@ from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.storage.engine import MEMBERS_CHANGED_METADATA
 
 TOPOLOGY = "topology"
-"""The fact under which the topology is on disk."""
+"""The node metadata key under which the current topology is stored."""
 NODE_ID = "slot"
-"""The fact that says which member's folder it is, once members have changed: a name may be another's by then."""
-NEW_DIRECTORY_REASON = "it has been a member for longer than it has had this folder"
+"""The node metadata key for the id of the member that owns the data directory.
+
+It is stored from the first membership change on, because a node name can then be reused by another member.
+"""
+NEW_DIRECTORY_REASON = "the data directory is new, but this node was already a member before"
+"""The cause that is reported when an existing member recovers because it started with a new data directory."""
 
 
 def epoch_metadata(topology: Topology, node_id: int) -> dict[str, bytes]:
-    """Of the node in that slot, in that epoch."""
+    """Return the node metadata that the node with `node_id` stores when it switches to `topology`."""
     metadata = {TOPOLOGY: encode_topology(topology)}
     return metadata | {NODE_ID: b"%d" % node_id, MEMBERS_CHANGED_METADATA: b"yes"} if topology.is_changed else metadata
 
 
 def admission_metadata(topology: Topology, node_id: int) -> dict[str, bytes]:
-    """Of a node that belonged to nothing, and finds itself in that slot.
+    """Return the node metadata to store when a node that belonged to no cluster finds itself in `topology`.
 
-    Unless it is just being admitted, it may have voted there with another folder. It can't leave that to the others to
-    notice, as a first member can: those that joined while it was away have never heard of it.
+    Unless the node is being admitted right now, it may have voted under this node id with an earlier data directory, so
+    the metadata schedules a recovery. Unlike an initial member, it cannot rely on its peers to detect the loss: members
+    that joined while it was down have never heard of it.
     """
     change = topology.change
     is_new = change is not None and change.phase is ChangePhase.ADMITTING and node_id in change.joining
     metadata = epoch_metadata(topology, node_id) | {PEERS: b""}
-    if is_new:  # what it forgot in an earlier slot is of no concern to this one
+    if is_new:  # state that was lost under an earlier node id does not matter for the new id
         return metadata | {RECOVERY: b"", VOTES_LOST: b""}
     return metadata | {RECOVERY: NEW_DIRECTORY_REASON.encode()} if topology.is_changed else metadata

@@ -1,4 +1,8 @@
-"""What an operator is told about a change of members: all that the layer above needs to know, beside steps.py."""
+"""The results and errors of membership commands. The HTTP API and the CLI need only this module and
+membership/steps.py.
+
+The field names of the structs appear in JSON responses, so they must not change.
+"""
 
 from __future__ import annotations
 
@@ -8,35 +12,35 @@ import msgspec
 
 
 class ChangeError(Exception):
-    """The text says what happened, what that means for the cluster, and what to do."""
+    """A membership command failed. The message says what happened, what it means for the cluster, and what to do."""
 
 
 class ChangeRefused(ChangeError):
-    """It makes no sense, or would lose data, as the cluster is now. Nothing was changed."""
+    """A membership command is invalid or unsafe in the cluster's current state. Nothing was changed."""
 
 
 class ChangeUnavailable(ChangeError):
-    """Too few members answer, or this node is none. Nothing was changed."""
+    """A membership command failed because too few members replied, or this node cannot run it. Nothing was changed."""
 
 
 class ChangeUnknown(ChangeError):
-    """Too few members answered in time. It may take effect, now or later."""
+    """The outcome of a membership command is unknown. The command may have taken effect, or may still do so later."""
 
 
 class Transfer(msgspec.Struct, frozen=True):
-    """Replicas that go from one member to another. Keys and bytes are estimates where partitions are large."""
+    """The partitions that a membership change moves from one member to another. Keys and bytes may be estimates."""
 
     source: str | None
-    """Who gives them up; None where they are one more copy."""
+    """The member that gives up the partitions, or None if the change adds a replica."""
     target: str | None
-    """Who gets them; None where they are one copy less."""
+    """The member that receives the partitions, or None if the change removes a replica."""
     partitions: tuple[int, ...]
     keys: int
     bytes: int
 
 
 class MemberShare(msgspec.Struct, frozen=True):
-    """How many partitions a member holds before and after a change."""
+    """The number of partitions that a member holds before and after a membership change."""
 
     name: str
     zone: str
@@ -47,65 +51,65 @@ class MemberShare(msgspec.Struct, frozen=True):
 
 
 class ChangePlan(msgspec.Struct, frozen=True):
-    """What the staged steps would do. It is worked out anew whenever it is asked for."""
+    """What the staged membership steps would do if they were committed. The plan is recomputed for every request."""
 
     id: str
-    """Another one when the steps, the epoch, or the members that would be given up for dead are others."""
+    """The plan id. It changes if the steps, the epoch, or the members that would be removed while down change."""
     epoch: int
     steps: tuple[str, ...]
-    """As they are typed: "join n4". Empty where nothing is staged."""
+    """The staged steps as they are typed, such as "join n4". The tuple is empty if nothing is staged."""
     n_before: int
     n_after: int
     members: tuple[MemberShare, ...] = ()
     transfers: tuple[Transfer, ...] = ()
     partitions: int = 0
-    """How many of them get another replica set."""
+    """The number of partitions whose replica set changes."""
     keys: int = 0
     bytes: int = 0
-    """Of keys and values that are copied, in all."""
+    """The total size of the keys and values that the change copies."""
     may_fail: int = 0
-    """How many more nodes may fail, whichever they are, while it moves, and all strong requests go on."""
+    """How many more nodes, whichever they are, can fail during the change without any strong request failing."""
     warnings: tuple[str, ...] = ()
     refusals: tuple[str, ...] = ()
-    """Why it can't be committed as things are."""
+    """The reasons why the plan cannot be committed now. The tuple is empty if it can."""
 
 
 class ChangeProgress(msgspec.Struct, frozen=True):
-    """How far the change is that is under way, or how the last one ended."""
+    """The progress of the current membership change, or the result of the last one."""
 
     state: Literal["none", "admitting", "joint", "streaming", "switched", "returning", "done", "aborted"]
-    """The first and the last two say that none is under way."""
+    """The phase of the change. With "none", "done" or "aborted", no change is in progress."""
     epoch: int
     change: int = 0
-    """Its number: the first epoch that it made, one above that of its plan."""
+    """The number of the change. It equals the change's first epoch, which is one above the epoch of its plan."""
     steps: tuple[str, ...] = ()
     may_abort: bool = False
     partitions: int = 0
     partitions_done: int = 0
     share_done: float = 0.0
-    """Of the key space that moves, 0 to 1, by the word of the nodes that answer."""
+    """The fraction of the moving key space that has been copied, from 0 to 1, according to the nodes that replied."""
     keys_copied: int = 0
     bytes_copied: int = 0
     waits_for: tuple[str, ...] = ()
-    """What holds it up, in words."""
+    """Messages that say what the change is waiting for."""
 
 
 class DataLoss(msgspec.Struct, frozen=True):
-    """What a cluster forgets that goes on without a lost majority."""
+    """The members and data that a cluster gives up in a forced recovery from a lost majority."""
 
     id: str
-    """Another one when other members would be forgotten."""
+    """The loss id. It changes if the epoch changes, or if different members or partitions would be lost."""
     is_done: bool
-    """False where it was only looked at."""
+    """True if the forced recovery was carried out, and False if this is only a preview."""
     survivors: tuple[str, ...]
     forgotten: tuple[str, ...]
-    """The members that are removed for good."""
+    """The members that are removed from the cluster permanently."""
     partitions: int
-    """Of the cluster, in all."""
+    """The total number of partitions in the cluster."""
     partitions_lost: tuple[int, ...]
-    """No copy is left: all their keys, locks and votes are gone."""
+    """The partitions with no surviving replica. All of their keys, locks and votes are lost."""
     partitions_behind: tuple[int, ...]
-    """Only a minority of their copies is left: acknowledged writes that those had not got are gone."""
+    """The partitions with only a minority of their replicas left. Acknowledged writes that those missed are lost."""
     n_after: int
     warnings: tuple[str, ...]
-    """All of it in words."""
+    """Messages that explain the data loss to the operator."""

@@ -1,4 +1,4 @@
-"""Holdings: what a replica tells of its partitions to those who stream them, and how it lets go of those that moved."""
+"""Serves a replica's partitions to the nodes that copy them, and deletes the partitions that have moved away."""
 
 from __future__ import annotations
 
@@ -30,18 +30,20 @@ from kvstore.storage.engine import CorruptState, StorageError
 from kvstore.storage.record import ReplicaState
 
 LOAD_KEYS_FIRST = 8
+"""The number of keys in the first disk read of a fetch. It is small because the size of the values is still unknown."""
 LOAD_KEYS_MAX = 64
-"""Loaded at a time: few until it is seen that their values are small."""
+"""The maximum number of keys in one disk read of a fetch, which is reached if the values are small."""
 RETRY_S = 1.0
+"""The delay before another attempt to delete a moved partition after a storage error."""
 DROPPED = "partitions_dropped"
-"""The fact that says how many partitions have gone since the rows were last moved together."""
+"""The node metadata key for the number of partitions that were deleted since the database was last compacted."""
 COMPACT_THRESHOLD = 0.1
-"""Of those that are held: from so many on it is worth it."""
+"""The database is compacted once the deleted partitions exceed this fraction of the partitions that the node holds."""
 log = structlog.get_logger()
 
 
 class PartitionSource:
-    """One replica's."""
+    """Serves this replica's data to partition transfers, and deletes the partitions that the node no longer holds."""
 
     def __init__(self, services: NodeServices, throttle: Throttle) -> None:
         self._services = services
@@ -50,7 +52,7 @@ class PartitionSource:
         self._dropped = int(services.engine.metadata.get(DROPPED, b"0"))
 
     async def handle(self, request: StreamRequest, respond: Respond, token: int) -> None:
-        """Tells only what it can vouch for, from before it begins to read until it is through."""
+        """Serve a partition transfer request, but only if the partition is intact both before and after the read."""
         restorer = self._services.replica.restorer
         reason = self._rejection_reason(request.partition)
         repaired_before = restorer.repaired_count
@@ -59,7 +61,7 @@ class PartitionSource:
         except StorageError as error:
             reply = Unhealthy(str(error))
         reason = (
-            "a record was damaged"
+            "a corrupt record was restored during the read"
             if restorer.repaired_count != repaired_before
             else self._rejection_reason(request.partition)
         )
@@ -68,7 +70,7 @@ class PartitionSource:
     def _rejection_reason(self, partition: int) -> str | None:
         services = self._services
         if any(services.trees.partition_of(key) == partition for key in services.replica.states.corrupt):
-            return "a record is damaged"
+            return "a record in the partition is corrupt"
         return services.no_replica_reason(partition) or services.health.partition_rejection(partition, is_read=True)
 
     async def _reply(self, request: StreamRequest) -> PeerReply:
@@ -98,7 +100,10 @@ class PartitionSource:
                 return MeasurePartitionReply(*await services.engine.estimate_size(*bounds))
 
     async def _load(self, fetch: FetchStates) -> list[ReplicaState | None]:
-        """Past the cache, which is the applications'. None for what is damaged."""
+        """Load the stored state of the requested keys, up to the request's size limit. A corrupt key yields None.
+
+        The read bypasses the record cache, so that a transfer does not evict the keys that clients use.
+        """
         states: list[ReplicaState | None] = []
         size = 0
         step = LOAD_KEYS_FIRST
@@ -114,9 +119,10 @@ class PartitionSource:
         return states
 
     async def drop_moved_partitions(self) -> None:
-        """Drops all of the partitions that nobody asks this node about any more, and gives their room back.
+        """Delete all partitions that this node no longer holds, and reclaim their disk space.
 
-        Not only for the room: if one of them came back here, what was deleted meanwhile would be back, too.
+        Safety depends on this too. If a partition later moved back to this node, its old rows would bring back keys
+        that were deleted in the meantime.
         """
         services = self._services
         topology = self._services.topology()
@@ -128,7 +134,7 @@ class PartitionSource:
         ]
         for partition in not_held:
             await self._drop(partition)
-        if topology.change is None:  # it holds writes up, and a change may fill the room again
+        if topology.change is None:  # compaction delays writes, and a running change may reuse the space
             if self._dropped > COMPACT_THRESHOLD * (topology.partitions - len(not_held)):
                 await self._compact()
             self._space_reclaimer.start()
@@ -144,11 +150,11 @@ class PartitionSource:
                 self._store_dropped_count(dropped)
                 await self._throttle.end_step(rows)
             except StorageError as error:
-                log.error("a partition that has moved can't be dropped yet", partition=partition, error=str(error))
+                log.error("Failed to delete a moved partition; retrying", partition=partition, error=str(error))
                 await asyncio.sleep(RETRY_S)
 
     async def _compact(self) -> None:
-        """Rows lie in the order in which they came, so a partition that goes leaves a gap on every page."""
+        """Compact the database. Rows are stored in arrival order, so a deleted partition leaves gaps on every page."""
         remaining: range | None = None
         try:
             while remaining is None or remaining:
@@ -158,7 +164,7 @@ class PartitionSource:
                 )
                 await self._throttle.end_step(rows)
         except StorageError as error:
-            log.warning("not all room of partitions that have moved is given back now", error=str(error))
+            log.warning("Compaction failed: some disk space of moved partitions was not reclaimed", error=str(error))
         else:
             self._store_dropped_count(0)
 
@@ -169,5 +175,5 @@ class PartitionSource:
 
 
 def size_of(key: bytes, state: ReplicaState | None) -> int:
-    """Bytes of the key and its value."""
+    """Return the combined size of a key and its value in bytes."""
     return len(key) + (0 if state is None or state.record is None else len(state.record.value or b""))

@@ -1,4 +1,4 @@
-"""Plans: what a change would do, and what is at risk, for a person to look at before it is committed. Pure."""
+"""Pure functions that describe what a membership change would do and what it risks, for review before a commit."""
 
 from __future__ import annotations
 
@@ -17,14 +17,24 @@ from kvstore.storage.keyspace import partition_of
 
 
 def short_id(*values: object) -> str:
-    """Twelve hexadecimal digits that differ where anything of this does."""
+    """Return a 12-digit hexadecimal id that is a hash of the `repr` of the values.
+
+    Nodes of different releases must compute the same plan and loss ids, so callers pass only built-in types.
+    """
     return sha256(repr(values).encode()).hexdigest()[:12]
 
 
 def build_plan(
     before: Topology, first: Topology, down: Collection[int], sizes: Mapping[int, MeasurePartitionReply]
 ) -> ChangePlan:
-    """begun: the change's first epoch. dead: the members that don't answer. weights: of the partitions that move."""
+    """Return the plan of a membership change, with its transfers, warnings and the reasons to refuse it.
+
+    Args:
+        before: The current topology.
+        first: The topology of the change's first epoch.
+        down: The ids of the members that are down.
+        sizes: The size of each partition that moves.
+    """
     change = first.change
     assert change is not None
     transfers = tuple(_transfers(first, change, sizes))
@@ -48,7 +58,7 @@ def build_plan(
 
 
 def _spare_replicas(node_ids: Collection[int], down: Collection[int]) -> int:
-    """How many of these are alive beyond their majority."""
+    """Return how many more of these nodes are up than a majority needs. The result is negative without a majority."""
     return sum(node_id not in down for node_id in node_ids) - majority(len(node_ids))
 
 
@@ -93,15 +103,19 @@ def _refusals(first: Topology, change: MembershipChange, down: Collection[int]) 
         if _spare_replicas(first.owners[partition], down) < 0
     ]:
         yield (
-            f"{len(lost)} partitions that would move have no majority without {absent(lost)}, where the last copy of "
-            "acknowledged writes may be; bring back who is away, or see `kvstore cluster recover`"
+            f"Quorum unavailable: {len(lost)} partitions that would move have no majority without {absent(lost)}, "
+            "which may hold the only copies of acknowledged writes. Restart the nodes that are down, or, if they are "
+            "gone permanently, see `kvstore cluster recover`"
         )
     future_sets = [
         *(change.placement[partition] for partition in first.moving_partitions),
         tuple(member.node_id for member in change.members),
     ]
     if short := [node_ids for node_ids in future_sets if _spare_replicas(node_ids, down) < 0]:
-        yield f"there would be no majority without {absent(short)}; bring back who is away, or stage that it leaves"
+        yield (
+            f"Quorum unavailable: after the change there would be no majority without {absent(short)}. Restart the "
+            "nodes that are down, or stage their removal with `kvstore cluster leave NAME`"
+        )
 
 
 def _member_warnings(
@@ -109,8 +123,8 @@ def _member_warnings(
 ) -> Iterator[str]:
     for name in first.names(change.given_up):
         yield (
-            f"{name} does not answer, and is given up for dead: weak and eventual writes that it alone has "
-            "acknowledged, and had not handed on, are lost. Strong writes are not"
+            f"{name} is down and will be removed without handing over its data. Weak and eventual writes that exist "
+            f"only on {name} will be lost. Strong writes are safe"
         )
     touched = {
         node_id
@@ -118,31 +132,43 @@ def _member_warnings(
         for node_id in set(first.owners[partition]) ^ set(change.placement[partition])
     }
     for name in first.names(touched.intersection(down).difference(change.given_up)):
-        yield f"{name} does not answer, and gains or gives up partitions: the change waits until it is back"
+        yield f"{name} is down, but has to receive or hand over partitions. The change will wait until it is back"
     for member in before.members:
         if (peer := first.by_node_id[member.node_id].peer) != member.peer:
-            yield f"{member.name} is called at {peer} from the commit on, also after an abort: give it that --peer"
+            yield (
+                f"After the commit, the other nodes will connect to {member.name} at {peer}, even if the change is "
+                f"aborted. Start {member.name} with --peer {peer}"
+            )
 
 
 def _replication_warnings(before: Topology, change: MembershipChange) -> Iterator[str]:
     n = len(change.placement[0])
     zones = {member.node_id: member.zone for member in change.members}
     if n < change.replicas:
-        yield f"{change.replicas} replicas are asked for, and there will be members for {n}; N rises when more join"
+        yield (
+            f"The replication factor is {change.replicas}, but there will be only enough members for N={n}. "
+            "N rises when more nodes join"
+        )
     if n < before.n:
-        yield f"requests that ask for more than r={n} or w={n} will be refused"
+        yield f"Requests that ask for more than r={n} or w={n} will be rejected"
     if n < 3:
-        yield f"with N={n}, strong requests fail while {'the' if n == 1 else 'either'} replica of their key is away"
+        yield f"With N={n}, strong requests fail while {'the' if n == 1 else 'either'} replica of their key is down"
     if any(zones.values()):
         if without := [member.name for member in change.members if not member.zone]:
-            yield f"no zone is named for {', '.join(without)}, which counts as one more; see `kvstore cluster zone`"
+            yield (
+                f"No zone is set for {', '.join(without)}. Nodes without a zone together count as one extra zone. "
+                "Set a zone with `kvstore cluster zone`"
+            )
         counts = [Counter(map(zones.__getitem__, node_ids)) for node_ids in change.placement]
         if n >= 3 and any(n - max(count.values()) < majority(n) for count in counts):
-            yield "there are too few zones: when one of them fails, some partitions have no majority"
+            yield "Too few zones: the failure of a single zone can leave some partitions without a majority"
 
 
 def assess_data_loss(before: Topology, forced: Topology, intact: Collection[int]) -> DataLoss:
-    """What is forgotten on the way from the one to the other. whole: the members that answer and remember."""
+    """Return the members and data that are lost when the topology `forced` replaces `before` in a forced recovery.
+
+    `intact` holds the ids of the members that are reachable and have not lost state.
+    """
     change = forced.change
     survivors = surviving_replicas(before, intact)
     assert change is not None
@@ -156,29 +182,30 @@ def assess_data_loss(before: Topology, forced: Topology, intact: Collection[int]
     warnings = []
     if lost:
         warnings.append(
-            f"{len(lost)} of {before.partitions} partitions have no whole copy left: "
-            "their keys, locks and votes are lost"
+            f"{len(lost)} of {before.partitions} partitions have no intact replica left. "
+            "All of their keys, locks and votes are lost"
         )
     if behind:
         warnings.append(
-            f"{len(behind)} of {before.partitions} partitions have only a minority of their copies left: acknowledged "
-            "writes and deletions that these had not got are lost, at any level, and a lock may be granted that "
-            "somebody still holds"
+            f"{len(behind)} of {before.partitions} partitions have only a minority of their replicas left. "
+            "Acknowledged writes and deletes that those replicas missed are lost, even strong ones, and a lock may be "
+            "granted while another client still holds it"
         )
     if survivors:
         warnings.append(
-            "a transaction with keys in those partitions may be left half applied, and a request may be applied again "
-            "when it is repeated with its idempotency key"
+            "A transaction with keys in the affected partitions may be left partly applied, and a request that is "
+            "retried with its idempotency key may be applied twice"
         )
     if partition_of(TOKENS_KEY, before.partitions) in survivors:
         warnings.append(
-            "the tokens, if there are any, are in one of them: some or all may be gone, and revoked ones may be valid "
-            "again; look at `kvstore token list` afterwards"
+            "Access tokens, if you use any, are stored in an affected partition. Tokens may be lost, and revoked "
+            "tokens may become valid again. Check `kvstore token list` afterwards"
         )
     if forgotten:
         warnings.append(
-            f"removed for good, with the weak writes that nobody else has: {', '.join(forgotten)}. Make sure that they "
-            "are dead and not merely cut off from here, for else they go on taking writes that are lost, too"
+            f"These members are removed permanently, with any weak writes that only they hold: {', '.join(forgotten)}. "
+            "Make sure that they are stopped and not just cut off by the network. Otherwise they keep accepting "
+            "writes, which will be lost too"
         )
     return DataLoss(
         short_id(before.epoch, forgotten, lost, behind),
@@ -189,5 +216,5 @@ def assess_data_loss(before: Topology, forced: Topology, intact: Collection[int]
         partitions_lost=lost,
         partitions_behind=behind,
         n_after=len(change.placement[0]),
-        warnings=tuple(warnings) or ("no key and no member is lost: only votes on a change of members are",),
+        warnings=tuple(warnings) or ("No keys and no members are lost. Only votes on a membership change are lost",),
     )

@@ -1,4 +1,4 @@
-"""Readiness: whether a change may take its next step, by what the members report. Pure."""
+"""Pure functions that decide from the members' reports whether a membership change can enter its next phase."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.rebalancing_messages import ProgressReply
 
 Reports = Mapping[int, ProgressReply]
-"""By slot, of those that have answered in the topology's epoch."""
+"""The progress reports of the members that replied in the current epoch, by node id."""
 
 
 def transfer_fractions(topology: Topology, reports: Reports) -> list[float]:
-    """How much is streamed of each partition that moves."""
+    """Return the fraction, from 0 to 1, that has been copied of each moving partition."""
     fractions = dict.fromkeys(topology.moving_partitions, 0.0)
     for report in reports.values():
         for partition, fraction in report.progress.items():
@@ -23,12 +23,12 @@ def transfer_fractions(topology: Topology, reports: Reports) -> list[float]:
 
 
 def is_streamed(topology: Topology, reports: Reports) -> bool:
-    """Whether all of them are with their new replicas."""
+    """Return True if all moving partitions have been copied to their new replicas."""
     return all(fraction == 1.0 for fraction in transfer_fractions(topology, reports))
 
 
 def gaining_members(topology: Topology, change: MembershipChange) -> set[int]:
-    """Who is to get a partition that it has not."""
+    """Return the ids of the nodes that receive at least one new partition in a membership change."""
     return {
         node_id
         for old, new in zip(topology.owners, change.placement, strict=True)
@@ -38,16 +38,19 @@ def gaining_members(topology: Topology, change: MembershipChange) -> set[int]:
 
 
 def blockers(topology: Topology, reports: Reports) -> Iterator[str]:
-    """What stands against the next epoch, in words, beside a stream that is not through."""
+    """Yield a message for each thing that blocks the next phase of the change, apart from unfinished transfers."""
     change = topology.change
     if change is None:
         return
     for node_ids in dict.fromkeys((change.voters, tuple(member.node_id for member in change.members))):
         if len(reports.keys() & node_ids) < majority(len(node_ids)):
-            yield f"a majority of {', '.join(topology.names(node_ids))}"
+            yield f"replies from a majority of {', '.join(topology.names(node_ids))}"
     lost_votes = [node_id for node_id in change.voters if node_id in reports and not reports[node_id].is_voting]
     if len(change.voters) - len(lost_votes) < majority(len(change.voters)):
-        yield f"{', '.join(topology.names(lost_votes))}: votes were lost; if that lasts, see `kvstore cluster recover`"
+        yield (
+            f"{', '.join(topology.names(lost_votes))}: cannot vote on the change after losing state. "
+            "If this does not resolve by itself, see `kvstore cluster recover`"
+        )
     if topology.is_ending:
         return
     receiving = gaining_members(topology, change).union(change.joining)
@@ -57,28 +60,34 @@ def blockers(topology: Topology, reports: Reports) -> Iterator[str]:
         report = reports.get(node_id)
         if report is None:
             command = "recover" if change.is_forced else "abort"
-            yield f"{name}: it does not answer at {topology.by_node_id[node_id].peer}; if it stays away, {command}"
+            yield (
+                f"{name}: it does not reply at {topology.by_node_id[node_id].peer}. "
+                f"If it stays down, run `kvstore cluster {command}`"
+            )
         elif node_id in receiving and (reason := _not_ready_reason(topology, report, reports)) is not None:
             yield f"{name}: {reason}"
         elif node_id in leaving and report.pending_writes and change.phase is ChangePhase.STREAMING:
-            yield f"{name}: it hands on {report.pending_writes} weak writes that it keeps for others"
+            yield f"{name}: it must deliver {report.pending_writes} pending weak writes before it can leave"
 
 
 def _not_ready_reason(topology: Topology, report: ProgressReply, reports: Reports) -> str | None:
-    """Why a member can't take partitions now."""
+    """Return why a member cannot receive partitions yet, or None if it is ready."""
     if report.health_flags:
         return "; ".join(FLAG_DESCRIPTIONS[flag] for flag in HealthFlag(report.health_flags))
     if topology.change is None or topology.change.phase is not ChangePhase.ADMITTING:
         return None
     if not report.is_cleaned_up:
-        return "it makes sure that nothing is left in its folder of partitions that it does not hold"
+        return "it is deleting leftover data of partitions that it does not hold"
     if unreached := reports.keys() & report.unreachable:
-        return f"it does not reach {', '.join(topology.names(unreached))}"
+        return f"it cannot reach {', '.join(topology.names(unreached))}"
     return None
 
 
 def is_drained(topology: Topology, reports: Reports) -> bool:
-    """Whether no request would notice the next epoch. Nothing but that rests on it."""
+    """Return True if the next epoch can start without disturbing any running request.
+
+    This check only avoids failed requests. Safety does not depend on it.
+    """
     is_connected = not any(reports.keys() & report.unreachable for report in reports.values())
     has_pending_writes = topology.is_ending and any(
         reports[node_id].pending_writes for node_id in reports.keys() & topology.leaving

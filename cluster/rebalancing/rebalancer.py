@@ -1,7 +1,7 @@
-"""The mover: one node's part in a change, and, if it is the first fit one of the electorate, the steps of the whole.
+"""Runs this node's work in a membership change, and drives the whole change if this node is the first healthy voter.
 
-Who takes the steps remembers nothing: it asks all members how far they are, and proposes the next epoch when nothing
-stands against it. So when it dies the next one goes on, and two at once do no harm.
+The node that drives a change keeps no state. It asks all members for their progress, and proposes the next epoch when
+nothing blocks it. If that node dies, the next voter takes over, and two nodes that drive at once do no harm.
 """
 
 from __future__ import annotations
@@ -27,17 +27,19 @@ from kvstore.cluster.rebalancing.throttle import Throttle
 from kvstore.cluster.rebalancing.topology_register import EpochEnded, RegisterValue, TopologyRegister
 
 POLL_S = 0.1
+"""The interval at which the rebalancer checks the progress of a running membership change."""
 IDLE_POLL_S = 0.5
-"""Between two looks at a change, and at whether there is one."""
+"""The interval at which an idle rebalancer checks whether a membership change has started."""
 REPLY_TIMEOUT_S = 2.0
+"""How long the rebalancer waits for a member's progress report."""
 THROTTLE_SHARERS_MAX = 3
-"""Nodes that share one pace at most: where more are at work, they mostly work on other replica sets."""
+"""The maximum number of nodes that split one rebalancing rate limit. More nodes mostly work on other replica sets."""
 DRAIN_TIMEOUT_S = 5.0
-"""How long an epoch waits for the requests of the one before: as long as they have, unless they ask for more."""
+"""How long a membership change waits for the requests of the previous epoch. It equals the default request timeout."""
 
 
 class Rebalancer:
-    """One node's."""
+    """Copies and drops this node's partitions in a membership change, and advances the change when all are ready."""
 
     def __init__(
         self,
@@ -49,7 +51,7 @@ class Rebalancer:
         ballot_upper_bound: Callable[[], int],
         are_watches_behind: Callable[[], bool],
     ) -> None:
-        """above_all(): no ballot that was given out up to now is above this one."""
+        """Set up the rebalancer. `ballot_upper_bound()` must return a ballot no lower than any issued so far."""
         self._are_watches_behind = are_watches_behind
         self._services = services
         self._register = register
@@ -63,13 +65,13 @@ class Rebalancer:
         self._stream_task: asyncio.Task[None] | None = None
         self._cleanup_task: asyncio.Task[None] | None = None
         self._displaced_when_streamed: set[tuple[bytes, int]] | None = None
-        """What was kept aside here when all partitions were streamed."""
+        """The key and version of each displaced write that this node held when all partitions had been copied."""
         self._epoch_started_s = self._now_s()
 
-    # -- this node's part --------------------------------------------------------------------------------------
+    # -- this node's work in a change --------------------------------------------------------------------------
 
     def on_new_topology(self) -> None:
-        """Ends its work of the last epoch, if there was any, and begins that of this one."""
+        """Cancel the rebalancing work of the previous epoch, and start the work of the current one."""
         services = self._services
         change = self._services.topology().change
         if self._stream_task is not None:
@@ -88,7 +90,10 @@ class Rebalancer:
         self.restart_cleanup()
 
     def restart_cleanup(self) -> None:
-        """Begins anew to drop what it does not hold. Who was given up for dead keeps all: it may be wanted some day."""
+        """Start, or restart, the deletion of the partitions that this node no longer holds.
+
+        A node that was removed while it was down deletes nothing, because an operator may still need its data.
+        """
         services = self._services
         topology = self._services.topology()
         if self._cleanup_task is not None:
@@ -101,19 +106,24 @@ class Rebalancer:
             topology.is_changed and (has_left_cleanly or services.node_id in topology.by_node_id) and not is_given_up
         )
         self._cleanup_task = (
-            services.tasks.spawn(self.source.drop_moved_partitions(), "drop what has moved") if should_drop else None
+            services.tasks.spawn(self.source.drop_moved_partitions(), "drop moved partitions") if should_drop else None
         )
 
     def handle_progress_request(self, request: ProgressRequest, respond: Respond, token: int) -> None:
-        """Tells how far it is, once its epoch is on disk, and what it has pushed out by now."""
+        """Reply with this node's progress in the change, once its epoch and its displaced writes are on disk."""
         services = self._services
         topology = self._services.topology()
 
-        def tell() -> None:
+        def send_reply() -> None:
             is_same = services.topology() is topology
-            respond(token, self._progress_reply(topology, request) if is_same else Unhealthy("it is in another epoch"))
+            respond(
+                token,
+                self._progress_reply(topology, request)
+                if is_same
+                else Unhealthy("it has switched to another topology epoch"),
+            )
 
-        services.commits.on_durable(services.commits.ticket, tell)
+        services.commits.on_durable(services.commits.ticket, send_reply)
 
     def _progress_reply(self, topology: Topology, request: ProgressRequest) -> ProgressReply:
         services = self._services
@@ -135,7 +145,11 @@ class Rebalancer:
         )
 
     def _count_pending_writes(self, topology: Topology, request: ProgressRequest) -> int:
-        """Under load something is always kept aside; the last step waits only for what may be nowhere else."""
+        """Return the number of writes that this node must deliver before it can leave the cluster.
+
+        Under load there are always some displaced writes. So the switch to the new replicas waits only for the writes
+        that may exist on no other node.
+        """
         if topology.is_ending:
             return len(self._hints) + len(self._displaced_writes) + len(self._services.context.deadlines)
         if self._displaced_when_streamed is None and request.is_streamed and not self._hints.only_copy_count:
@@ -146,10 +160,10 @@ class Rebalancer:
             else len(self._displaced_when_streamed & self._displaced_writes.keys_and_versions())
         )
 
-    # -- the steps of the whole --------------------------------------------------------------------------------
+    # -- driving the change ------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Takes the steps that are this node's to take, for ever."""
+        """Advance membership changes and restore this node's lost topology votes as needed, until cancelled."""
         services = self._services
         register = self._register
         was_undecided = False
@@ -161,7 +175,7 @@ class Rebalancer:
             with suppress(EpochEnded, ChangeError):
                 if register.has_lost_votes:
                     await register.recover_votes(self._ballot_upper_bound)
-                if was_undecided and register.has_undecided_topology:  # whoever proposed it has died
+                if was_undecided and register.has_undecided_topology:  # its proposer has probably died
                     await register.update(topology)
                 if (
                     topology.change is not None
@@ -171,6 +185,7 @@ class Rebalancer:
             was_undecided = register.has_undecided_topology
 
     async def _advance_if_ready(self, topology: Topology) -> None:
+        """Propose the next phase of the membership change, if the members' reports show that nothing blocks it."""
         reports = await self.collect_reports(topology)
         if topology.change is not None and topology.change.phase is ChangePhase.STREAMING:
             if not readiness.is_streamed(topology, reports):
@@ -184,7 +199,7 @@ class Rebalancer:
         await self._register.update(topology, lambda _: RegisterValue(following=advance_change(topology, keys, size)))
 
     async def collect_reports(self, topology: Topology, request: ProgressRequest | None = None) -> Reports:
-        """Of all members that answer in that epoch. Raises EpochEnded."""
+        """Return the progress reports of all members that reply. Raises EpochEnded if the topology has changed."""
         context = self._services.context
         node_ids = list(filter(context.peer_health.supports_rebalancing, topology.by_node_id))
         replies = await broadcast(

@@ -1,15 +1,17 @@
-"""The stream: brings a partition to its new replicas, so that their majority alone may count from the next epoch on.
+"""Copies partitions to their new replicas, so that a majority of the new replicas is enough from the next epoch on.
 
-By now a request needs both majorities, and who is surveyed serves none that does not. So what a majority of the old
-replicas holds at this moment is all that the new ones can lack. One of the new ones goes through it page by page:
+In the streaming phase every request needs both the old and the new majority, and a replica that lists its rows serves
+no request that needs less. So everything that the new replicas can lack is already on a majority of the old ones. One
+new replica goes through each partition page by page:
 
-    the old replicas agree    record and promise go to each new one that lacks them, by an ordinary accept
-    they differ, or that      a round under both majorities settles the key; before it, a weak write is merged
-    accept is refused         that a replica holds which gives the partition up
+- If the old replicas agree on a key, an ordinary accept sends its record and promise to each new replica that lacks
+  them.
+- If the old replicas differ, or that accept is rejected, a consensus round with both majorities resolves the key. Any
+  weak write on a replica that gives up the partition is re-proposed first.
 
-The promise has to go along: else a lower ballot could be chosen among the new replicas, and be overruled later by an
-unfinished accept that never saw it. And all who give the partition up are surveyed, unless they were given up for dead:
-a weak write may be on one alone.
+The promise must be copied too. Otherwise the new replicas could choose a lower ballot, which an unfinished accept that
+never saw it could later overrule. Every replica that gives up the partition must be listed, unless it was removed while
+down, because a weak write may exist on one replica only.
 """
 
 from __future__ import annotations
@@ -61,19 +63,26 @@ from kvstore.storage.engine import RowSummary
 from kvstore.storage.record import ReplicaState
 
 STREAMED = "streamed"
-"""The fact that says how far this node's stream is."""
+"""The node metadata key under which this node's StreamCheckpoint is stored."""
 LISTED_PER_STEP = 4
-"""To list so many rows costs about as much as to copy one."""
+"""The number of rows that can be listed for about the cost of copying one row."""
 COPY_BYTES = 1 << 20
+"""The maximum number of bytes that one step of a partition transfer requests from the source replica."""
 CONCURRENT_ROUNDS = 8
+"""The maximum number of differing keys that a partition transfer resolves at the same time."""
 REPLY_TIMEOUT_S = 5.0
+"""The timeout of each request and proposal of a partition transfer."""
 RETRY_S = 0.25
+"""The delay before blocked partition transfers are tried again."""
 Reply = TypeVar("Reply")
 Rows = Mapping[bytes, RowSummary]
 
 
 class StreamCheckpoint(msgspec.Struct):
-    """How far one node is in one epoch; a restart goes on from here."""
+    """The progress of this node's partition transfers in one epoch, from which they resume after a restart.
+
+    The field names are stored on disk, so they must not change.
+    """
 
     epoch: int
     done: set[int] = set()
@@ -83,14 +92,14 @@ class StreamCheckpoint(msgspec.Struct):
 
 
 class _StreamBlocked(Exception):
-    """A partition can't go on at the moment; says for whom."""
+    """A partition transfer cannot continue right now. The message names the nodes that it is waiting for."""
 
 
 _decode_states = msgspec.msgpack.Decoder(list[ReplicaState | None]).decode
 
 
 class PartitionStream:
-    """What one node streams in one epoch."""
+    """Runs the partition transfers that this node is responsible for in the streaming phase of a membership change."""
 
     def __init__(self, services: NodeServices, throttle: Throttle) -> None:
         self._services = services
@@ -106,7 +115,7 @@ class PartitionStream:
 
     @property
     def fractions_done(self) -> dict[int, float]:
-        """How much is done of each partition that it has begun: keys lie evenly in the key space."""
+        """Return the copied fraction of each started partition, assuming that keys are spread evenly by their hash."""
         fractions = dict.fromkeys(self.checkpoint.done, 1.0)
         for partition, (position, _) in self.checkpoint.reached.items():
             first, end = self._services.trees.partition_bounds(partition)
@@ -114,7 +123,7 @@ class PartitionStream:
         return fractions
 
     async def run(self) -> None:
-        """Streams the partitions that are this node's to stream, until it is cancelled."""
+        """Transfer the partitions that this node is responsible for, retrying blocked ones, until cancelled."""
         while True:
             for partition in self._topology.moving_partitions:
                 try:
@@ -127,7 +136,7 @@ class PartitionStream:
             await asyncio.sleep(RETRY_S)
 
     def _is_responsible(self, partition: int) -> bool:
-        """One who gains it does it, so that values travel once."""
+        """Return True if this node runs a partition's transfer. A receiving node does, so that values are sent once."""
         old, new = self._topology.replica_sets[partition]
         gaining = [node_id for node_id in new if node_id not in old]
         streaming = gaining[partition % len(gaining)] if gaining else self._peer_health.primary_of(new)
@@ -136,6 +145,7 @@ class PartitionStream:
         )
 
     async def _transfer_page(self, partition: int) -> None:
+        """Copy the next page of a partition to its new replicas, and update the checkpoint."""
         old, new = self._topology.replica_sets[partition]
         pages = await self._list_page(partition)
         end = common_end(pages.values())
@@ -152,18 +162,18 @@ class PartitionStream:
             return
         watermark = max(page.watermark for page in pages.values())
         promise = max(page.promise for page in pages.values())
-        if watermark != NONE or promise != NONE:  # last, for records as old are refused from then on
+        if watermark != NONE or promise != NONE:  # done last, since older records are then rejected
             await self._require_replies(targets, RaiseWatermarks(partition, watermark, promise), RebalancingAck)
         self.checkpoint.reached.pop(partition, None)
         self.checkpoint.done.add(partition)
 
     async def _list_page(self, partition: int) -> dict[int, ListPartitionReply]:
-        """The next page of all replicas that are there. Raises _Waits where these are too few."""
+        """Return the next page of rows from each available replica. Raises _StreamBlocked if too few are available."""
         node_ids = self._topology.replica_ids[partition]
         available = self._peer_health.readable(node_ids)
         if not self.has_required_replicas(partition, available):
             absent = ", ".join(self._topology.names(set(node_ids) - set(available)))
-            raise _StreamBlocked(f"{absent}: away or unfit, and needed for partitions that move")
+            raise _StreamBlocked(f"{absent}: down or unhealthy, but needed to copy the moving partitions")
         request = ListPartition(
             partition, self.checkpoint.reached.get(partition), self._throttle.begin_step() * LISTED_PER_STEP
         )
@@ -172,15 +182,19 @@ class PartitionStream:
         return pages
 
     def has_required_replicas(self, partition: int, node_ids: Collection[int]) -> bool:
-        """Whether these are both majorities, with all who gain the partition, and all the living who give it up."""
-        (old, new) = map(set, self._topology.replica_sets[partition])
+        """Return True if the given nodes are enough to transfer a partition.
+
+        They must include a majority of the old and of the new replicas, and every node that gains or gives up the
+        partition, except for nodes that were removed while down.
+        """
+        old, new = map(set, self._topology.replica_sets[partition])
         move = self._topology.change
         assert move is not None
         are_majorities = all(len(replicas.intersection(node_ids)) >= majority(len(replicas)) for replicas in (old, new))
         return are_majorities and (old ^ new).difference(move.given_up).issubset(node_ids)
 
     async def _copy(self, partition: int, source: int, lacking: tuple[int, ...], rows: list[RowSummary]) -> list[bytes]:
-        """Brings what these rows of the source stand for to those who lack it; the keys with which that did not do."""
+        """Copy rows from the `source` replica to the `lacking` replicas. Return the keys that could not be copied."""
         not_copied: list[bytes] = []
         bytes_max = min(COPY_BYTES, self._throttle.bytes_per_s // 4)
         while rows:
@@ -209,10 +223,11 @@ class PartitionStream:
     async def _fetch(self, source: int, fetch: FetchStates) -> list[ReplicaState | None]:
         fetched = (await self._require_replies([source], fetch, FetchStatesReply))[source]
         if crc32(fetched.states) != fetched.checksum:
-            raise _StreamBlocked(f"{self._topology.name_of(source)}: what it sent was changed on the way")
+            raise _StreamBlocked(f"{self._topology.name_of(source)}: its data arrived with a wrong checksum; retrying")
         return _decode_states(fetched.states)
 
     async def _resolve(self, losing: list[int], key: bytes) -> None:
+        """Run a consensus round for a key, after re-proposing any weak write that the `losing` replicas hold."""
         for reply in (await self._require_replies(losing, ReadRecord(key, value=True), RecordReply)).values():
             if reply.record is not None and reply.record.weak:
                 await self._propose(key, Merge(reply.record))
@@ -225,17 +240,17 @@ class PartitionStream:
         context.submit(key, change, self._topology.majority, deadline_s, partial(set_result_once, outcome))
         if not isinstance(await outcome, WriteOk | ReadBackResult):
             names = ", ".join(self._topology.names(self._topology.replicas_of(key)))
-            raise _StreamBlocked(f"{names}: too few of them take writes to settle a key on which they differ")
+            raise _StreamBlocked(f"{names}: too few of these replicas accept writes to resolve a key that differs")
 
     async def _require_replies(
         self, node_ids: Iterable[int], request: PeerRequest, reply_type: type[Reply]
     ) -> dict[int, Reply]:
-        """What each of them answers. Raises _Waits unless all grant it."""
+        """Send a request to all given nodes, and return their replies. Raises _StreamBlocked unless all succeed."""
         replies = await broadcast(self._services.context.transport, dict.fromkeys(node_ids, request), REPLY_TIMEOUT_S)
         granted: dict[int, Reply] = {}
         for node_id, reply in replies.items():
             if not isinstance(reply, reply_type):
-                reason = reply.reason if isinstance(reply, Unhealthy) else "it does not answer"
+                reason = reply.reason if isinstance(reply, Unhealthy) else "it does not reply"
                 raise _StreamBlocked(f"{self._topology.name_of(node_id)}: {reason}")
             granted[node_id] = reply
         return granted
@@ -244,9 +259,16 @@ class PartitionStream:
 def plan_copies(
     sources: Mapping[int, Rows], targets: Mapping[int, Rows], rotation: int
 ) -> tuple[dict[tuple[int, tuple[int, ...]], list[RowSummary]], list[bytes]]:
-    """What is to be copied, by the slot that has it and those that lack it; and the keys that need a round.
+    """Split a page of keys into those that can be copied and those that need a consensus round.
 
-    turn: any number; says which of several sources that are as good is taken.
+    Args:
+        sources: The rows of each old replica, by node id.
+        targets: The rows of each new replica, by node id.
+        rotation: Any number. It selects among equally good sources, in order to spread the load.
+
+    Returns:
+        The rows to copy, grouped by (source id, ids of the replicas that lack them), and the keys on which the sources
+            differ.
     """
     to_copy: defaultdict[tuple[int, tuple[int, ...]], list[RowSummary]] = defaultdict(list)
     to_resolve: list[bytes] = []

@@ -1,6 +1,7 @@
-"""Pace: how fast partitions move. No faster than is set, and where applications are at work, in small steps and slowly.
+"""Limits the rate of rebalancing to the configured bandwidth, and slows it further while clients send requests.
 
-Time that a step has spent waiting counts as rest: a busy cluster must not stall the change that would relieve it.
+The time that a step spends waiting counts towards the pause after it. Otherwise a busy cluster would stall the very
+membership change that would relieve it.
 """
 
 from __future__ import annotations
@@ -10,31 +11,37 @@ import asyncio
 from kvstore.cluster.runtime.clock import Clock
 
 BYTES_PER_S = 32 << 20
-"""What one node takes in, unless it is set."""
+"""The default limit for the bytes per second that one node receives during rebalancing."""
 BUSY_ROWS_PER_S = 2_400
-"""While applications ask, for all who work on one replica set: about a quarter of a core. More bytes a second than
-BYTES_PER_S raise it alike."""
+"""The rows per second that rebalancing may move in one replica set while clients are active.
+
+This rate uses about a quarter of a core. It is scaled up if the configured bandwidth is above BYTES_PER_S.
+"""
 STEP_ROWS = 1_000
+"""The maximum number of rows in one rebalancing step, which is used while no clients are active."""
 BUSY_STEP_ROWS = 32
-"""A step holds up the loops and disks that take part, the smaller one for about as long as a write takes."""
+"""The usual number of rows in one rebalancing step while clients are active.
+
+A step blocks the event loops and disks of the nodes involved. One of this size takes about as long as a write.
+"""
 BUSY_S = 1.0
-"""How long after the last request applications count as being at work."""
+"""How long after the last client request a node still counts as busy."""
 
 
 class Throttle:
-    """One node's."""
+    """Sets the size of each rebalancing step on this node, and the pause after it."""
 
     def __init__(self, clock: Clock, bytes_per_s: int) -> None:
         self._now_s = clock.monotonic_s
         self.bytes_per_s = bytes_per_s
         self.requests = 0
-        """Counted by the node: the messages by which applications read and write."""
+        """The number of client read and write messages that this node has handled. The node increments it."""
         self._requests_seen = 0
         self._busy_until_s = float("-inf")
         self._step_started_s = self._now_s()
         self._step_duration_s = 0.0
         self.share = 1.0
-        """This node's of the rows: less where others stream from the same replicas, or drop rows beside it."""
+        """This node's fraction of BUSY_ROWS_PER_S. It is below 1 if other nodes copy or drop rows at the same time."""
 
     @property
     def _rows_per_s(self) -> float:
@@ -43,18 +50,22 @@ class Throttle:
     @property
     def _is_busy(self) -> bool:
         if self.requests != self._requests_seen:
-            self._requests_seen, self._busy_until_s = self.requests, self._now_s() + BUSY_S
+            self._requests_seen = self.requests
+            self._busy_until_s = self._now_s() + BUSY_S
         return self._now_s() < self._busy_until_s
 
     def begin_step(self) -> int:
-        """A step begins; how many rows it may have. Where everything takes long, a larger one is not felt more."""
+        """Start a rebalancing step, and return the maximum number of rows that it may handle.
+
+        If recent steps were slow, the step may be larger, because requests then hardly notice the extra delay.
+        """
         self._step_started_s = self._now_s()
         rows = max(BUSY_STEP_ROWS, int(self._step_duration_s * self._rows_per_s / 2)) if self._is_busy else STEP_ROWS
         return min(rows, STEP_ROWS)
 
     async def end_step(self, rows: int, size_bytes: int = 0) -> None:
-        """The step has ended, and done so much."""
+        """Finish a rebalancing step that handled `rows` and `size_bytes`, and sleep as long as the limits require."""
         took_s = self._now_s() - self._step_started_s
-        self._step_duration_s = min(took_s, 1.5 * self._step_duration_s + 0.001)  # one slow step says little
+        self._step_duration_s = min(took_s, 1.5 * self._step_duration_s + 0.001)  # limits the effect of one slow step
         due_s = max(size_bytes / self.bytes_per_s, rows / self._rows_per_s if self._is_busy else 0)
         await asyncio.sleep(max(due_s - took_s, 0))

@@ -1,10 +1,12 @@
-"""The topology as a strong register: each epoch has one cell, in which its electorate decides the next.
+"""The consensus register in which the voters of each epoch choose the next topology.
 
-The cell is run by the acceptor and the proposer of every key, and holds the steps that are staged until it holds a
-topology; from then on it never changes. So of two commits, or of the last step and an abort, one wins. Whoever knows
-the next epoch votes in this one no more, and tells of the next instead.
+Each epoch has its own register, which uses the same acceptor and proposer as ordinary keys. The register holds the
+staged steps until a next topology is chosen, and never changes after that. So if two commits race, or the final switch
+races with an abort, exactly one wins. A member that knows the next epoch stops voting in the old one, and tells the
+sender about the new topology instead.
 
-A member that lost its memory has forgotten its votes here, too, and learns them from the others before it gives any.
+A member that has lost state has also lost its votes in this register. It recovers them from the other voters before it
+votes again.
 """
 
 from __future__ import annotations
@@ -42,21 +44,26 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 
 VOTES = "next_topology"
-"""The fact with this member's votes: the epoch, and its state as an acceptor of that epoch's cell."""
+"""The node metadata key for this member's votes on the next topology: the epoch, and the acceptor state for it."""
 VOTES_LOST = "next_topology_forgotten"
-"""The fact that is not empty while they have to be learned anew."""
+"""The node metadata key whose value is non-empty while this member has to recover its votes on the next topology."""
 PROPOSAL_TIMEOUT_S = 4.0
+"""The timeout for updating the topology register."""
 
 
 class RegisterValue(msgspec.Struct, frozen=True):
-    """What the electorate of one epoch has agreed on."""
+    """The value of an epoch's topology register: the staged steps, or the next topology once it is chosen.
+
+    The field names are stored and sent between nodes, so they must not change.
+    """
 
     staged: tuple[MembershipStep, ...] = ()
     following: Topology | None = None
+    """The topology of the next epoch, or None if it has not been chosen yet."""
 
 
 class EpochEnded(Exception):
-    """This node has entered the next one, whoever proposed it."""
+    """This node switched to a later epoch during an operation, through its own proposal or another node's."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -65,10 +72,10 @@ _decode_votes = msgspec.msgpack.Decoder(tuple[int, ReplicaState]).decode
 
 
 class TopologyRegister:
-    """One member's side of it, as acceptor and as proposer."""
+    """Acts as this member's acceptor and proposer for the register in which the next topology is chosen."""
 
     def __init__(self, services: NodeServices, adopt_topology: Callable[[Topology], None]) -> None:
-        """learn is told of a topology that is chosen."""
+        """Load this member's stored votes. `adopt_topology` is called with each topology that is found to be chosen."""
         self._services = services
         self._adopt_topology = adopt_topology
         self._acceptor = Acceptor()
@@ -88,16 +95,16 @@ class TopologyRegister:
 
     @property
     def state(self) -> ReplicaState:
-        """What this member has promised and accepted in its epoch."""
+        """Return what this member has promised and accepted in the topology register of the current epoch."""
         return self._state if self._epoch == self._services.topology().epoch else ReplicaState()
 
     @property
     def has_undecided_topology(self) -> bool:
-        """Whether it has accepted a next topology, and does not know what became of that."""
+        """Return True if this member has accepted a next topology, but does not know whether it was chosen."""
         return _value_of(self.state.record).following is not None
 
     def handle(self, message: TopologyRequest, respond: Respond, token: int) -> None:
-        """Decides; respond(token, reply) follows when that is on disk."""
+        """Handle a read, prepare or accept for the topology register, and reply once the result is on disk."""
         request = message.request
         commits = self._services.commits
         reply: PeerReply
@@ -118,9 +125,9 @@ class TopologyRegister:
 
     def _rejection_reason(self, key: bytes) -> str | None:
         if key != _key_of(self._services.topology()):
-            return "it is in another epoch"
+            return "it is in a different topology epoch"
         if self.has_lost_votes:
-            return "it lost its memory, and has not learned its votes anew"
+            return "it has lost state and has not yet recovered its votes on the next topology"
         return self._services.health.write_rejection(needs_space=False)
 
     def _store_votes(self, state: ReplicaState) -> None:
@@ -134,12 +141,19 @@ class TopologyRegister:
     async def update(
         self, topology: Topology, function: Callable[[RegisterValue], RegisterValue] = lambda current: current
     ) -> RegisterValue:
-        """The cell of that epoch, once a majority has what the function makes of it; that may be applied twice.
+        """Apply `function` to the register of `topology`'s epoch, and return the value that a majority has accepted.
 
-        Raises EpochEnded where it holds a topology, ChangeUnavailable or ChangeUnknown.
+        `function` may be applied more than once. Without a function, this is a linearizable read.
+
+        Raises:
+            EpochEnded: The register holds the next topology, or this node has entered a later epoch.
+            ChangeUnavailable: Nothing was changed, because this node is unhealthy or too few voters replied.
+            ChangeUnknown: An accept was sent, but too few voters replied in time.
         """
         if (reason := self._services.health.write_rejection(needs_space=False)) is not None:
-            raise ChangeUnavailable(f"This node can't propose anything: {reason}. Nothing was changed; ask another")
+            raise ChangeUnavailable(
+                f"Node unhealthy: {reason}. Nothing was changed. Send the command to another member"
+            )
 
         def applied(value: bytes | None, _: int) -> bytes | None:
             before = _decode_value(value) if value else RegisterValue()
@@ -156,16 +170,19 @@ class TopologyRegister:
                 return self._on_chosen(result.record)
             was_sent = was_sent or proposer.sent is not None
         names = ", ".join(topology.names(node_ids))
-        problem = f"No majority of the members ({majority(len(node_ids))} of {names}) has answered"
+        problem = f"too few members replied in time ({majority(len(node_ids))} of {names} are needed)"
         if was_sent:
-            raise ChangeUnknown(f"{problem} in time. It may take effect, now or later; `kvstore cluster plan` tells")
+            raise ChangeUnknown(
+                f"Timeout: {problem}. The outcome is unknown: the command may have taken effect, or may still do so. "
+                "Check with `kvstore cluster plan`"
+            )
         raise ChangeUnavailable(
-            f"{problem}. Nothing was changed; bring them back, or, if they or their folders are gone for good, see "
-            "`kvstore cluster recover`"
+            f"Quorum unavailable: {problem}. Nothing was changed. Restart the members that are down. If they or their "
+            "data directories are gone permanently, see `kvstore cluster recover`"
         )
 
     def apply_update(self, current: RegisterValue, function: Callable[[RegisterValue], RegisterValue]) -> RegisterValue:
-        """A cell that holds a topology stays as it is."""
+        """Return the register value after an update. A value that already holds the next topology never changes."""
         return current if current.following is not None else function(current)
 
     def _on_chosen(self, record: Record | None) -> RegisterValue:
@@ -189,7 +206,7 @@ class TopologyRegister:
     async def _run(
         self, topology: Topology, proposer: Proposer, node_ids: tuple[int, ...], deadline_s: float
     ) -> Chosen | ChangeRejected | Uncertain | None:
-        """None where the time is up. Raises EpochEnded."""
+        """Run a proposal, and return its result or None after a timeout. Raises EpochEnded if the topology changes."""
         outcome: asyncio.Future[Chosen | ChangeRejected | Uncertain | None] = asyncio.get_running_loop().create_future()
         if self._services.topology() is topology:
             on_end = partial(set_result_once, outcome)
@@ -202,19 +219,22 @@ class TopologyRegister:
         return outcome.result()
 
     def on_new_topology(self) -> None:
-        """The next epoch has begun: what is proposed for the last one is in vain."""
+        """Expire the running proposals, because they belong to the register of an epoch that has ended."""
         for run in self._context.deadlines:
             run.deadline_s = self._context.clock.monotonic_s()
 
-    # -- losing one's memory -----------------------------------------------------------------------------------
+    # -- recovering lost votes ---------------------------------------------------------------------------------
 
     def mark_votes_lost(self) -> None:
-        """This node has lost its memory."""
+        """Stop voting on the next topology until the votes are recovered, because this node has lost state."""
         self.has_lost_votes = True
         self._services.commits.set_metadata(VOTES_LOST, b"yes")
 
     async def recover_votes(self, ballot_upper_bound: Callable[[], int]) -> None:
-        """Tries a round without this member, as repair/amnesia/rounds.py does for a key. Raises EpochEnded."""
+        """Try once to recover this member's votes, with a consensus round among the other voters. Raises EpochEnded.
+
+        recovery/rounds.py recovers ordinary keys in the same way.
+        """
         topology = self._services.topology()
         own = self._services.node_id
         peer_health = self._context.peer_health
@@ -235,13 +255,13 @@ class TopologyRegister:
 
 
 class _RegisterTransport:
-    """The Transport by which a proposer's requests come to cells, and not to replicas."""
+    """A Transport that delivers a proposer's requests to the members' topology registers instead of their replicas."""
 
     def __init__(self, context: ProtocolContext) -> None:
         self._context = context
 
     def send(self, node_id: int, request: PeerRequest, on_answer: OnReply) -> None:
-        assert isinstance(request, ReadRecord | Prepare | Accept), "a proposer asks for nothing else"
+        assert isinstance(request, ReadRecord | Prepare | Accept), "a proposer sends only these requests"
         if self.is_alive(node_id):
             self._context.transport.send(node_id, TopologyRequest(request), on_answer)
         else:

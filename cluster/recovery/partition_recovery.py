@@ -1,13 +1,16 @@
-"""Recovery: a replica that lost its memory learns it anew, partition by partition, from rounds that leave it out.
+"""Restores all partitions of a node that has lost state, from the other replicas.
 
-Copying what one of the others holds, or all of them, would not do: an accept that this replica granted before it
-forgot, and that reaches a second replica after the copy, is chosen, and nobody else knows. So first the others promise
-a ballot R above all that this replica can have answered, for every key of the partition at once (Witness): from then
-on no accept of earlier times can be granted by a majority. Only then what they hold is listed, and copied where they
-agree; where they differ, a round settles the key among them.
+Simply copying the other replicas' records is not safe. Suppose that this replica accepted a value before it lost its
+state, and that the same accept reaches a second replica after the copy. The value is then chosen, but only one replica
+holds it.
 
-Until a partition is done, this replica answers nothing for it; until all are, the node proposes nothing. Nothing of an
-unfinished recovery is relied on after a restart: it begins anew, and finds most of what it needs here already.
+So the other replicas first promise a recovery ballot for the whole partition (see source.py). That ballot is above
+every ballot that this replica can have replied to, so no earlier accept can reach a majority any more. Only then are
+their records listed. Records on which they agree are copied, and each key on which they differ is resolved by a
+consensus round among them.
+
+This replica serves no requests for a partition until that partition is recovered, and the node proposes nothing until
+all are. A restart begins an unfinished recovery from the start, but most records are then already present.
 """
 
 from __future__ import annotations
@@ -32,42 +35,45 @@ from kvstore.storage.engine import LOG_TRUNCATED_METADATA, RowSummary
 from kvstore.storage.record import Record
 
 CONCURRENT_PARTITIONS = 4
+"""The number of partitions that are recovered at the same time."""
 PAGE_ROWS = 500
+"""The number of rows that a recovering node requests from each replica at a time."""
 CONCURRENT_FETCHES = 16
-"""Keys of one partition that are fetched, or settled, at a time: bounds the memory of it."""
+"""The number of keys per partition that are fetched or resolved at the same time, which limits memory use."""
 RETRY_S = 0.5
+"""The delay before a partition whose recovery is blocked is tried again."""
 REPORT_S = 60.0
-"""How often the log says how far it is."""
+"""The interval at which the progress of a recovery is logged."""
 log = structlog.get_logger()
 
 
 class _RecoveryBlocked(Exception):
-    """A partition can't go on at the moment; the text says for whom or what it waits."""
+    """A partition's recovery cannot continue right now. The message completes a sentence that starts with "Waiting"."""
 
 
 @dataclass(slots=True)
 class RecoveryProgress:
-    """How far a recovery is."""
+    """The progress counters of a recovery from state loss. The field names appear in the log."""
 
     partitions: int = 0
     partitions_done: int = 0
     partitions_lost: int = 0
-    """Done without anybody, because nobody else holds them: what this node lost of them is lost."""
+    """The number of partitions that have no other replica. Whatever this node lost of them is gone permanently."""
     keys_fetched: int = 0
-    """Taken over where the others agreed."""
+    """The number of keys that were copied because the other replicas agreed on them."""
     keys_settled: int = 0
-    """Brought together by a round of their own."""
+    """The number of keys that needed a consensus round because the other replicas differed."""
     keys_kept: int = 0
-    """Held here alone, and kept."""
+    """The number of keys that only this node held, and that it kept."""
     keys_dropped: int = 0
-    """Held here alone, and deleted for good meanwhile."""
+    """The number of keys that this node removed because the other replicas had deleted and purged them."""
 
 
 class PartitionRecovery:
-    """The recovery of one node."""
+    """Restores all partitions of this node after state loss, and keeps the node out of service until then."""
 
     def __init__(self, services: NodeServices, rounds: RecoveryRounds, on_done: Callable[[], None]) -> None:
-        """on_done is called when all is learned anew and the bar has fallen."""
+        """Set up recovery. `on_done` is called after all partitions are restored and the RECOVERING flag is cleared."""
         self._rounds = rounds
         self._on_done = on_done
         self._engine = services.engine
@@ -88,12 +94,13 @@ class PartitionRecovery:
         self._started_s = float("inf")
         self._recovery_ballot = NONE
         self._wait_reasons: dict[int, str] = {}
-        self._is_running = self._must_restart = False
+        self._is_running = False
+        self._must_restart = False
         self.start_lock = asyncio.Lock()
-        """Whoever holds it has the node barred by begin(), and recovered only once it lets go."""
+        """While this lock is held, `begin()` takes the node out of service but does not start restoring partitions."""
 
     def begin(self, reason: str) -> None:
-        """Bars this node at once, and begins; once more from the beginning, if it was at it already."""
+        """Take this node out of service immediately and start a recovery. A running recovery starts over."""
         self._reason = reason
         self._commits.set_metadata(RECOVERY, reason.encode())
         self._peer_ballots.clear()
@@ -103,14 +110,15 @@ class PartitionRecovery:
             self._must_restart = True
             return
         self._is_running = True
-        log.error("this node lost its memory, all or some of it; it takes part in nothing until it has recovered",
+        log.error("Recovery started: this node has lost state, and serves no requests until it has recovered",
                   reason=reason, partitions=len(self._health.recovering))  # fmt: skip
         self._tasks.spawn(self._run(), "recovery")
 
     def note_peer_ballot(self, node_id: int, ballot: int, sent_s: float) -> None:
-        """A peer was asked at that moment, and has said which ballots it knows of.
+        """Record the highest ballot that a peer knows of, from its reply to a heartbeat that was sent at `sent_s`.
 
-        The first answer to a question that was sent since this node is barred tells of all that it can have granted.
+        Only the first reply to a heartbeat sent after the recovery began is kept. It covers every ballot that this node
+        can have promised or accepted.
         """
         if self._is_running and sent_s >= self._started_s:
             self._peer_ballots.setdefault(node_id, ballot)
@@ -125,14 +133,17 @@ class PartitionRecovery:
         self._health.set_flag(HealthFlag.RECOVERING, self._describe())
 
     def _describe(self) -> str:
+        """Return the message that tells operators why this node is recovering, how far it is, and what it waits for."""
         done = ""
         progress = self.progress
         if progress.partitions:
             keys = progress.keys_fetched + progress.keys_settled
-            done = f"; {progress.partitions_done} of {progress.partitions} partitions are done, {keys} keys taken over"
+            done = f". {progress.partitions_done} of {progress.partitions} partitions are done, {keys} keys copied"
         reasons = sorted(set(self._wait_reasons.values()))
-        waiting = f"; it waits: {reasons[0]}" if reasons else ""
-        return f"this node lost its memory and learns it anew from the others: {self._reason}{done}{waiting}"
+        waiting = f". Waiting {reasons[0]}" if reasons else ""
+        return (
+            f"this node has lost state and is recovering from the other replicas. Cause: {self._reason}{done}{waiting}"
+        )
 
     async def _run(self) -> None:
         reporter = self._tasks.spawn(self._report_progress(), "report on the recovery")
@@ -155,7 +166,7 @@ class PartitionRecovery:
         finally:
             reporter.cancel()
             self._is_running = False
-        event = "this node has recovered and takes part again; weak writes that only the lost folder had are lost"
+        event = "Recovery finished: this node serves requests again. Weak writes that only its lost data held are gone"
         log.warning(event, **asdict(self.progress))
         self._health.clear_flag(HealthFlag.RECOVERING)
         self._on_done()
@@ -166,11 +177,11 @@ class PartitionRecovery:
             self._health.set_flag(HealthFlag.RECOVERING, self._describe())
             seconds += 1
             if seconds % int(REPORT_S) == 0:
-                log.warning("recovering", state=self._describe())
+                log.warning("Recovery is still in progress", state=self._describe())
             await asyncio.sleep(1.0)
 
     async def _recover_with_retries(self, partition: int) -> None:
-        """Until the partition is recovered, unless all begins anew."""
+        """Retry the recovery of a partition until it succeeds, or until the whole recovery has to start over."""
         while not self._must_restart and not await self._try_recover(partition):
             self._health.set_flag(HealthFlag.RECOVERING, self._describe())
             await asyncio.sleep(RETRY_S)
@@ -186,8 +197,8 @@ class PartitionRecovery:
             self._wait_reasons[partition] = str(reason)
             return False
         except Exception as error:
-            log.exception("a partition could not be recovered; it is tried again", partition=partition)
-            self._wait_reasons[partition] = f"partition {partition} failed: {error}"
+            log.exception("Recovery of a partition failed; retrying", partition=partition)
+            self._wait_reasons[partition] = f"to retry partition {partition}, which failed: {error}"
             return False
         return True
 
@@ -195,7 +206,9 @@ class PartitionRecovery:
 
     async def _recover(self, partition: int) -> None:
         if not self._services.holds_partition(partition):
-            return  # it has just moved: whoever still asks here needs a majority of its new replicas, too
+            # The partition has just moved away. A request that still comes here also needs a majority of the new
+            # replicas, so it does not depend on this one.
+            return
         others = self._services.other_replicas(partition)
         if not others:
             self.progress.partitions_lost += 1
@@ -213,10 +226,13 @@ class PartitionRecovery:
         await self._commits.wait(self._partitions.raise_promise(partition, ballot))
 
     async def _choose_ballot(self, partition: int, others: tuple[int, ...]) -> int:
-        """R: above all that this replica can have answered. Who is to be a witness has said what ballots it knows."""
+        """Return the recovery ballot, which is above every ballot that this replica can have replied to.
+
+        Raises _RecoveryBlocked until enough other replicas have reported the highest ballot that they know of.
+        """
         responded = [node_id for node_id in others if node_id in self._peer_ballots]
         if not self._rounds.quorum_check(partition)(responded):
-            raise _RecoveryBlocked(self._missing_names(others, responded, "for word of"))
+            raise _RecoveryBlocked(self._missing_names(others, responded, "for a heartbeat reply from"))
         if self._recovery_ballot == NONE or any(
             self._peer_ballots[node_id] >= self._recovery_ballot for node_id in responded
         ):
@@ -226,7 +242,11 @@ class PartitionRecovery:
         return ballot
 
     async def _raise_promises(self, partition: int, ballot: int, others: tuple[int, ...]) -> tuple[list[int], int]:
-        """The replicas that promised the ballot for the whole partition, and the highest of their floors."""
+        """Ask the other replicas to promise `ballot` for a whole partition.
+
+        Return the replicas that promised, and the highest GC watermark among them and this node. Raises
+        _RecoveryBlocked if too few promised.
+        """
         responded = [node_id for node_id in others if self._peer_ballots.get(node_id, ballot) < ballot]
         request = RaisePromise(partition, ballot)
         replies = await asyncio.gather(*(self._rounds.send(node_id, request) for node_id in responded))
@@ -236,7 +256,7 @@ class PartitionRecovery:
             if isinstance(reply, PromiseRaised)
         }
         if not self._rounds.quorum_check(partition)(granted):
-            raise _RecoveryBlocked(self._missing_names(others, granted, "for the promises of"))
+            raise _RecoveryBlocked(self._missing_names(others, granted, "for a promise from"))
         watermark = max(
             (*(reply.watermark for reply in granted.values()), self._watermarks.gc_watermarks.get(partition, NONE))
         )
@@ -245,13 +265,13 @@ class PartitionRecovery:
     async def _recover_page(
         self, partition: int, sources: list[int], watermark: int, ballot: int, after: RowPosition | None
     ) -> RowPosition | None:
-        """Recovers the keys behind `after` that one page of each witness covers; where that ends, None at the end."""
+        """Recover the next page of keys after position `after`. Return where the page ends, or None after the last."""
         request = Inventory(partition, after, PAGE_ROWS)
         replies = await asyncio.gather(*(self._rounds.send(node_id, request) for node_id in sources))
         pages = [reply for reply in replies if isinstance(reply, InventoryReply)]
         if len(pages) < len(sources):
             raise _RecoveryBlocked(
-                f"for what {' and '.join(self._topology().names(sources))} hold of partition {partition}"
+                f"for {' and '.join(self._topology().names(sources))} to list the keys of partition {partition}"
             )
         end = common_end(pages)
         own = record_identities(await self._own_rows(partition, after, end), end)
@@ -269,12 +289,12 @@ class PartitionRecovery:
             resolved = await asyncio.gather(*(self._resolve(partition, key, ballot) for key in batch))
             if not all(resolved):
                 key = batch[resolved.index(False)]
-                raise _RecoveryBlocked(f"for enough other replicas that can agree on key {key!r}")
+                raise _RecoveryBlocked(f"for enough other replicas to agree on key {key!r}")
         self.progress.keys_kept += len(plan.to_keep)
         return end
 
     async def _own_rows(self, partition: int, after: RowPosition | None, end: RowPosition | None) -> list[RowSummary]:
-        """This replica's rows behind `after`, up to `end` at least."""
+        """Return this replica's rows after position `after`, up to at least `end`."""
         await self._commits.wait(self._commits.ticket)
         first, stop = self._trees.partition_bounds(partition)
         rows: list[RowSummary] = []
@@ -286,7 +306,7 @@ class PartitionRecovery:
             after = position_of(page.rows[-1])
 
     async def _fetch(self, key: bytes, ballot: int, sources: list[int]) -> Record | None:
-        """The record of that ballot from one of the witnesses; None when none has it any more."""
+        """Fetch the key's record with the given ballot from any source. Return None if no source returns it."""
         first = hash(ballot) % len(sources)
         for node_id in sources[first:] + sources[:first]:
             reply = await self._rounds.send(node_id, ReadRecord(key, value=True))
@@ -302,12 +322,12 @@ class PartitionRecovery:
         self.progress.keys_settled += 1
         return True
 
-    def _missing_names(self, others: Iterable[int], responded: Iterable[int], what: str) -> str:
+    def _missing_names(self, others: Iterable[int], responded: Iterable[int], prefix: str) -> str:
         missing = [node_id for node_id in others if node_id not in set(responded)]
-        return f"{what} {', '.join(self._topology().names(missing))}"
+        return f"{prefix} {', '.join(self._topology().names(missing))}"
 
 
 def _batches(keys: Iterable[bytes]) -> list[list[bytes]]:
-    """The keys, some at a time."""
+    """Split keys into lists of at most CONCURRENT_FETCHES."""
     listed = list(keys)
     return [listed[start : start + CONCURRENT_FETCHES] for start in range(0, len(listed), CONCURRENT_FETCHES)]

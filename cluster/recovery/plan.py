@@ -1,10 +1,12 @@
-"""Findings: what a recovering replica makes of what the others list. Pure.
+"""Pure functions that decide what a recovering replica does with each key that the other replicas list.
 
-The witnesses are the replicas that promised the round's ballot for the whole partition, so that nothing older is
-accepted there any more. Where they all hold a key under one ballot, with the same fences, that record is settled. Where
-they don't, it takes a round of the key's own. (A fence that only one of them was told may have been on a majority all
-the same, with this replica as the other half.) Where none holds it, a floor says that it is deleted for good, or it was
-never settled.
+The sources are the replicas that have promised the recovery ballot for the whole partition, so they accept nothing
+older. For each key there are three cases:
+
+- All sources hold the same ballot, fencing tokens and request log. That record is chosen, and can be copied.
+- The sources differ, so the key needs a consensus round. This includes a fencing token that only one source has,
+  because that source and the recovering replica may have formed a majority.
+- No source holds the key. Either its tombstone was purged, as the GC watermark shows, or it was never chosen.
 """
 
 from __future__ import annotations
@@ -21,12 +23,13 @@ from kvstore.storage.engine import RowSummary
 
 
 class RecordIdentity(NamedTuple):
-    """What one replica holds of a key."""
+    """The ballot and digests that show whether two replicas hold the same record for a key."""
 
     ballot: int
     fences: int = 0
-    """What stands for them; see Row."""
+    """The digest of the key's fencing tokens, as in RowSummary."""
     requests: int = 0
+    """The digest of the record's request log, as in RowSummary."""
 
 
 _ABSENT = RecordIdentity(NONE)
@@ -34,30 +37,33 @@ _ABSENT = RecordIdentity(NONE)
 
 @dataclass(slots=True)
 class RecoveryPlan:
-    """What has to be done about a stretch of keys."""
+    """The actions that a recovering replica must take for one page of keys."""
 
     to_fetch: dict[bytes, int] = field(default_factory=dict)
-    """Settled, and newer than here, or with other fences: key -> the ballot that all witnesses hold it under."""
+    """The keys to copy, each with the ballot that all sources hold. The local record is missing, older or incomplete.
+    """
     to_resolve: list[bytes] = field(default_factory=list)
-    """The witnesses differ."""
+    """The keys on which the sources differ, and which therefore need a consensus round."""
     to_drop: list[bytes] = field(default_factory=list)
-    """Only here, and a floor covers it: deleted for good."""
+    """The keys that only this replica holds and that are below the GC watermark, so they were deleted and purged."""
     to_keep: list[bytes] = field(default_factory=list)
-    """Only here, and true: no majority holds it, but it was accepted."""
+    """The keys that only this replica holds, above the GC watermark. They were validly accepted, though not chosen."""
 
 
 def common_end(pages: Iterable[InventoryReply | ListPartitionReply]) -> RowPosition | None:
-    """Up to where all pages tell everything; None when nobody has more."""
+    """Return the position up to which all the replicas' pages are complete, or None if no replica has more rows."""
     return min((position_of(page.rows[-1]) for page in pages if not page.complete and page.rows), default=None)
 
 
 def plan_recovery(
     sources: Sequence[Mapping[bytes, RecordIdentity]], own: Mapping[bytes, RecordIdentity], watermark: int
 ) -> RecoveryPlan:
-    """What to do about the keys of one stretch.
+    """Decide for each key of a page whether the recovering replica fetches, resolves, drops or keeps it.
 
-    witnesses: for each of them, what it holds by key. own: the same of this replica, from before it was barred. floor:
-    the highest that any witness told.
+    Args:
+        sources: The records of each source replica, by key.
+        own: The records that the recovering replica still has from before the recovery, by key.
+        watermark: The highest GC watermark of any of the replicas.
     """
     plan = RecoveryPlan()
     for key in sorted({key for records in (*sources, own) for key in records}):
@@ -73,7 +79,7 @@ def plan_recovery(
 
 
 def record_identities(rows: Sequence[RowSummary], end: RowPosition | None) -> dict[bytes, RecordIdentity]:
-    """What the rows with a record say, by key, up to that place."""
+    """Return the identity of each record up to position `end`, by key. Skip rows that hold only a promise."""
     return {
         row.key: RecordIdentity(row.ballot, row.fences, row.requests)
         for row in rows

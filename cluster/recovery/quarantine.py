@@ -1,16 +1,12 @@
-"""Quarantine: single records that are damaged, how they are found, and how each becomes whole again.
+"""Quarantines individual corrupt records, and restores each one from the other replicas.
 
-What rots on a disk is not noticed until it is read, so every row is looked at now and then. SQLite checks the structure
-of its pages, not the bits of a value; a key whose bytes rotted can't be found any more and looks like one never heard
-of. Going through all rows finds both.
+A record with a wrong checksum must not be treated as absent, and its promise is lost with it. So this replica serves no
+requests for the key (see KeyStates.corrupt) until a consensus round among the other replicas has resolved it. The
+round's record and ballot then replace the corrupt record and its promise.
 
-A record whose checksum is wrong is no absence, and its promise is gone with it. So its key takes part in nothing on
-this replica (States.damaged) until a round that leaves this replica out has settled it; what that left, and the
-round's ballot as promise, then replace what was damaged.
-
-A row that is found by its key needs no more: it stays damaged, and is found damaged after a restart too, until it is
-written anew. A row that is not, because its key or the index to it has rotted, has to be removed by its number; its key
-would then look like one never heard of, and is noted on disk before.
+A corrupt row that can still be looked up by its key needs no other bookkeeping, because it is found to be corrupt again
+after a restart. A row with a corrupt key or index entry has to be removed by its rowid. Its key would then appear never
+to have existed, so the key is first stored in the node metadata.
 """
 
 from __future__ import annotations
@@ -28,20 +24,22 @@ from kvstore.cluster.recovery.rounds import RecoveryRounds
 from kvstore.storage.engine import CorruptRow, RepairFailed, StorageEngine
 
 QUARANTINE = "quarantine"
-"""The fact that lists the keys whose damaged rows were removed and that are not settled yet."""
+"""The node metadata key that lists the keys whose corrupt rows were removed and that have not been restored yet."""
 CONCURRENT_KEYS = 8
+"""The maximum number of corrupt keys that are restored at the same time."""
 INTERVAL_S = 0.5
+"""The interval at which the quarantine checks for corrupt keys to restore."""
 RETRY_S = 5.0
-"""Pause after a round that could not settle a key."""
+"""The delay before another attempt to restore a corrupt key, after an attempt has failed."""
 _UNREADABLE = -1
-"""The number that a scrub gives to what it can't read."""
+"""The value of CorruptRow.row that stands for unreadable database pages."""
 log = structlog.get_logger()
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(dict[bytes, str]).decode
 
 
 class Quarantine:
-    """The damaged keys of one replica, and the task that recovers them."""
+    """Tracks this replica's corrupt keys, and restores them from the other replicas in the background."""
 
     def __init__(
         self,
@@ -50,7 +48,11 @@ class Quarantine:
         recovery: PartitionRecovery,
         on_state_lost: Callable[[str], None],
     ) -> None:
-        """lose_all(reason) sends the whole node into recovery: a row was lost, and nobody can say of which key."""
+        """Set up the quarantine, including the keys that were quarantined before the last restart.
+
+        `on_state_lost(reason)` must start a recovery of the whole node. It is called when a row is corrupt and its key
+        cannot be determined.
+        """
         self._rounds = rounds
         self._recovery = recovery
         self._on_state_lost = on_state_lost
@@ -72,10 +74,10 @@ class Quarantine:
             self._states.mark_corrupt(key, reason)
 
     async def handle_corrupt_rows(self, corrupt: list[CorruptRow]) -> None:
-        """A scrub has found damaged rows: their keys take part in nothing from now on, and the rows go."""
+        """Stop serving the keys of the corrupt rows that the scrubber has found, and remove those rows."""
         for corrupt_row in corrupt:
-            if corrupt_row.row == 0:  # kept aside, or a hint: no acceptor's memory
-                log.error("a weak write that waited on this disk has rotted", reason=corrupt_row.reason)
+            if corrupt_row.row == 0:  # a displaced write or a hint, which is not consensus state
+                log.error("Corrupt hint or displaced write found on this node's disk", reason=corrupt_row.reason)
         corrupt = [corrupt_row for corrupt_row in corrupt if corrupt_row.row not in self._ignored_rows]
         unreadable = [corrupt_row for corrupt_row in corrupt if corrupt_row.row < 0]
         if unreadable:
@@ -84,7 +86,7 @@ class Quarantine:
         keyless = [corrupt_row for corrupt_row in corrupt if corrupt_row.key is None]
         if keyless:
             async with self._recovery.start_lock:
-                self._on_state_lost(f"the key of a row has rotted, and nothing tells whose it was: {keyless[0].reason}")
+                self._on_state_lost(f"a row is corrupt and its key cannot be determined: {keyless[0].reason}")
                 await self._remove([corrupt_row.row for corrupt_row in keyless])
         keys = {
             corrupt_row.key: corrupt_row
@@ -92,7 +94,7 @@ class Quarantine:
             if corrupt_row.key is not None and not self._is_being_rewritten(corrupt_row.key)
         }
         if keys:
-            self._in_progress |= keys.keys()  # the row that is removed must not be one that was restored meanwhile
+            self._in_progress |= keys.keys()  # prevents a restore, whose new row could be removed by mistake
             try:
                 await self._quarantine(keys)
             finally:
@@ -101,7 +103,7 @@ class Quarantine:
     async def _quarantine(self, keys: Mapping[bytes, CorruptRow]) -> None:
         for key, corrupt_row in keys.items():
             if key not in self._states.corrupt:
-                log.error("a record is damaged; this replica takes no part for its key until it is settled anew",
+                log.error("Found a corrupt record. This replica does not serve the key until it is restored from peers",
                           key=repr(key), reason=corrupt_row.reason)  # fmt: skip
             self._states.mark_corrupt(key, corrupt_row.reason)
             self._stored_keys[key] = corrupt_row.reason
@@ -109,35 +111,41 @@ class Quarantine:
         await self._remove([corrupt_row.row for corrupt_row in keys.values()])
 
     async def _remove(self, rows: list[int]) -> None:
-        """Removes rows once it is on disk that something is to be recovered for them."""
+        """Remove corrupt rows, after waiting until the metadata that schedules their recovery is on disk."""
         await self._commits.wait(self._commits.ticket)
         try:
             await self._commits.run_exclusive(lambda: self._engine.repair_rows(rows))
         except RepairFailed as error:
-            # They stay, and what is written anew for their keys is another row. Only a new folder is without them.
+            # The corrupt rows stay, and the restored records go into new rows. Only a new data directory gets rid of
+            # them.
             self._ignored_rows.update(rows)
-            log.error("damaged rows can't be removed; let this node start with a new folder soon", error=str(error))
+            log.error(
+                "Corrupt rows cannot be removed. Restart this node with an empty data directory soon", error=str(error)
+            )
 
     async def _block_permanently(self, reason: str) -> None:
-        """Pages can't be read, so nobody knows what was on them, and what is written beside them may fail."""
+        """Take this node out of service until it gets a new database, because database pages are unreadable.
+
+        It is unknown what those pages held, and further writes to the database may fail.
+        """
         self._ignored_rows.add(_UNREADABLE)
-        advice = "move this folder away and start with a new one"
+        advice = "move the data directory away and restart this node with an empty one"
         if self._topology().n > 1 and mark_database_corrupt(self._engine, reason):
-            advice = "start this node again, which sets the database aside and learns all anew from the others"
-        await self._recovery.start_lock.acquire()  # and never lets go: on this folder there is no recovery
+            advice = "restart this node, and it will set the corrupt database aside and recover from the other replicas"
+        await self._recovery.start_lock.acquire()  # never released, because this database cannot be recovered into
         self._on_state_lost(f"{reason}; {advice}")
 
     def _is_being_rewritten(self, key: bytes) -> bool:
-        """Whether the key is written anew just now; if it turns out not to be, the next sweep finds it again."""
+        """Return True if a corrupt key is being overwritten now. If that fails, the next scrub finds the key again."""
         is_recovering = self._trees.partition_of(key) in self._health.recovering
         return is_recovering or key in self._in_progress or self._states.is_being_written(key)
 
     async def run(self) -> None:
-        """Recovers what is damaged, for ever."""
+        """Restore corrupt keys from the other replicas as they are found, until cancelled."""
         while True:
             await asyncio.sleep(INTERVAL_S)
             if self._health.flags & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING):
-                continue  # it learns all of its keys anew then
+                continue  # wait for the startup check; a full recovery restores these keys anyway
             if any(key not in self._states.corrupt for key in self._stored_keys):
                 self._stored_keys = {
                     key: reason for key, reason in self._stored_keys.items() if key in self._states.corrupt
@@ -146,7 +154,7 @@ class Quarantine:
             waiting = [key for key in self._states.corrupt if key not in self._in_progress]
             for key in waiting[: CONCURRENT_KEYS - len(self._in_progress)]:
                 self._in_progress.add(key)
-                self._tasks.spawn(self._recover(key), "recover a damaged key")
+                self._tasks.spawn(self._recover(key), "recover a corrupt key")
 
     async def _recover(self, key: bytes) -> None:
         try:
@@ -158,7 +166,7 @@ class Quarantine:
                 await asyncio.sleep(RETRY_S)
                 return
             await self._commits.wait(await self._restorer.restore({key: resolved.record}, resolved.promised))
-            log.warning("a damaged record was settled without this replica and is sound again", key=repr(key),
+            log.warning("Corrupt record restored from the other replicas", key=repr(key),
                         found="nothing" if resolved.record is None else "a record")  # fmt: skip
         finally:
             self._in_progress.discard(key)
@@ -168,10 +176,10 @@ class Quarantine:
 
 
 def mark_database_corrupt(engine: StorageEngine, reason: str) -> bool:
-    """Has a damaged database set aside at the next start; whether that could be noted."""
+    """Mark the database as corrupt, so that the next start sets it aside. Return False if marking fails."""
     try:
         engine.mark_corrupt(reason)
     except OSError as error:
-        log.error("it can't be noted that the database is damaged", error=str(error))
+        log.error("Failed to mark the database as corrupt", error=str(error))
         return False
     return True

@@ -1,8 +1,8 @@
-"""Rounds that leave this replica out: how it learns what is true of keys that it has forgotten.
+"""Consensus rounds that leave this replica out, through which it learns the state of keys that it has lost.
 
-A replica that forgot may have promised, or accepted, what nobody else knows. So a round that is to find the truth asks
-the others alone, as many of them as share a replica with every majority that this one can have been part of, and under
-a ballot above all that it can have answered before.
+A replica that has lost state may have made promises or accepted values that no other node knows about. So these rounds
+use only the other replicas, and need enough of them to intersect every majority that this replica can have been part
+of. They also use a ballot above every ballot that this replica can have replied to.
 """
 
 from __future__ import annotations
@@ -26,23 +26,26 @@ from kvstore.storage.ballot import COUNTERS_MAX, ballot_of, unix_ms_of
 from kvstore.storage.record import Record
 
 BALLOT_JITTER_MS_MAX = 250
-"""Well within what clocks may be off, and room for very many ballots."""
+"""The limit of the random jump that a copied data directory adds to its ballots.
+
+It is well within the allowed clock offset, and still leaves a very large number of distinct ballots.
+"""
 ROUND_TIMEOUT_S = 5.0
-"""How long one round may take; it is tried again."""
+"""The timeout of one recovery round for a key. The caller retries a round that times out."""
 REPLY_TIMEOUT_S = 10.0
-"""How long a message to a replica may take; it is sent again."""
+"""The timeout of one recovery request to a replica. The caller retries a request that times out."""
 
 
 class ResolvedKey(NamedTuple):
-    """What a round without this replica left on the others."""
+    """The record that the other replicas chose for a key, in a round that left this replica out."""
 
     record: Record | None
     promised: int
-    """The highest ballot of the round: this replica promises it from now on."""
+    """The highest ballot of the round, which this replica must store as its own promise for the key."""
 
 
 class RecoveryRounds:
-    """Asks the others."""
+    """Picks safe ballots for recovery, and runs consensus rounds among the other replicas of a key."""
 
     def __init__(self, services: NodeServices, clock_offset_max_s: float) -> None:
         self._services = services
@@ -50,16 +53,17 @@ class RecoveryRounds:
         self._topology = services.topology
         self._offset_ms = int(clock_offset_max_s * 1000)
         self.peer_ballots: dict[int, int] = {}
-        """The highest ballot that each peer said it knows of, by slot."""
+        """The highest ballot that each peer has reported, by node id."""
 
     def note_peer_ballot(self, node_id: int, ballot: int) -> None:
-        """A peer has said which ballots it knows of: none above this one."""
+        """Record the highest ballot that a peer knows of."""
         self.peer_ballots[node_id] = max(ballot, self.peer_ballots.get(node_id, 0))
 
     def quorum_check(self, partition: int) -> Callable[[Collection[int]], bool]:
-        """Says whether these others share a replica with every majority of the partition that this one was part of.
+        """Return a function that tests whether a set of other replicas is enough to recover a partition from.
 
-        A majority has majority - 1 of the n - 1 others beside it. With three replicas these are both others.
+        The set must intersect every majority that this replica can have been part of. Such a majority contains
+        `majority - 1` of the `n - 1` other replicas. With three replicas, both others are therefore needed.
         """
         sets = [
             set(node_ids)
@@ -71,11 +75,12 @@ class RecoveryRounds:
         )
 
     def ballot_upper_bound(self, margin: bool = True) -> int:
-        """No ballot that was given out up to now is above this one.
+        """Return a ballot that is at least as high as every ballot that any node has issued so far.
 
-        By the clocks: twice the allowed offset above ours, for another's may be ahead by one and ours behind by one.
-        By what was heard: ballots run ahead of the clocks after a restart, or after a clock that was wrong. With
-        `margin` that lies twice the offset below, for the sake of nodes that were not heard.
+        The result is the higher of two bounds. The first is this node's clock plus twice the allowed offset, because
+        this clock may be behind and another ahead. The second is the highest ballot that this node or a peer knows of,
+        because ballots run ahead of the clocks after a restart or after a clock was wrong. With `margin`, twice the
+        offset is added to the second bound too, to cover nodes that have not reported.
         """
         ahead_ms = 2 * self._offset_ms
         now_ms = self._context.ballots.now_ms()
@@ -83,20 +88,24 @@ class RecoveryRounds:
 
     @property
     def _highest_known_ms(self) -> int:
-        """The time of the highest ballot that this node or a peer knows of."""
+        """Return the timestamp of the highest ballot that this node or any peer knows of."""
         return max(map(unix_ms_of, (self._context.ballots.highest, *self.peer_ballots.values())))
 
     def skip_forgotten_ballots(self) -> None:
-        """Gives out no ballot again that this node gave out and forgot, even if that reached nobody.
+        """Advance the ballot clock past every ballot that this node may have issued before it lost its state.
 
-        After a restart its ballots may have run as far ahead of all others as its clock's ceiling lies.
+        Such a ballot may have reached no peer. After a restart, a node's ballots can be up to RESERVE_MS ahead of all
+        others.
         """
         ballots = self._context.ballots
         ballots.absorb(ballot_of(max(ballots.now_ms(), self._highest_known_ms) + RESERVE_MS, 0, 0))
 
     def randomize_ballots(self) -> None:
-        """Of a copied folder, which takes weak writes before it knows whether it is old: an earlier run may have
-        counted on from the same ceiling, so this one begins somewhere else."""
+        """Advance the ballot clock by a random amount, so that a copied data directory does not reuse ballots.
+
+        A node on a copy coordinates weak writes before it knows whether the copy is stale, and an earlier run may have
+        issued ballots from the same stored clock ceiling.
+        """
         ballots = self._context.ballots
         randrange = self._context.random.randrange
         ballots.absorb(
@@ -104,11 +113,14 @@ class RecoveryRounds:
         )
 
     async def send(self, node_id: int, request: PeerRequest) -> PeerResult:
-        """One message to one replica; Lost when nothing came in time."""
+        """Send one request to a replica. Return its reply, or NoReply after a timeout."""
         return await send_request(self._context.transport, node_id, request, REPLY_TIMEOUT_S)
 
     async def resolve(self, key: bytes, node_ids: tuple[int, ...], above: int) -> ResolvedKey | None:
-        """Settles the key on the others, under ballots above that one. None: they could not be brought together now."""
+        """Run a consensus round for a key among the other replicas, using ballots higher than `above`.
+
+        Return the chosen record, or None if the round failed or the topology changed in the meantime.
+        """
         highest = above
 
         def tick(lower: int) -> int:

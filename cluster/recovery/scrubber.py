@@ -1,4 +1,9 @@
-"""X."""
+"""The scrubber, a background task that checks every stored row for corruption.
+
+Corruption on disk goes unnoticed until the data is read. SQLite checks the structure of its pages, but not the bytes of
+a value. And a row whose key is corrupt can no longer be looked up, so the key appears never to have existed. Reading
+all rows finds both kinds of corruption.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +16,17 @@ from kvstore.cluster.runtime.clock import Clock
 from kvstore.storage.engine import CorruptRow, StorageEngine, StorageError
 
 STEP_ROWS = 250
+"""The number of rows that the scrubber checks in one step."""
 ROWS_PER_S = 5_000
-"""Rows that a sweep looks at, at a time and in a second."""
+"""The maximum number of rows that the scrubber checks per second, which keeps it from slowing down requests."""
 log = structlog.get_logger()
 
 
 class Scrubber:
-    """The sweeps over one node's rows: once a period, and slowly, so that requests don't feel it.
+    """Checks all of this node's rows for corruption once per period, slowly enough not to affect requests.
 
-    A large database takes longer than a period, and the next sweep begins when one has ended.
+    If a sweep of a large database takes longer than the period, the next sweep starts a tenth of a period after it
+    ends.
     """
 
     def __init__(
@@ -29,28 +36,28 @@ class Scrubber:
         period_s: float,
         on_corrupt: Callable[[list[CorruptRow]], Awaitable[None]],
     ) -> None:
-        """on_rot is told of damaged rows, and awaited before the sweep goes on."""
+        """Set up the scrubber. `on_corrupt` receives the corrupt rows, and is awaited before the sweep continues."""
         self._engine = engine
         self._clock = clock
         self._period_s = period_s
         self._on_corrupt = on_corrupt
         self.rows = 0
-        """Rows looked at since the start."""
+        """The number of rows that have been checked since this node started."""
 
     async def run(self) -> None:
-        """Sweeps, for ever."""
+        """Check all rows for corruption once per period, until cancelled."""
         while True:
             started_s = self._clock.monotonic_s()
             try:
                 await self.sweep()
             except StorageError as error:
-                log.error("the scrub could not read; it tries again with its next sweep", error=str(error))
+                log.error("Scrub failed to read the database; the next sweep will retry", error=str(error))
             except Exception:
-                log.exception("a scrub failed; it tries again with its next sweep")
+                log.exception("Scrub failed; the next sweep will retry")
             await asyncio.sleep(max(self._period_s - (self._clock.monotonic_s() - started_s), self._period_s / 10))
 
     async def sweep(self) -> None:
-        """Looks at every row once."""
+        """Check every row for corruption once."""
         last: int | None = 0
         while last is not None:
             page = await self._engine.scrub(last, STEP_ROWS)

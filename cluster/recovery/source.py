@@ -1,4 +1,4 @@
-"""X."""
+"""Serves the requests that a healthy replica receives from a peer that is recovering from state loss."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageError
 
 PAGE_ROWS_MAX = 2_000
-"""Rows of one page that a witness lists: with the longest keys, 2 MiB."""
+"""The maximum number of rows that a replica lists in one reply, which is 2 MiB with the longest keys."""
 log = structlog.get_logger()
 
 
 class RecoverySource:
-    """What a replica tells one that lost its memory: it is a witness of what was true.
+    """Gives a recovering peer the promises and the row listings that it needs to restore a partition.
 
-    It promises a ballot for a whole partition, which is the prepare of a round over all of its keys, and then lists
-    what it holds. Both are answered when what they show is on disk.
+    The source first promises a ballot for a whole partition, which acts as a prepare for all of its keys. Then it lists
+    the rows that it holds. Each reply is sent only after the state that it describes is on disk.
     """
 
     def __init__(self, services: NodeServices) -> None:
         self._services = services
 
     def handle(self, request: RaisePromise | Inventory, respond: Respond, token: int) -> None:
-        """Answers a replica that recovers."""
+        """Handle a request from a recovering replica, and send the reply through `respond(token, reply)`."""
         services = self._services
         partition = request.partition
         reason = services.no_replica_reason(partition) or services.health.partition_rejection(partition, is_read=False)
         if reason is not None:
             respond(token, Unhealthy(reason))
         elif isinstance(request, Inventory):
-            services.tasks.spawn(self._list_rows(request, respond, token), "list for a replica that recovers")
+            services.tasks.spawn(self._list_rows(request, respond, token), "list rows for a recovering replica")
         elif request.ballot >= services.context.ballots.credible_max:
-            respond(token, Unhealthy("a ballot lies more than a year ahead; the clock of its node is wrong"))
+            respond(token, Unhealthy("the ballot is more than a year in the future, so the sender's clock is wrong"))
         else:
             ticket = services.replica.partitions.raise_promise(partition, request.ballot)
             watermark = services.watermarks.gc_watermarks.get(partition, NONE)
@@ -52,7 +52,7 @@ class RecoverySource:
                 *services.trees.partition_bounds(inventory.partition), inventory.after, limit
             )
         except StorageError as error:
-            log.error("rows can't be listed for a replica that recovers", error=str(error))
+            log.error("Failed to list rows for a recovering replica", error=str(error))
             respond(token, Unhealthy(str(error)))
         else:
             respond(token, InventoryReply(page.rows, page.complete))

@@ -1,12 +1,12 @@
-"""Verification: a node that starts takes part in nothing until it is clear that its memory is whole.
+"""The startup check, which keeps a node out of service until its peers confirm that it has lost no state.
 
-An acceptor that forgot what it promised or accepted may make two majorities that share no memory. It can't know by
-itself that its folder is empty, foreign or older than it was; so it asks. Until a majority of the members, itself
-included, have told what they remember of it, it is unverified; one who remembers more, then or at any later time,
-sends it into recovery (recovery.py).
+An acceptor that forgets what it promised or accepted lets two majorities decide different values. A node cannot tell on
+its own whether its data directory is empty, belongs elsewhere or is out of date, so it asks its peers. The node is
+unverified until a majority of the members, itself included, have reported their history of it. If any peer has seen a
+later state, at startup or afterwards, the node starts a recovery (partition_recovery.py).
 
-A node recovers, besides, where its log was cut short by damage, where an earlier recovery was not finished, where
-another process came up as this member after it, and where a row has rotted that nothing can tell the key of.
+A node also recovers if corruption has truncated its write-ahead log, if an earlier recovery did not finish, if another
+process has started as the same member, or if a row is corrupt and its key cannot be determined.
 """
 
 from __future__ import annotations
@@ -20,38 +20,47 @@ from kvstore.cluster.protocol.heartbeat_messages import RememberedState
 
 NO_FLAGS = HealthFlag(0)
 UNVERIFIED_FROM = "unverified_from"
-"""The fact that says with which commit sequence an unverified run began; empty once a run was verified. A folder that
-went back in time must not get past what the others remember by what it commits while it still asks."""
-DIRECTORY_IDENTITY = "place"
-"""The fact that says on which disk and since when this folder is, in a way that no copy of it shares. A folder that is
-elsewhere now may be an older state of itself, of which only some have heard: see Verification. Behind a blank stands
-where it was before, if it was ever put back from a copy, or moved."""
-RECOVERY = "recovery"
-"""The fact that says why a recovery was begun; empty when there is none, or when it is finished."""
+"""The node metadata key for the commit sequence at which an unverified run started. It is empty once a run is verified.
 
-_NEW_CLUSTER_ADVICE = ", put back from a copy (if all members were, start each of them with --new-cluster)"
+Without it, the commits that an out-of-date node makes while it waits for its peers could raise its sequence above the
+one that the peers have seen, and hide the loss.
+"""
+DIRECTORY_IDENTITY = "place"
+"""The node metadata key for the data directory's identity: its disk and creation time, which no copy shares.
+
+If the identity has changed, the directory may be an old copy, and StartupCheck needs replies from more peers. If the
+directory was ever moved or restored from a copy, the previous identity follows after a space.
+"""
+RECOVERY = "recovery"
+"""The node metadata key for the cause of an unfinished recovery. The value is empty if no recovery is needed."""
+
+_NEW_CLUSTER_ADVICE = ", restored from a copy (if all members were restored, start each of them with --new-cluster)"
 
 
 class StateIntegrity(Enum):
-    """What a node knows of its own memory."""
+    """Whether a node's stored state is known to be intact, is known to be incomplete, or has not been verified yet."""
 
-    UNVERIFIED = "not enough members have said what they remember"
-    INTACT = "nobody remembers more"
-    LOST = "it lost some of it"
+    UNVERIFIED = "too few members have reported their history of this node"
+    INTACT = "no member has seen a later state of this node"
+    LOST = "this node has lost state"
 
 
 class HistoryQuality(IntEnum):
-    """How well a member remembers another one."""
+    """How far a peer's record of another member's commit sequence can be trusted."""
 
     UNRELIABLE = 0
-    """Its own folder was copied or moved since it ran last; or it does not say, as older versions don't."""
+    """The peer's own data directory was copied or moved, or the peer runs an older release that reports no quality."""
     EXACT = 1
+    """The peer has the latest commit sequence that it received from the member."""
     LOWER_BOUND = 2
-    """It has started anew since it heard that one, and what was heard last was not written down: there may be more."""
+    """The peer has restarted since it last heard from the member, so it may have forgotten a higher commit sequence."""
 
 
 class StartupCheck:
-    """Compares what others remember of this node with what it began with. Pure."""
+    """Detects state loss by comparing the state that this node started with to what its peers have seen.
+
+    The class does no I/O. StateLossDetector passes it the peers' replies.
+    """
 
     def __init__(
         self,
@@ -63,10 +72,17 @@ class StartupCheck:
         initial_sequence: int,
         replica_sets: Callable[[], Iterable[Collection[int]]] | None = None,
     ) -> None:
-        """members: all slots. began_with: the commit sequence of this folder when it was opened.
+        """Start the check in the UNVERIFIED state.
 
-        sets: for a folder that was copied or moved since its node ran last, the replica sets that it is in. Of a write
-        that it forgot only the others of one majority may have heard; so one of every such majority has to answer.
+        Args:
+            own_id: The id of this node.
+            members: Returns the node ids of all members.
+            name_of: Returns the name of the node with a given id.
+            incarnation: The random id that the data directory got when it was created.
+            initial_sequence: The commit sequence of the data directory when it was opened.
+            replica_sets: Returns the replica sets that contain this node. Pass it only if the data directory was copied
+                or moved since the last run. A lost write may be known only to the other nodes of one majority, so a
+                node from every such majority must then reply.
         """
         self._own_id = own_id
         self._members = members
@@ -79,7 +95,7 @@ class StartupCheck:
         self._is_recovered = False
         self.integrity = StateIntegrity.UNVERIFIED
         self.reason = ""
-        """Why the memory is known to be incomplete."""
+        """The message that says how this node is known to have lost state. It is empty if no loss is known."""
 
     def record_reply(
         self,
@@ -90,15 +106,20 @@ class StartupCheck:
         is_history_durable: bool = True,
         history_quality: int = HistoryQuality.UNRELIABLE,
     ) -> StateIntegrity:
-        """A member has told what it remembers; None is an answer. Gives where that leaves this node.
+        """Record a peer's history of this node, and return the resulting integrity of this node's state.
 
-        bars: what stood against that member as it said so. One that lost its own memory has none of this node either.
-        One that is unverified may have gone back in time, and what it remembers with it: that it remembers more counts
-        once it is known to be whole, and until then it has not answered. (Else an old folder would send a member that
-        has long recovered into recovery once more, and the two would wait for each other for ever.)
+        A recovering peer has lost its history too, so its reply normally does not count. An unverified peer may be out
+        of date itself, so its report of a loss counts only once that peer is verified. Otherwise an old data directory
+        could send a long-recovered member into recovery again, and the two would wait for each other forever.
 
-        is_noted: whether that member has this one on its disk. One that has not may forget that it was asked, and say
-        "nothing" to the next folder, too; so it has not answered. That it remembers more counts all the same.
+        Args:
+            node_id: The id of the peer.
+            remembered: The last state of this node that the peer has seen. None, for no history, is a valid reply.
+            flags: The peer's health flags at the time of its reply.
+            is_history_durable: True if the peer has its history of this node on disk. Otherwise the peer could forget
+                this run and report no history to the next data directory too, so the reply does not count towards the
+                majority. A loss that it reports still counts.
+            history_quality: A HistoryQuality value that says how reliable `remembered` is.
         """
         if flags & HealthFlag.RECOVERING:
             if self._is_only_survivor(node_id):
@@ -115,21 +136,25 @@ class StartupCheck:
         return self.evaluate()
 
     def _is_only_survivor(self, recovering: int) -> bool:
-        """Of two members: nobody else could remember this one, and the other can recover from nobody else. Not where
-        this folder is new or a copy, for then both have lost something."""
+        """Return True if this node may trust its own state because its only peer is recovering.
+
+        In a two-member cluster, no other node can verify this one, and the peer has no other node to recover from. The
+        exception does not apply to a new or copied data directory, because then both nodes have lost state.
+        """
         return set(self._members()) == {self._own_id, recovering} and self._initial_sequence > 0 and not self.is_copied
 
     def evaluate(self) -> StateIntegrity:
-        """Where this node stands by now."""
+        """Finish the check if enough peers have replied, and return the integrity of this node's state."""
         if self.integrity is StateIntegrity.UNVERIFIED and self._is_quorum(self._replied):
             self.integrity = StateIntegrity.INTACT
             self._distrust_unconfirmed_copy()
         return self.integrity
 
     def _distrust_unconfirmed_copy(self) -> None:
-        """A copied folder is older, for all that is known, where those who could tell have forgotten how far it was.
+        """Treat a copied data directory as out of date if a peer has restarted and cannot confirm that it is current.
 
-        It is taken to be whole all the same where the others are too few to do without it, or were copied themselves.
+        The copy is still trusted if the other members are too few to form a majority without this node, or if their
+        data directories were copied too.
         """
         lower_bounds = [
             node_id for node_id, quality in self._history_qualities.items() if quality == HistoryQuality.LOWER_BOUND
@@ -144,13 +169,13 @@ class StartupCheck:
             and self._is_quorum(reliable)
         ):
             self.mark_lost(
-                "its folder was copied or moved since it ran last, and may be an older state of itself: "
-                f"{self._name_of(lower_bounds[0])} has started anew since then, and does not know how far it was"
+                "the data directory was copied or moved since the last run and may be out of date. "
+                f"{self._name_of(lower_bounds[0])} has restarted since then and cannot rule that out"
             )
 
     @property
     def is_copied(self) -> bool:
-        """Whether the folder was copied or moved since its node ran last."""
+        """Return True if the data directory was copied or moved since this node last ran."""
         return self._replica_sets is not None
 
     def _is_quorum(self, replied: Collection[int]) -> bool:
@@ -164,53 +189,57 @@ class StartupCheck:
         )
 
     def mark_lost(self, reason: str) -> None:
-        """It is known, for this reason, that the memory is not whole."""
+        """Record that this node has lost state. If a loss is already known, the earlier reason is kept."""
         if self.integrity is not StateIntegrity.LOST:
             self.integrity = StateIntegrity.LOST
             self.reason = reason
 
     def mark_recovered(self) -> None:
-        """All is learned anew: what was remembered of earlier times says nothing any more."""
+        """Record that recovery has finished. The peers' history from before the recovery no longer indicates a loss."""
         self.integrity = StateIntegrity.INTACT
         self.reason = ""
         self._is_recovered = True
 
     @property
     def waiting_message(self) -> str:
-        """For whose answer an unverified node waits, in words."""
+        """Return the message that tells operators which peers an unverified node is waiting for."""
         members = sorted(self._members())
         silent = [self._name_of(node_id) for node_id in members if node_id not in self._replied | {self._own_id}]
         if self._replica_sets is not None:
             return (
-                "this node's folder was copied or moved since it ran last, and may be older than what it has promised; "
-                "until the others have told what they remember of it, it takes part in nothing. "
-                f"Not heard yet: {', '.join(silent)}"
+                "this node's data directory was copied or moved since the last run and may be out of date. "
+                "The node serves no requests until the other members have confirmed that it has lost no state. "
+                f"Waiting for: {', '.join(silent)}"
             )
         return (
-            "this node has just started and asks the others what they remember of it; until a majority "
-            f"({majority(len(members))} of {len(members)}, itself included) has answered it takes part in nothing. "
-            f"Not heard yet: {', '.join(silent)}"
+            "this node has just started, and serves no requests until a majority of the members "
+            f"({majority(len(members))} of {len(members)}, itself included) has confirmed that it has lost no state. "
+            f"Waiting for: {', '.join(silent)}"
         )
 
     def _loss_reason(self, node_id: int, remembered: RememberedState | None) -> str | None:
+        """Return how a peer's history shows that this node has lost state, or None if it shows no loss."""
         if remembered is None:
             return None
         name = self._name_of(node_id)
         if remembered.is_superseded:
-            return f"another process works as this member, as {name} has heard: on a copy of this folder, perhaps"
+            return f"{name} has seen another process running as this member, possibly on a copy of the data directory"
         if self._is_recovered:
             return None
         if remembered.was_recovering:
             return (
-                f"{name} remembers that this member was recovering before this run, and did not hear that it finished; "
-                "what it voted for meanwhile may be in another folder"
+                f"{name} saw this member start an earlier recovery but not finish it, "
+                "so votes from that time may be in another data directory"
             )
         if remembered.incarnation != self._incarnation:
-            return f"{name} remembers this member with another folder, {remembered.incarnation}; this one is new to it"
+            return (
+                f"the data directory is new or was replaced: {name} knows this member "
+                f"with another data directory (id {remembered.incarnation})"
+            )
         if remembered.commit_sequence > self._initial_sequence:
             advice = "" if self._replica_sets is None else _NEW_CLUSTER_ADVICE
             return (
-                f"{name} remembers {remembered.commit_sequence} transactions of this folder, and it began with "
-                f"{self._initial_sequence}: it is an older state of itself{advice}"
+                f"{name} has seen {remembered.commit_sequence} commits from this node, but only "
+                f"{self._initial_sequence} were on disk at startup, so the data directory is out of date{advice}"
             )
         return None

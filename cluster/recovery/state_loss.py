@@ -1,23 +1,24 @@
-"""Recollection: a node's knowledge of whether its memory is whole, its peers', and the way back when it is not.
+"""Detects state loss on this node, starts its recovery, and keeps the history by which peers detect their own losses.
 
-It joins the parts: what is remembered of others (membership/peer_memory.py), whether they remember more of this node
-than it does (verification.py), learning all anew (recovery.py), or single keys (quarantine.py), looking for what has
-rotted, and answering others that recover (Witness).
+StateLossDetector connects the history of the peers (membership/peer_history.py), the startup check, the recovery of
+whole partitions, the scrubber, the quarantine of single keys, and the source that serves recovering peers.
 
-What is remembered of a peer is worth only what is on disk: a member that is killed forgets the rest, and would tell the
-peer's next folder that it remembers nothing. So whose folder a peer has is written down the moment it is heard, and
+The history of a peer counts only once it is on disk. A member that is killed forgets the rest, and would tell the
+peer's next data directory that it has no history. So the id of a peer's data directory is stored as soon as it is
+received, and three rules apply:
 
-    a question is not answered before     it is on disk who asked. So each of those by whose word a folder is whole
-                                          will tell any other folder of that member about it, killed meanwhile or not.
-                                          If it was killed before that, its word did not count, and is asked for anew;
-                                          and what was written down for nobody's use only costs a recovery
-    a recovery does not end before        the peers by whose promises it recovers have been heard, and are on disk:
-                                          whoever forgot its peers does not tell them "nothing" as one that is whole
-    a peer that recovers                  is on disk as such before this node promises anything to it: facts and
-                                          promises reach the disk in the order in which they were put
+- A reply counts for a peer's startup check only once the history of that peer is on disk. Every member that has
+  verified a data directory will therefore report it to any later one, even after a crash. If the member crashed
+  earlier, its reply did not count and the peer asks again. History that was stored but never used costs at most an
+  unnecessary recovery.
+- A recovery does not finish until the history of the peers that it recovers from is on disk. A recovered node therefore
+  never tells those peers that it has no history of them.
+- The fact that a peer is recovering is on disk before this node promises anything to that peer, because node metadata
+  and promises reach the disk in the order in which they were written.
 
-What is left is a member of which those that alone can be asked have never heard: its first folder is lost, and they
-were cut off from it from the first moment on; or, among five, it was away while they lost theirs one after the other.
+A loss goes undetected only if none of the members that reply has ever heard of the node. That happens if its first data
+directory is lost and those members were cut off from it from the start. With five members, it also happens if the node
+was down while those members lost their data directories one after another.
 """
 
 from __future__ import annotations
@@ -48,13 +49,17 @@ from kvstore.cluster.recovery.startup_check import (
 )
 
 PERSIST_CHECK_S = 1.0
-"""How often it is looked whether others have grown, or started anew on their folder, so that it has to go to disk."""
+"""The interval at which a node checks whether its peer history has changed enough to be written to disk."""
 _BOOT_BITS = 63
 log = structlog.get_logger()
 
 
 class StateLossDetector:
-    """One node's. The node is barred as unverified from here on."""
+    """Decides from heartbeats whether this node has lost state, and starts a recovery if it has.
+
+    Creating the detector sets the UNVERIFIED health flag, which keeps the node out of service until the startup check
+    has passed.
+    """
 
     def __init__(
         self,
@@ -66,8 +71,16 @@ class StateLossDetector:
         on_changed: Callable[[], None],
         on_lost: Callable[[], None],
     ) -> None:
-        """on_changed is called when others should hear at once what stands against this node now; on_lost when
-        it turns out to have lost its memory."""
+        """Set up the startup check and the recovery components, without starting any background task.
+
+        Args:
+            services: The shared components of this node.
+            directory_identity: A string that differs between a data directory and any copy of that directory.
+            clock_offset_max_s: The largest tolerated offset of a node's wall clock.
+            scrub_period_s: The period of the background check for corrupt rows.
+            on_changed: Called when this node's health flags have changed, and peers should be told immediately.
+            on_lost: Called when this node is found to have lost state.
+        """
         engine = services.engine
         commits = services.commits
         topology = services.topology
@@ -81,13 +94,13 @@ class StateLossDetector:
         self.boot_id = self._new_boot_id()
         self._is_storing_verified = False
         self.peers = PeerHistory(engine.metadata.get(PEERS))
-        self._durable_peers = set(self.peers.node_ids)  # those of whom something is on disk
+        self._durable_peers = set(self.peers.node_ids)  # the peers whose history is on disk
         initial_sequence = engine.commit_sequence
         if stored := engine.metadata.get(UNVERIFIED_FROM):
             initial_sequence = min(initial_sequence, int(stored))
         commits.set_metadata(UNVERIFIED_FROM, str(initial_sequence).encode())
         self._unverified_from: int | None = initial_sequence
-        """Until the disk knows that this run is verified, or it recovers."""
+        """The commit sequence at startup. It becomes None once the verification is on disk or a recovery starts."""
         self.startup_check = StartupCheck(
             services.node_id,
             lambda: {*topology().voters, services.node_id},
@@ -117,6 +130,7 @@ class StateLossDetector:
     def _replica_sets_if_copied(
         stored: bytes, directory_identity: str, topology: Callable[[], Topology], own_id: int
     ) -> Callable[[], Iterable[Collection[int]]] | None:
+        """Return a function that lists this node's replica sets if the data directory is a copy, and otherwise None."""
         if not stored or not directory_identity or stored.split()[0] == directory_identity.encode():
             return None
         return lambda: [
@@ -127,19 +141,19 @@ class StateLossDetector:
         ]
 
     def start(self) -> None:
-        """Begins to look after the node's memory, and its peers'."""
-        self._tasks.spawn(self._persist_peers_periodically(), "remember the peers")
-        self._tasks.spawn(self.quarantine.run(), "recover damaged keys")
+        """Start the background tasks, and start a recovery if this node is already known to have lost state."""
+        self._tasks.spawn(self._persist_peers_periodically(), "store the peer history")
+        self._tasks.spawn(self.quarantine.run(), "recover corrupt keys")
         self._tasks.spawn(self.scrubber.run(), "scrub")
         if self.startup_check.integrity is StateIntegrity.LOST:
             self._begin_recovery()
         else:
             self._apply_integrity(self.startup_check.evaluate())
 
-    # -- what is said and heard --------------------------------------------------------------------------------
+    # -- heartbeats --------------------------------------------------------------------------------------------
 
     def on_heartbeat(self, heartbeat: Heartbeat) -> RememberedState | None:
-        """A peer has beaten; what it is to be told that was remembered of it before this run of its process."""
+        """Record a peer's heartbeat, and return what this node knew about the peer before the peer last started."""
         history = self.peers.history_for(heartbeat.node_id, heartbeat.boot_id)
         flags = HealthFlag(heartbeat.health_flags)
         if flags & HealthFlag.RECOVERING:
@@ -155,7 +169,7 @@ class StateLossDetector:
         return history
 
     def history_quality(self, heartbeat: Heartbeat) -> HistoryQuality:
-        """How well it remembers who beats."""
+        """Return how reliable this node's history of the heartbeat's sender is."""
         if self.startup_check.is_copied:
             return HistoryQuality.UNRELIABLE
         return (
@@ -165,14 +179,15 @@ class StateLossDetector:
         )
 
     def is_history_durable(self, node_id: int) -> bool:
-        """Whether it would be noticed, if this node were killed now, that the peer comes back on another folder."""
+        """Return True if a peer's history is on disk, so that even after a crash this node notices a new directory."""
         return node_id in self._durable_peers
 
     def on_heartbeat_reply(self, node_id: int, reply: HeartbeatReply, sent_s: float, boot_id: int) -> None:
-        """A peer has answered the beat that was sent at that moment of the monotonic clock, and as that run.
+        """Pass a peer's heartbeat reply to the startup check and to any running recovery.
 
-        What it remembers besides a run that has ended in a recovery says nothing of this one: such a beat may have been
-        overtaken, and its answer then says that another run came after it, which is this one.
+        `sent_s` is the monotonic time at which the heartbeat was sent, and `boot_id` is this node's boot id at that
+        time. If the boot id has changed since, only the reply's ballot is used. A heartbeat from before a recovery can
+        arrive late, and its reply would then report the current run as another process that has replaced this node.
         """
         self.rounds.note_peer_ballot(node_id, reply.ballot)
         if boot_id != self.boot_id:
@@ -191,23 +206,23 @@ class StateLossDetector:
         )
 
     def commit_position(self) -> tuple[int, int]:
-        """What each frame of replies says of this node: its boot, and how far it has committed."""
+        """Return this node's boot id and commit sequence, which every frame of replies carries."""
         return self.boot_id, self.reported_sequence
 
     @property
     def reported_sequence(self) -> int:
-        """How far others are told that it has committed: never beyond what its next run would begin with."""
+        """Return the commit sequence to report to peers. It never exceeds the one that a restart would begin with."""
         return self._engine.commit_sequence if self._unverified_from is None else self._unverified_from
 
-    # -- where it stands ---------------------------------------------------------------------------------------
+    # -- state transitions -------------------------------------------------------------------------------------
 
     def report_loss(self, reason: str) -> None:
-        """It is known that something was lost, and not of which keys."""
+        """Start a recovery of all partitions, because this node has lost state and the affected keys are unknown."""
         self.startup_check.mark_lost(reason)
         self._begin_recovery()
 
     def on_new_topology(self, replica_sets_changed: bool) -> None:
-        """The topology is another one. has_other_sets: so are the replica sets that this node is in."""
+        """Re-evaluate the startup check for a new topology, and restart a running recovery if its replicas changed."""
         if replica_sets_changed and self._health.flags & HealthFlag.RECOVERING:
             self.recovery.begin(self.startup_check.reason)
         self._apply_integrity(self.startup_check.evaluate())
@@ -218,8 +233,8 @@ class StateLossDetector:
             if not self._health.flags & HealthFlag.RECOVERING:
                 self._begin_recovery()
         elif is_unverified and integrity is StateIntegrity.INTACT:
-            # On disk first, before all that it votes for: see `sequence`. On a full disk that may take for ever,
-            # nothing is committed meanwhile, and reading is to go on.
+            # The verified state must reach the disk before any vote does (see `reported_sequence`). On a full disk that
+            # write may never finish. Nothing else is committed then either, so the node can start serving reads.
             if not self._is_storing_verified:
                 self._is_storing_verified = True
                 self._store_directory_identity()
@@ -242,23 +257,23 @@ class StateLossDetector:
         self._unverified_from = None
         self._on_lost()
         self.rounds.skip_forgotten_ballots()
-        # What it remembers of the others is as old as the rest: it must not be held against them once it is whole.
+        # This node's history of its peers is as stale as the rest of its state, and must not be used to judge them.
         self.peers.clear()
-        self._durable_peers = set()  # another one: what is on its way to disk counts no more
+        self._durable_peers = set()  # a new set, so that pending commit callbacks update only the old one
         self._store_peers()
         self.recovery.begin(self.startup_check.reason)
         self._health.clear_flag(HealthFlag.UNVERIFIED)
         self._on_changed()
 
     def _on_recovered(self) -> None:
-        """All is learned anew: as far as others are concerned, this is another run."""
+        """Finish a recovery by taking a new boot id, so that peers treat this node as newly started."""
         self.boot_id = self._new_boot_id()
         self._store_directory_identity()
         self.startup_check.mark_recovered()
         self._on_changed()
 
     def _store_directory_identity(self) -> None:
-        """All that this folder has forgotten, if it is a copy, is known now."""
+        """Store the data directory's identity, so that a verified or recovered copy stops counting as a copy."""
         identities = self._engine.metadata.get(DIRECTORY_IDENTITY, b"").split()
         if self._directory_identity and identities[:1] != [self._directory_identity]:
             self._commits.set_metadata(DIRECTORY_IDENTITY, b" ".join([self._directory_identity, *identities[:1]]))

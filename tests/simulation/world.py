@@ -57,7 +57,7 @@ LIVENESS_S = 150.0
 a peer with which nothing could be brought together for twelve turns."""
 LOOK_S = 0.25
 LAST_READ_S = 10.0
-FAILURES = ("a callback failed", "a background task failed", "a pass over the floors failed")
+FAILURES = ("a callback failed", "a background task failed", "Tombstone GC pass failed; the next pass will retry")
 """What the code logs when it has met a fault of its own."""
 Script = Callable[["World"], Awaitable[None]]
 """Trouble that is planned, and not drawn: load and trouble last until it returns."""

@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 from kvstore.api.addresses import without_user
 from kvstore.cli.commands.check.diagnosis import Diagnosis
 from kvstore.cli.commands.check.other_replicas import OtherReplicas
-from kvstore.cluster.recovery import quarantine
+from kvstore.cluster.recovery import quarantine, scrubber
 from kvstore.storage.sqlite.checking.files import STATE_FILE_NAMES
 from kvstore.storage.sqlite.checking.findings import StoragePart
 from kvstore.storage.sqlite.data_directory import RESERVE_NAME
@@ -92,7 +92,7 @@ def _in_place_repair_steps(diagnosis: Diagnosis, others: OtherReplicas) -> Itera
     if unavailable := _unavailable_members(diagnosis, others):
         yield RemedyStep(f"Make sure that these members are running: {unavailable}.")
     yield _start_step(diagnosis)
-    scan_s = 2 * diagnosis.rows / quarantine.ROWS_PER_S  # The scan spends about as long reading as pausing.
+    scan_s = 2 * diagnosis.rows / scrubber.ROWS_PER_S  # The scan spends about as long reading as pausing.
     wait_s = STARTUP_ALLOWANCE_S + scan_s + len(diagnosis.keys) / quarantine.CONCURRENT_KEYS * quarantine.INTERVAL_S
     yield RemedyStep(
         f"Give the node {wait_s:.0f} seconds to scan its rows. Then wait until it is ready with nothing quarantined:",

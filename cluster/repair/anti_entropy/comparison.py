@@ -1,12 +1,14 @@
-"""Comparing: from the roots of all shared partitions down to the keys that differ, as who asks and as who answers.
+"""Finds the keys that differ between two replicas, by comparing hash tree roots, then leaves, then rows.
 
-Under load leaves differ all the time, each for the moment in which a write is on its way to the other side. To list
-their rows would write the rows of all that is journalled (storage/sqlite/journals/state_journal.py), many times a
-second, for nothing. So leaves are looked at again for as long as that leaves fewer than half of them, and rows are
-listed only of those that still differ.
+The module contains both sides of a comparison: the node that sends the requests, and the peer that replies.
 
-Every reply leaves after the commit of what it shows, so nobody is told of a record that may not be there after a power
-cut.
+Under load some leaves always differ, briefly, while a write is on its way to the other replica. Listing the rows of a
+leaf forces the journalled writes into the main table (storage/sqlite/journals/state_journal.py), which would then
+happen many times a second for no benefit. So the leaves are compared again for as long as each check at least halves
+the number that differ, and rows are listed only for the leaves that differed every time.
+
+A reply is sent only after the data that it describes is on disk, so a peer never learns of a record that a power
+failure could still undo.
 """
 
 from __future__ import annotations
@@ -44,55 +46,65 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary, StorageError
 
 ROWS_MAX = 2_000
-"""Rows in one reply: with the longest keys, 2 MiB. The next round brings the rest."""
+"""The maximum number of rows in one comparison reply, which is 2 MiB with the longest keys. Later comparisons find the
+remaining rows.
+"""
 CONCURRENT_RUNS = 4
-"""Runs of leaves that are compared at a time with one peer."""
+"""The maximum number of leaf ranges that are compared with one peer at the same time."""
 RECHECK_DELAY_S = 0.25
-"""Between two looks at the leaves: what was on its way at the first is there at the next, most of it."""
+"""The delay between two checks of the hash tree leaves. Most writes that were in flight arrive within this time."""
 LEAF_CHECKS_MAX = 5
-"""At leaves; a leaf whose keys are all written all the time differs at each."""
+"""The maximum number of times that leaves are checked. A leaf with constantly written keys differs every time."""
 MANY_LEAVES = LEAVES // 4
-"""Of a partition, on average: so many are not on their way but missing, and there is no need to look again."""
+"""If more leaves than this differ per partition on average, the leaves are not checked again. That many differences
+mean that data is missing, and not only that writes are in flight.
+"""
 PARTITIONS_PER_GROUP = 16
-"""Whose leaves are looked at again together: each look takes a moment, and one batch may have enough to do by then."""
+"""The number of partitions whose leaves are rechecked together.
+
+Grouping lets the partitions share the delay between checks. The group is limited because its differences may already
+fill a batch.
+"""
 KEYS_PER_BATCH = 5_000
-"""About how many differences are looked for before they are looked at again and brought together."""
+"""The approximate number of differing keys at which a comparison stops, so that those keys can be repaired first."""
 OnHigherWatermark = Callable[[int, int], None]
-"""(partition, floor): another replica of the partition has this floor, above ours."""
+"""A callback that receives (partition, watermark) when another replica has a higher GC watermark than this node."""
 log = structlog.get_logger()
 
 
 @dataclass(slots=True)
 class ComparisonResult:
-    """What a comparison with one peer found."""
+    """The differences that one comparison with a peer found."""
 
     differences: list[Difference] = field(default_factory=list)
     incomplete: set[int] = field(default_factory=set)
-    """Partitions whose roots differ and that were not looked into to the end, for there was enough to do."""
+    """The partitions whose root hashes differ but that were not fully compared, for example because the batch was full.
+    """
 
 
 class ReplicaComparer:
-    """Compares this node's replicas with those of its peers."""
+    """Compares this node's replicas with a peer's to find the keys that differ, and replies to peers that do so."""
 
     def __init__(self, services: NodeServices, stats: AntiEntropyStats, on_higher_watermark: OnHigherWatermark) -> None:
         self._services = services
         self._stats = stats
         self._on_higher_watermark = on_higher_watermark
 
-    # -- asking ------------------------------------------------------------------------------------------------
+    # -- starting a comparison ---------------------------------------------------------------------------------
 
     async def find_differences(
         self, session: PeerSession, partitions: Sequence[int], checks_max: int = LEAF_CHECKS_MAX
     ) -> ComparisonResult | None:
-        """The keys that differ, about KEYS_PER_BATCH of them at most; None when the peer can't be compared with now.
+        """Return up to about KEYS_PER_BATCH keys that differ from the peer, or None if the peer cannot be compared now.
 
-        looks_max: at leaves; with one only, keys are among them of which a write is on its way.
+        `checks_max` limits how often the hash tree leaves are checked. With a single check, the result includes keys
+        that differ only because a write is in flight.
         """
         roots = await self._compare_roots(session, partitions)
         if roots is None:
             return None
         differing = [partition for partition in roots.differing if partition in set(partitions)]
-        self._services.context.random.shuffle(differing)  # whoever else compares with that peer begins elsewhere
+        self._services.context.random.shuffle(differing)  # so that nodes start at different partitions of the peer
         found = ComparisonResult(incomplete=set(differing))
         watermarks = dict(roots.watermarks)
         while differing and not session.should_stop and len(found.differences) < KEYS_PER_BATCH:
@@ -109,6 +121,7 @@ class ReplicaComparer:
         return found
 
     async def _compare_roots(self, session: PeerSession, partitions: Sequence[int]) -> RootsCompared | None:
+        """Exchange root hashes and GC watermarks with the peer. Return None if the peer rejects or does not reply."""
         services = self._services
         watermarks: Mapping[int, int] = services.watermarks.gc_watermarks
         differed = self._stats.differing.get(session.node_id)
@@ -130,7 +143,10 @@ class ReplicaComparer:
     async def _persistently_differing_leaves(
         self, session: PeerSession, partitions: Sequence[int], checks_max: int
     ) -> dict[int, set[int]]:
-        """Partition -> its leaves that differ, and not only for a moment; those of which the peer tells."""
+        """Return, by partition, the leaves that differ from the peer's in every one of up to `checks_max` checks.
+
+        A partition is left out if the peer does not reply for it in the first check.
+        """
         differing = await self._differing_leaves(session, partitions)
         for _ in range(checks_max - 1):
             before = sum(map(len, differing.values()))
@@ -147,7 +163,7 @@ class ReplicaComparer:
         return differing
 
     async def _differing_leaves(self, session: PeerSession, partitions: Sequence[int]) -> dict[int, set[int]]:
-        """Partition -> its leaves that differ just now; those of which the peer tells."""
+        """Return, by partition, the leaves that differ from the peer's now. Omit partitions that get no reply."""
         trees = self._services.trees
         differing = {}
         for partition in partitions:
@@ -161,7 +177,7 @@ class ReplicaComparer:
     async def _compare_rows(
         self, session: PeerSession, leaves: Iterable[int], watermark: int, found: list[Difference]
     ) -> bool:
-        """Adds what differs in these leaves; whether that is all."""
+        """Append the differing keys of the given leaves to `found`. Return True if the leaves were fully compared."""
         now_ms = self._services.context.ballots.now_ms()
         is_complete = True
 
@@ -176,27 +192,27 @@ class ReplicaComparer:
         return is_complete
 
     async def _compare_run(self, session: PeerSession, first: int, count: int) -> tuple[list[Difference], bool]:
-        """What differs in these leaves, and whether that is all."""
+        """Return the differing keys in `count` leaves starting at `first`, and whether that list is complete."""
         try:
             own = await self._read_rows(first, count)
         except StorageError as error:
-            log.error("rows can't be compared", first_leaf=first, error=str(error))
+            log.error("Anti-entropy failed to read the rows to compare", first_leaf=first, error=str(error))
             return [], False
         reply = await session.compare(CompareEntries(first, count, pack(own)))
         if not isinstance(reply, EntriesCompared):
             return [], False
         is_run_complete = len(reply.rows) < ROWS_MAX
-        if not is_run_complete and count > 1:  # more than fits one reply: one half after the other
+        if not is_run_complete and count > 1:  # the reply was truncated, so compare each half separately
             half = count // 2
             lower, is_lower_complete = await self._compare_run(session, first, half)
             upper, is_upper_complete = await self._compare_run(session, first + half, count - half)
             return lower + upper, is_lower_complete and is_upper_complete
         return find_differing_rows(own, unpack(reply.missing), reply.rows), is_run_complete
 
-    # -- answering ---------------------------------------------------------------------------------------------
+    # -- replying to a peer's comparison -----------------------------------------------------------------------
 
     def handle(self, request: CompareRequest, respond: Respond, token: int) -> None:
-        """Answers one step of a comparison; respond(token, reply) follows."""
+        """Handle one request of a comparison that a peer runs, and send the reply through `respond(token, reply)`."""
         try:
             reason = self._rejection_reason(request)
         except ValueError as error:
@@ -211,21 +227,21 @@ class ReplicaComparer:
             commits.on_durable(commits.ticket, partial(respond, token, reply))
 
     def _rejection_reason(self, request: CompareRequest) -> str | None:
-        """Why this request can't be answered. Raises ValueError for one that no replica would send."""
+        """Return why this node cannot serve a comparison request, or None. Raises ValueError if it is malformed."""
         services = self._services
         if isinstance(request, CompareRoots):
             partitions = [partition for partition, _ in request.roots]
         elif isinstance(request, CompareLeaves):
             partitions = [request.partition]
             if len(unpack(request.sums)) != LEAVES:
-                raise ValueError(f"a partition has {LEAVES} leaves")
+                raise ValueError(f"invalid comparison request: a partition has exactly {LEAVES} leaves")
         else:
             unpack(request.digests)
             first = request.first
             last = request.first + request.count - 1
             partitions = [first // LEAVES]
             if not 1 <= request.count <= RUN_LEAVES or last // LEAVES != partitions[0]:
-                raise ValueError(f"1 to {RUN_LEAVES} leaves of one partition are compared at a time")
+                raise ValueError(f"invalid comparison request: it must cover 1 to {RUN_LEAVES} leaves of one partition")
         return next(filter(None, map(services.no_replica_reason, partitions)), None) or services.health.read_rejection()
 
     def _roots_reply(self, request: CompareRoots) -> PeerReply:
@@ -258,7 +274,7 @@ class ReplicaComparer:
         try:
             own = await self._read_rows(request.first, request.count)
         except StorageError as error:
-            log.error("rows can't be compared", first_leaf=request.first, error=str(error))
+            log.error("Anti-entropy failed to read the rows to compare", first_leaf=request.first, error=str(error))
             respond(token, Unhealthy(str(error)))
             return
         peer_digests = unpack(request.digests)
@@ -267,13 +283,13 @@ class ReplicaComparer:
             own.pop(digest, None)
         respond(token, EntriesCompared(missing, list(own.values())[:ROWS_MAX]))
 
-    # -- both --------------------------------------------------------------------------------------------------
+    # -- used by both sides ------------------------------------------------------------------------------------
 
     async def _read_rows(self, first: int, count: int) -> dict[int, RowSummary]:
-        """Digest -> row, of all records in so many leaves from the first on, as they are on disk. Raises StorageError.
+        """Return the stored records of `count` leaves starting at `first`, indexed by digest. Raises StorageError.
 
-        All that was decided before is on disk when this begins to read. A leaf whose sum is not its rows' is summed
-        up anew: it would be compared for ever, and nothing be found in it.
+        All earlier writes are on disk before the read starts. If a leaf's hash sum does not match its rows, the leaf is
+        rebuilt. Otherwise that leaf would differ in every comparison without any differing key being found.
         """
         trees = self._services.trees
         commits = self._services.commits
@@ -289,6 +305,6 @@ class ReplicaComparer:
             totals[trees.leaf_of(row.key) - first] += digest
         for leaf, (total, sum_) in enumerate(zip(totals, before, strict=True), start=first):
             if sum_ == trees.sum_of(leaf) != total & MASK:
-                log.warning("the sum of a leaf is not its rows'; it is summed up anew", leaf=leaf)
+                log.warning("Hash tree leaf does not match its rows; rebuilding the leaf", leaf=leaf)
                 self._services.tasks.spawn(self._services.replica.restorer.rebuild_leaf(leaf), "rebuild a leaf")
         return found

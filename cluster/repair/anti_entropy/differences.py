@@ -1,12 +1,12 @@
-"""Differences: what two replicas' digests and rows say, and what is to be done about it. Pure.
+"""Pure functions that work out which keys differ between two replicas, from their digests and rows.
 
-A key differs where its accepted ballots differ, and the higher ballot is the newer record, whoever holds it: that is
-what the acceptor will say of it, too. There is one exception. Where a tombstone stands on one side and nothing on the
-other, and a floor covers it, it was deleted for good on the one side and is still to be on the other. (Not where it has
-fences: no floor ever purges those.)
+A key differs if its accepted ballots differ. The record with the higher ballot is the newer one, whichever replica
+holds it, and the acceptor applies the same rule. There is one exception. If one replica has a tombstone at or below the
+GC watermark and the other has nothing, the second replica has already purged the tombstone and the first soon will.
+Tombstones that carry fencing tokens are never purged, so the exception does not apply to them.
 
-It also differs where one ballot bears other fences on one side than on the other. Neither is newer then: both lack
-something, and both are to have the fences joined.
+A key also differs if both replicas have the same ballot but different fencing tokens. Neither record is newer then, and
+the repair gives both replicas the tokens of both.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 
 RUN_LEAVES = 16
-"""Leaves that are compared with one message at most: with 64 partitions of a million keys 1,000 entries."""
+"""The maximum number of leaves compared in one request: about 1,000 keys, given a million keys in 64 partitions."""
 GAP_LEAVES = 3
-"""Leaves that are equal and compared all the same, where that saves a message."""
+"""The maximum number of equal leaves between two differing ones that are compared too, in order to save a request."""
 
 
 class Difference(NamedTuple):
-    """A key whose record is not the same here and there; None where there is no record."""
+    """A key whose record differs between this node and a peer. A side that has no record is None."""
 
     key: bytes
     local: RowSummary | None
@@ -33,38 +33,45 @@ class Difference(NamedTuple):
 
     @property
     def is_local_newer(self) -> bool:
-        """Whether the other side is the one that lacks something."""
+        """Return True if this node has the newer record, so that the peer is the replica to repair."""
         return ballot_of(self.local) > ballot_of(self.remote)
 
     @property
     def only_fences_differ(self) -> bool:
-        """Whether it is the same write on both sides, and only its fences are not."""
+        """Return True if both replicas hold the same write, and only the key's fencing tokens differ."""
         return self.local is not None and self.remote is not None and self.local.ballot == self.remote.ballot
 
 
 def ballot_of(row: RowSummary | None) -> int:
-    """The ballot of its record, NONE where there is none."""
+    """Return the ballot of the row's record, or NONE if there is no record."""
     return row.ballot if row is not None else NONE
 
 
 def rows_by_digest(rows: Iterable[RowSummary]) -> dict[int, RowSummary]:
-    """Digest -> row. A promise alone is no entry."""
+    """Index rows by their hash tree digest. Skip rows that hold only a promise and no record."""
     return {digest(row.key, row.ballot, row.fences): row for row in rows if row.ballot != NONE}
 
 
 def find_differing_rows(
     own: Mapping[int, RowSummary], missing: Iterable[int], peer_rows: Iterable[RowSummary]
 ) -> list[Difference]:
-    """What differs, given the digests that the other side lacks, and its rows that this side did not name."""
+    """Return the keys that differ between this node and a peer, sorted by key.
+
+    Args:
+        own: This node's rows, by digest.
+        missing: The digests in `own` that the peer does not have.
+        peer_rows: The peer's rows whose digests are not in `own`.
+    """
     local = {row.key: row for row in (own.get(row_digest) for row_digest in missing) if row is not None}
     remote = {row.key: row for row in peer_rows if row.ballot != NONE}
     return [Difference(key, local.get(key), remote.get(key)) for key in sorted(local.keys() | remote.keys())]
 
 
 def is_awaiting_purge(difference: Difference, watermark: int, now_ms: int) -> bool:
-    """Whether the key is gone for good on one side, and only not yet on the other.
+    """Return True if a key differs only because one replica has purged its tombstone and the other has not yet.
 
-    floor: the higher of both sides'. Sent across it would be a deletion risen from the dead, to be purged once more.
+    An expired value counts as a tombstone. `watermark` is the higher of the two replicas' GC watermarks. Repairing such
+    a key would only bring back a tombstone that has to be purged again.
     """
     row = difference.local or difference.remote
     if row is None or (difference.local is not None and difference.remote is not None) or row.ballot > watermark:
@@ -75,7 +82,7 @@ def is_awaiting_purge(difference: Difference, watermark: int, now_ms: int) -> bo
 
 
 def leaf_runs(leaves: Iterable[int]) -> list[tuple[int, int]]:
-    """Leaves that differ, put together to be compared with few messages: (first leaf, how many), within a partition."""
+    """Group differing leaves into (first leaf, count) ranges within a partition, each compared with one request."""
     found: list[tuple[int, int]] = []
     for leaf in sorted(leaves):
         if found:

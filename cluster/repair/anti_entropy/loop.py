@@ -1,7 +1,8 @@
-"""The loop: every node compares itself with its peers now and then, and when it is asked to.
+"""Runs anti-entropy: each node compares itself with its peers periodically, and when a repair is requested.
 
-Of two nodes the one with the lower slot compares, and brings both together, so that nothing is done twice. The other
-does it when it has not been asked for a while: its own link may work where the other's does not.
+For each pair of nodes, the one with the lower node id runs the comparison and repairs both sides, so that no work is
+done twice. The other node takes over if it has received no comparison for a while, because the connection may work in
+only one direction.
 """
 
 from __future__ import annotations
@@ -23,24 +24,28 @@ from kvstore.cluster.repair.anti_entropy.stats import AntiEntropyStats, Comparis
 from kvstore.cluster.runtime.tasks import call_safely
 
 INTERVAL_S = 5.0
-"""Between two comparisons with a peer, unless it is set."""
+"""The default time between two anti-entropy comparisons with the same peer."""
 SILENT_INTERVALS = 2.5
+"""The number of intervals (plus SILENT_S) that a node waits for a peer with a lower id to start a comparison. After
+that the node starts the comparison itself.
+"""
 SILENT_S = 5.0
-"""After so many intervals and so long without being asked by a peer of a lower slot, this node asks it."""
+"""The time that is added to SILENT_INTERVALS, so that a short interval does not make a slow peer look silent."""
 SKIPPED_INTERVALS_MAX = 12
-"""A peer with which nothing could be brought together, though keys differ, is left alone for up to so many turns.
+"""The maximum number of intervals for which a peer is skipped after comparisons that could repair no differing key.
 
-It may ask by itself meanwhile, as a peer that is silent: what can't be sent may be fetched."""
+Meanwhile the peer may start a comparison itself. That helps if it can fetch records that this node cannot send.
+"""
 FAILED_ATTEMPTS_MAX = 3
-"""After so many comparisons in a row that brought nothing together, a repair that was asked for gives up."""
+"""A requested repair gives up after this many consecutive comparisons that repaired nothing."""
 log = structlog.get_logger()
 
 
 class AntiEntropy:
-    """One node's."""
+    """Schedules this node's comparisons with its peers, repairs the differences, and serves requested repairs."""
 
     def __init__(self, services: NodeServices, interval_s: float, on_higher_watermark: OnHigherWatermark) -> None:
-        """on_higher_floor(partition, floor) is told when another replica's floor is above this node's."""
+        """Set up anti-entropy. `on_higher_watermark` is called when a peer has a higher GC watermark than this node."""
         self._services = services
         self._interval_s = interval_s
         self._clock = services.context.clock
@@ -49,23 +54,23 @@ class AntiEntropy:
         self.comparer = ReplicaComparer(services, self.stats, on_higher_watermark)
         self._reconciler = Reconciler(services)
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """By the peer's slot: one comparison at a time."""
+        """One lock per peer, by node id, so that only one comparison with each peer runs at a time."""
         self._in_progress: set[int] = set()
         self._failed_comparisons: dict[int, int] = {}
         self._intervals_to_skip: dict[int, int] = {}
         self._started_s = self._clock.monotonic_s()
 
     def handle(self, request: CompareRequest | RepairPartition, respond: Respond, token: int) -> None:
-        """Answers a peer's step of a comparison, or begins to repair a partition; respond(token, reply) follows."""
+        """Handle a peer's comparison request or a request to repair a partition, and reply through `respond`."""
         if isinstance(request, RepairPartition):
             self._services.tasks.spawn(self._repair(request, respond, token), "repair a partition")
         else:
             self.comparer.handle(request, respond, token)
 
-    # -- by itself ---------------------------------------------------------------------------------------------
+    # -- periodic comparisons ----------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Compares, for ever. A slow peer holds up nobody else."""
+        """Compare with the peers periodically until cancelled. Each peer has its own task, so none delays another."""
         self._started_s = self._clock.monotonic_s()
         while True:
             await asyncio.sleep(self._interval_s * (0.75 + self._random.random() / 2))
@@ -89,12 +94,12 @@ class AntiEntropy:
         self._services.tasks.spawn(self._compare_with(node_id), "compare with a peer")
 
     def _is_silent(self, node_id: int) -> bool:
-        """Whether that peer does not compare itself with this node, though it is its turn."""
+        """Return True if a peer that should start the comparisons with this node has not done so for too long."""
         last_s = self.stats.last_request_s.get(node_id, self._started_s)
         return self._clock.monotonic_s() - last_s > SILENT_INTERVALS * self._interval_s + SILENT_S
 
     async def _compare_with(self, node_id: int) -> None:
-        """Goes on as long as that brings anything together."""
+        """Compare with a peer and repair the differences, repeating for as long as any key gets repaired."""
         try:
             while await self._compare_once(node_id):
                 pass
@@ -102,7 +107,7 @@ class AntiEntropy:
             self._in_progress.discard(node_id)
 
     async def _compare_once(self, node_id: int) -> bool:
-        """Whether records have moved, so that it is worth looking again at once."""
+        """Compare with a peer once and repair. Return True if any key was repaired, since more may then be waiting."""
         counters = ComparisonCounters()
         session = PeerSession(self._services.context, node_id, self._services.node_id, counters)
         async with self._locks[node_id]:
@@ -131,7 +136,7 @@ class AntiEntropy:
         self.stats.record_comparison(node_id, differing, self._clock.monotonic_s())
         if counters.differed:
             log.info(
-                "replicas differed",
+                "Anti-entropy found keys that differed between replicas",
                 peer=self._services.topology().name_of(node_id),
                 keys=counters.keys_differed,
                 fetched=counters.keys_fetched,
@@ -139,7 +144,7 @@ class AntiEntropy:
                 cleared=counters.keys_cleared,
             )
 
-    # -- when asked --------------------------------------------------------------------------------------------
+    # -- repair on request -------------------------------------------------------------------------------------
 
     async def _repair(self, request: RepairPartition, respond: Respond, token: int) -> None:
         reason = self._services.no_replica_reason(request.partition) or self._services.health.read_rejection()
@@ -153,14 +158,14 @@ class AntiEntropy:
                     await locks.enter_async_context(self._locks[node_id])
                 await repair.run()
         except TimeoutError:
-            pass  # what was found and done until then is told
+            pass  # the reply reports what was found and repaired before the timeout
         finally:
             self.stats.totals.add(repair.counters)
         respond(token, repair.report())
 
 
 class _PartitionRepair:
-    """One partition, brought together on all its replicas."""
+    """One requested repair, which makes a partition identical on all of its replicas."""
 
     def __init__(
         self, services: NodeServices, comparer: ReplicaComparer, reconciler: Reconciler, partition: int
@@ -178,7 +183,7 @@ class _PartitionRepair:
         self._unreachable: AbstractSet[int] = set(self.sessions)
 
     async def run(self) -> None:
-        """Until nothing differs for longer than a moment, or nothing can be done about it."""
+        """Compare and repair until no key differs, or until FAILED_ATTEMPTS_MAX attempts in a row repair nothing."""
         failed_attempts = 0
         while failed_attempts < FAILED_ATTEMPTS_MAX:
             repaired_before = self.counters.keys_repaired
@@ -187,12 +192,11 @@ class _PartitionRepair:
             failed_attempts = 0 if self.counters.keys_repaired > repaired_before else failed_attempts + 1
 
     async def _compare_once(self) -> bool:
-        """Whether nothing differs any more."""
+        """Compare with every other replica and repair the differences. Return True if all replicas were identical."""
         found: dict[int, ComparisonResult] = {}
         for node_id, session in self.sessions.items():
-            result = await self._comparer.find_differences(
-                session, [self._partition], checks_max=1
-            )  # mending looks again
+            # One check of the leaves is enough, because the reconciler checks each key again.
+            result = await self._comparer.find_differences(session, [self._partition], checks_max=1)
             if result is not None:
                 found[node_id] = result
         self._unreachable = self.sessions.keys() - found.keys()
@@ -207,7 +211,7 @@ class _PartitionRepair:
         return False
 
     def report(self) -> PartitionRepaired:
-        """What was found and done so far."""
+        """Return the reply that reports how many keys differed and how many have been repaired so far."""
         counters = self.counters
         return PartitionRepaired(
             node_id=self._node_id,

@@ -1,4 +1,4 @@
-"""Asking: one message to one replica and its answer, counted."""
+"""Sends the requests of one anti-entropy comparison, and counts the bytes that they transfer."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from kvstore.cluster.protocol.repair_messages import CompareEntries, CompareLeav
 from kvstore.cluster.repair.anti_entropy.stats import ComparisonCounters
 
 REPLY_TIMEOUT_S = 10.0
-"""How long an answer may take: a replica may have to read thousands of rows."""
+"""The timeout of an anti-entropy request. It is long because the replica may have to read thousands of rows."""
 MISSED_REPLIES_MAX = 16
-"""Answers in a row that may fail to come before the peer is given up for now."""
+"""A comparison with a peer is abandoned after this many consecutive requests get no reply."""
 RECORD_OVERHEAD_BYTES = 80
-"""About what is around key and value in a message and its reply: ballots, tags, the number of the request."""
+"""The estimated size of a request and its reply without the key and the value: ballots, tags and the request number."""
 CompareRequest = CompareRoots | CompareLeaves | CompareEntries
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class PeerSession:
-    """The messages of one comparison with one peer, and with this node's own replica."""
+    """Sends the requests of one anti-entropy comparison to a peer and to this node's own replica."""
 
     def __init__(self, context: ProtocolContext, node_id: int, own_id: int, counters: ComparisonCounters) -> None:
         self._context = context
@@ -33,13 +33,13 @@ class PeerSession:
 
     @property
     def should_stop(self) -> bool:
-        """Whether the peer seems gone, or may hold other partitions by now: nothing more is to be asked of it."""
+        """Return True if the comparison must stop, because the peer is down or unhealthy or the topology changed."""
         if self._context.epoch != self._epoch:
             return True
         return self._missed_replies >= MISSED_REPLIES_MAX or not self._context.peer_health.is_readable(self.node_id)
 
     async def compare(self, request: CompareRequest) -> PeerResult:
-        """One step of the comparison."""
+        """Send a hash tree comparison request to the peer, and return the reply."""
         reply = await self._send(request)
         self.counters.comparing_bytes += len(_encode(request)) + (
             0 if isinstance(reply, NoReply) else len(_encode(reply))
@@ -47,7 +47,7 @@ class PeerSession:
         return reply
 
     async def send_remote(self, request: ReadRecord | Accept) -> PeerResult:
-        """Asks the peer's replica."""
+        """Send a read or an accept to the peer's replica, and return the reply."""
         reply = await self._send(request)
         self.counters.record_bytes += (
             RECORD_OVERHEAD_BYTES + len(request.key) + _value_bytes(request) + _value_bytes(reply)
@@ -55,7 +55,7 @@ class PeerSession:
         return reply
 
     async def send_local(self, request: ReadRecord | Accept) -> PeerResult:
-        """Asks this node's own replica, as anybody would."""
+        """Send a read or an accept to this node's own replica through the transport, and return the reply."""
         return await send_request(
             self._context.transport, self._own_id, self._context.for_epoch(self._epoch, request), REPLY_TIMEOUT_S
         )

@@ -1,11 +1,11 @@
-"""Mending: each difference is looked at a second time, and the newer record goes to the side that lacks it.
+"""Repairs the keys that anti-entropy found to differ, by sending the newer record to the replica that lacks it.
 
-Keys under a live write differ for a moment all the time, and what is under way needs no help. So nothing is sent for
-a key unless both sides still hold what they held REPAIR_DELAY_S before.
+A key that is being written always differs for a moment, and needs no repair. So a key is repaired only if both replicas
+still hold what they held REPAIR_DELAY_S earlier.
 
-What is sent is an ordinary accept, to the other replica or to this node's own. There is no other door. Where only the
-fences differ, both are sent the record with the fences of both: under the same ballot an accept does no more than join
-them.
+A repair is an ordinary accept, sent to the peer or to this node's own replica, so it never bypasses a promise. If only
+the fencing tokens differ, the record is sent with the tokens of both replicas. An accept under an unchanged ballot does
+nothing but merge the tokens.
 """
 
 from __future__ import annotations
@@ -35,37 +35,46 @@ from kvstore.storage.fences import fences_digest
 from kvstore.storage.record import Record
 
 REPAIR_DELAY_S = 1.0
+"""The delay between finding a difference and repairing it, which gives writes in flight time to arrive."""
 BATCH_KEYS_MAX = 64
-"""Keys of one wave: what is read and accepted together shares loads and commits."""
+"""The maximum number of keys that are repaired at once. The keys of a batch share disk reads and commits."""
 BATCH_BYTES_MAX = 16 << 20
-"""About what the values of a wave may hold in memory. How large they are shows only in the wave before."""
+"""The approximate memory limit for the values of one repair batch. Sizes are estimated from the previous batches."""
 VALUE_BYTES_GUESSED = 1 << 20
-"""Of the largest value, before the first wave."""
+"""The value size that is assumed for the first repair batch, before any real size is known."""
 BUSY_PROTOCOL_RUNS = 16
-"""Conversations of clients under way on this node, from which on a wave waits."""
+"""The number of running client operations at which this node counts as busy, and repair slows down."""
 BUSY_PAUSE_S = 0.05
+"""The pause before each repair batch while this node is busy with client requests."""
 CONCURRENT_CLEARINGS = 16
+"""The maximum number of concurrent proposals that clear abandoned promises."""
 CLEARING_S_MAX = 15.0
-"""No more rounds are begun after that: where the primaries of many keys are silent, the next comparison goes on."""
+"""The time after which no more proposals are started to clear promises.
+
+The limit matters if the primaries of many keys do not reply. The next comparison handles the remaining keys.
+"""
 
 
 class _RepairOutcome(Enum):
-    """What became of one difference."""
+    """The result of the attempt to repair one key."""
 
     OBSOLETE = auto()
-    """Nothing differs any more, or something else does."""
+    """A replica's record changed after the comparison, so the difference that was found no longer applies."""
     REPAIRED = auto()
     UNREPAIRED = auto()
 
 
 class Reconciler:
-    """Brings this node's replica and a peer's together."""
+    """Repairs the keys that differ between this node's replica and a peer's."""
 
     def __init__(self, services: NodeServices) -> None:
         self._services = services
 
     async def reconcile(self, session: PeerSession, differences: Iterable[Difference]) -> set[bytes]:
-        """Looks at the differences again, at least REPAIR_DELAY_S after they were found; the keys that still differ."""
+        """Check each difference again and repair it. Return the keys that could not be repaired.
+
+        The caller must wait at least REPAIR_DELAY_S between finding the differences and this call.
+        """
         unrepaired: set[bytes] = set()
         blocked: dict[bytes, Record] = {}
         pending = deque(differences)
@@ -87,12 +96,12 @@ class Reconciler:
         return unrepaired | await self._clear_promises(session, blocked)
 
     async def _pause_if_busy(self) -> None:
-        """Clients go first."""
+        """Pause briefly if this node is busy, so that client requests take priority over repair."""
         if len(self._services.context.deadlines) >= BUSY_PROTOCOL_RUNS:
             await asyncio.sleep(BUSY_PAUSE_S)
 
     async def _clear_promises(self, session: PeerSession, blocked: dict[bytes, Record]) -> set[bytes]:
-        """Promises stand in the way of these; the keys of which they still do."""
+        """Run a proposal for each key whose repair was rejected because of a promise. Return the keys that failed."""
         clock = self._services.context.clock
         topology = self._services.topology()
         deadline_s = clock.monotonic_s() + CLEARING_S_MAX
@@ -112,7 +121,7 @@ class Reconciler:
 
 
 class _KeyRepair:
-    """One difference on its way."""
+    """The repair of one key that differs between this node and a peer."""
 
     __slots__ = ("_difference", "_services", "_session", "key", "outcome", "record")
 
@@ -122,12 +131,12 @@ class _KeyRepair:
         self._difference = difference
         self.key = difference.key
         self.record: Record | None = None
-        """The newer one, once it is known."""
+        """The newer of the two records, once it has been read."""
         self.outcome: _RepairOutcome | None = None
-        """None at the end: a promise stands in the way."""
+        """The result of the repair. It stays None if the replica rejected the record because of a higher promise."""
 
     async def run(self) -> None:
-        """The second look, and the accept."""
+        """Read the key from both replicas again and, if neither has changed, repair the one that is behind."""
         session = self._session
         difference = self._difference
         is_local_newer = difference.is_local_newer
@@ -156,7 +165,7 @@ class _KeyRepair:
     async def _copy_newer_record(self, is_local_newer: bool) -> None:
         session = self._session
         record = self.record
-        assert record is not None, "what is newer than something is something"
+        assert record is not None, "the newer side of a difference must have a record"
         send = session.send_remote if is_local_newer else session.send_local
         older = self._difference.remote if is_local_newer else self._difference.local
         reply = await send(Accept(self.key, record, NONE, yielding=record.weak))
@@ -178,9 +187,9 @@ class _KeyRepair:
             self.outcome = _RepairOutcome.OBSOLETE
 
     async def _join_fences(self, local: Record | None, remote: Record | None) -> None:
-        """One write that bears other fences here than there: an accept for who lacks any."""
-        assert local is not None, "what bears a ballot is a record"
-        assert remote is not None, "what bears a ballot is a record"
+        """Merge the fencing tokens of two copies of one write, and send the result to each replica that lacks any."""
+        assert local is not None, "a replica that reports a ballot must have a record"
+        assert remote is not None, "a replica that reports a ballot must have a record"
         session = self._session
         self.record = record = local.with_fences(remote.fences)
         replies = []
@@ -192,25 +201,23 @@ class _KeyRepair:
             session.counters.keys_fetched += isinstance(replies[-1], Accepted)
         if all(isinstance(reply, Accepted) for reply in replies):
             self.outcome = _RepairOutcome.REPAIRED
-        else:  # newer there by now, or unfit
-            self.outcome = (
-                _RepairOutcome.OBSOLETE
-                if any(isinstance(reply, Refused) for reply in replies)
-                else _RepairOutcome.UNREPAIRED
-            )
+        elif any(isinstance(reply, Refused) for reply in replies):  # the replica has a newer record by now
+            self.outcome = _RepairOutcome.OBSOLETE
+        else:  # the replica is unhealthy or did not reply
+            self.outcome = _RepairOutcome.UNREPAIRED
 
 
 def _is_unchanged(reply: RecordReply, row: RowSummary | None) -> bool:
-    """Whether the replica holds what the row said."""
+    """Return True if the replica still holds the ballot and the fencing tokens that the comparison found in `row`."""
     record = reply.record
     local = (NONE, 0) if record is None else (record.ballot, fences_digest(record.fences))
     return local == (ballot_of(row), row.fences if row is not None else 0)
 
 
 def _yielded_to_stale_promise(refused: Refused, record: Record, promised: int) -> bool:
-    """Whether the ballot would do, and nothing stands in the way but the courtesy to a strong proposer.
+    """Return True if a weak record was rejected only to protect a strong write that is not actually running.
 
-    It is not at work if its promise is the one from the first look: a ballot that was prepared once and is kept for
-    later, which the key's newer record has outdated.
+    `promised` is the promise that the comparison saw earlier. If the replica's promise is still that ballot, no strong
+    write is using it. It was prepared in advance for a later write, and the key's newer record has made it obsolete.
     """
     return record.weak and refused.ballot < record.ballot >= refused.promised == promised

@@ -1,4 +1,4 @@
-"""The ledger: what anti-entropy found and did, for status and metrics."""
+"""The counters and per-peer results of anti-entropy, which the status page and the metrics report."""
 
 from __future__ import annotations
 
@@ -11,88 +11,89 @@ from kvstore.cluster.membership.topology import Topology
 
 @dataclass(slots=True)
 class RepairTotals:
-    """What comparisons found and did."""
+    """Counts the keys that anti-entropy found to differ, the keys that it repaired, and the bytes transferred."""
 
     keys_differed: int = 0
-    """Those that still did a moment later."""
+    """The number of keys that differed between replicas, and still did when they were checked again."""
     keys_fetched: int = 0
-    """Records taken over from others."""
+    """The number of records that this node copied from its peers."""
     keys_sent: int = 0
-    """Records that others took over."""
+    """The number of records that this node sent to its peers and that the peers accepted."""
     keys_cleared: int = 0
-    """Keys on which a promise stood in the way, and which a round brought together."""
+    """The number of keys that were repaired by a full proposal, because a promise blocked the plain accept."""
     comparing_bytes: int = 0
-    """Of sums, digests and rows, both ways, as they are encoded."""
+    """The encoded size of the hash sums, digests and row summaries that were sent and received."""
     record_bytes: int = 0
-    """Of records and what asks for them, both ways: keys, values, and an estimate of what is around them."""
+    """The size of the keys and values that were sent and received for repairs, plus an estimated message overhead."""
 
     def add(self, other: RepairTotals) -> None:
-        """One more comparison has ended."""
+        """Add the counters of a finished comparison to these totals."""
         for counter in fields(RepairTotals):
             setattr(self, counter.name, getattr(self, counter.name) + getattr(other, counter.name))
 
 
 @dataclass(slots=True)
 class ComparisonCounters(RepairTotals):
-    """What one comparison found and did."""
+    """The anti-entropy counters of a single comparison, together with the keys that differed."""
 
     differed: set[bytes] = field(default_factory=set)
-    """The keys."""
+    """The keys that differed in this comparison."""
 
     def note_difference(self, key: bytes) -> None:
-        """The key differs."""
+        """Record that a key differs between the replicas."""
         self.differed.add(key)
         self.keys_differed = len(self.differed)
 
     @property
     def keys_repaired(self) -> int:
-        """Records that found their way."""
+        """Return the number of repairs that succeeded, in either direction."""
         return self.keys_fetched + self.keys_sent + self.keys_cleared
 
 
 class SyncStatus(NamedTuple):
-    """How many of this node's partitions were equal with all their replicas when they were last compared."""
+    """Counts this node's partitions by whether they matched the other replicas at the last comparison."""
 
     in_sync: int
     differing: int
     unchecked: int
-    """With some replica they were not compared yet since this node started."""
+    """The number of partitions that have not been compared with every other replica since this node started."""
 
 
 class AntiEntropyStats:
-    """One node's."""
+    """Holds this node's anti-entropy totals, and the result of its last comparison with each peer."""
 
     def __init__(self, topology: Callable[[], Topology], own_id: int) -> None:
         self._topology = topology
         self._own_id = own_id
         self.totals = RepairTotals()
         self.differing: dict[int, set[int]] = {}
-        """By the peer's slot: the partitions that differed when they were last compared; absent before the first."""
+        """The partitions that differed at the last comparison, by peer id. A peer has no entry before its first one."""
         self.compared_s: dict[int, float] = {}
-        """By the peer's slot: when that was, by the monotonic clock."""
+        """The monotonic time of the last comparison with each peer, by node id."""
         self.last_request_s: dict[int, float] = {}
-        """By the peer's slot: when it last compared itself with this node."""
+        """The monotonic time at which each peer last started a comparison with this node, by node id."""
 
     def shared_partitions(self, node_id: int) -> list[int]:
-        """The partitions that this node and that one hold."""
+        """Return the partitions that both this node and the given node hold."""
         owners = self._topology().owners
         return [
             partition for partition, node_ids in enumerate(owners) if node_id in node_ids and self._own_id in node_ids
         ]
 
     def record_comparison(self, node_id: int, differing: set[int], now_s: float) -> None:
-        """All partitions shared with that peer were compared."""
+        """Record which partitions differed in a comparison of all partitions that this node shares with a peer."""
         self.differing[node_id] = differing
         self.compared_s[node_id] = now_s
 
     def sync_status(self) -> SyncStatus:
-        """How this node's partitions stand."""
+        """Return how many of this node's partitions are in sync, differing, and not yet checked."""
         counts = [0, 0, 0]
         for partition in self.shared_partitions(self._own_id):
             counts[self._status_index(partition)] += 1
         return SyncStatus(*counts)
 
     def _status_index(self, partition: int) -> int:
+        """Return the index of the SyncStatus field that counts this partition."""
         others = self._topology().owners[partition]
         seen = [self.differing.get(node_id) for node_id in others if node_id != self._own_id]
         if any(differing is not None and partition in differing for differing in seen):
@@ -101,7 +102,10 @@ class AntiEntropyStats:
 
     @property
     def last_round_s(self) -> float | None:
-        """When all peers that share partitions had last been compared with; None before the first time."""
+        """Return the monotonic time since which every peer that shares a partition with this node has been compared.
+
+        Return None if some peer has not been compared yet, or if there is no such peer.
+        """
         peers = {node_id for member in self._topology().members if self.shared_partitions(node_id := member.node_id)}
         times = [self.compared_s.get(node_id) for node_id in peers - {self._own_id}]
         known = [time_s for time_s in times if time_s is not None]

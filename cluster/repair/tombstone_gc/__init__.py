@@ -1,32 +1,39 @@
-"""Floors: deleting for good. A tombstone may go when nothing older can come back.
+"""Tombstone garbage collection (GC), which purges a tombstone once no older value of its key can come back.
 
-Per partition, one replica (the first that is fit) raises the floor to a ballot T, which is so old that hardly anything
-under way is as old (criterion.py):
+Start reading at collector.py, which drives the steps below. participant.py is each member's side of those steps, and
+safe_watermark.py has the pure rules.
 
-    gate       all members     None gives out a ballot at or below T any more, and none has a hint, a record kept aside
-                               or a weak write under way that is as old. Whoever accepts or keeps anything as old breaks
-                               its gate.
-    compare    all replicas    No key on which they differ has an origin at or below T anywhere.
-    confirm    all members     No gate is broken. From now on each replica is sealed: it refuses accepts at or below T.
-    purge      all replicas    T is on disk; then tombstones, expired values and bare promises up to T go, and the seal
-                               with the last of them. Only a replica that is sealed does it.
+For each partition, the first healthy replica raises the GC watermark to a ballot T. T is so old that almost no running
+operation is as old. There are four steps:
 
-From then on an absent key has promise T and origin T. It is still no record: it never wins over one. A tombstone that
-bears fences stays. Why each step:
+1. Raise a barrier, on all members. No member issues a ballot at or below T any more, and none may hold a hint, a
+   displaced write or a running weak write that old. A member that accepts or stores such a write breaks its barrier.
+2. Compare, on all replicas. No key that differs may have a version at or below T on any replica.
+3. Confirm, on all members. No barrier may be broken. Each replica commits its barrier, and from then on rejects accepts
+   at or below T.
+4. Purge, on all replicas. T is written to disk first. Then the tombstones, expired values and promises without a record
+   up to T are deleted, and finally the committed barrier is removed. Only a replica with a committed barrier purges.
 
-* A replica that had merely missed a value would, with T as the origin of its absence, outvote it. By origin and not by
-  ballot, for a weak write may have been merged under a newer ballot.
-* A weak write kept aside anywhere would be called superseded, and was never replaced.
-* A late deletion, accepted by two replicas after they were compared, would go from both, and the value that the third
-  one holds would return: the gate breaks, the seal refuses.
-* A floor that is not on disk before the first row goes lets a late accept bring the value back.
+From then on, an absent key counts as having promise T and version T. It is still not a record, so it never wins over
+one. A tombstone that carries fencing tokens is never purged.
 
-What may happen on the way:
+Each step prevents a specific fault:
 
-* A member is away or unfit: the floor waits. One restarts: its gate and seal are gone, and so is its confirmation; with
-  a floor taken over from others it keeps its tombstones, for nobody knows what it accepted since, until the next floor.
-* Two nodes raise the floor at once: the later gate takes the place of the earlier, whose confirmation is refused.
-* The one that raises it dies half way: the others hear of the higher floor when roots are compared, and purge.
-* A read meets such a tombstone on one replica and none on the others: it may be proposed again, and goes with a later
-  floor.
+- If a replica had simply missed a value, its absent key with version T would outvote that value. The comparison rules
+  that out. It checks versions and not ballots, because a weak write may have been re-proposed under a newer ballot.
+- A displaced write on any member would count as superseded by T, although nothing ever replaced it.
+- If two replicas accepted a late delete after the comparison, both would purge it, and the value on the third replica
+  would come back. The open barrier detects such a delete, and the committed barrier rejects it.
+- If the watermark were not on disk before the first row is deleted, a late accept could bring the value back.
+
+Failures along the way are handled as follows:
+
+- While a member is down or unhealthy, the watermark is not raised.
+- A member that restarts loses its barriers, and with them its confirmation. It may adopt the watermark from other
+  replicas, but keeps its tombstones until the next watermark, because it may have accepted old writes in between.
+- If two nodes raise the watermark at once, the later barrier replaces the earlier one, whose confirmation then fails.
+- If the node that raises the watermark dies partway, the other replicas learn the higher watermark from anti-entropy,
+  and then purge.
+- If a read finds a tombstone on one replica that the others have purged, it may propose the tombstone again. A later
+  watermark purges it.
 """

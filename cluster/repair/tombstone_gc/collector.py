@@ -1,7 +1,6 @@
-"""Raising floors: every node does it now and then for the partitions of which it is the first fit replica, and all
-members have a part in it.
+"""Drives tombstone garbage collection for the partitions of which this node is the first healthy replica.
 
-The steps (gate, compare, confirm, purge), and why each: __init__.py.
+The package's __init__.py describes the four steps (raise a barrier, compare, confirm, purge) and why each is needed.
 """
 
 from __future__ import annotations
@@ -25,51 +24,55 @@ from kvstore.storage.ballot import EPOCH_MS, ballot_of, unix_ms_of
 from kvstore.storage.engine import StorageError
 
 PURGE_AFTER_S = 180.0
-"""How old a deletion is when it is purged, unless it is set."""
+"""The default age at which a tombstone is purged."""
 PASS_INTERVAL_S = 10.0
-"""Between two passes over the partitions."""
+"""The average time between two tombstone GC passes over the partitions."""
 REPLY_TIMEOUT_S = 5.0
+"""How long the collector waits for a member to raise or confirm a barrier."""
 PURGE_TIMEOUT_S = 30.0
-"""A replica may have thousands of rows to drop before it answers."""
+"""The timeout of a purge request. It is long because a replica may delete thousands of rows before it replies."""
 FULL_PASS_EVERY = 30
-"""A partition of which this node has nothing to purge may be different elsewhere: it is asked about in one of so many
-passes."""
+"""One in this many GC passes also covers the partitions in which this node has nothing to purge, because other replicas
+may still hold tombstones there.
+"""
 log = structlog.get_logger()
 
 
 class _GcBlocked(Exception):
-    """The floor can't be raised this time; says why."""
+    """The GC watermark cannot be raised in this pass. The message says why."""
 
 
 class TombstoneCollector:
-    """One node's part in deleting for good."""
+    """Periodically raises the GC watermarks of the partitions that this node leads, and has their tombstones purged."""
 
     def __init__(
         self, services: NodeServices, comparer: ReplicaComparer, purge_after_s: float, clock_offset_max_s: float
     ) -> None:
-        """Raises ValueError when deletions would be purged sooner than is sensible."""
+        """Set up the collector. Raises ValueError if `purge_after_s` is below `shortest_purge_after_s()`."""
         shortest_s = shortest_purge_after_s(clock_offset_max_s)
         if purge_after_s < shortest_s:
-            raise ValueError(f"deletions must be at least {shortest_s:g} s old when they are purged")
+            raise ValueError(
+                f"Invalid purge age: tombstones must be at least {shortest_s:g} s old before they are purged"
+            )
         self._services = services
         self._comparer = comparer
         self._purge_after_s = purge_after_s
         self._passes = 0
         self._purgeable_at_start_s = services.context.clock.monotonic_s() - max(purge_after_s - clock_offset_max_s, 0.0)
         self.blocked_by: dict[int, str] = {}
-        """Partition -> why its floor could not be raised, when that was last tried; only those led by this node."""
+        """Why the last attempt to raise the GC watermark failed, for each blocked partition that this node leads."""
 
     async def run(self) -> None:
-        """Raises floors, for ever."""
+        """Run tombstone GC passes periodically until cancelled."""
         while True:
             await asyncio.sleep(PASS_INTERVAL_S * (0.75 + self._services.context.random.random() / 2))
             try:
                 await self.run_pass()
             except Exception:
-                log.exception("a pass over the floors failed")
+                log.exception("Tombstone GC pass failed; the next pass will retry")
 
     async def run_pass(self) -> None:
-        """Looks once at all partitions of which this node is the first fit replica."""
+        """Try once to raise the GC watermark of each partition of which this node is the first healthy replica."""
         services = self._services
         services.replica.barriers.expire(services.context.clock.monotonic_s())
         self._passes += 1
@@ -87,12 +90,12 @@ class TombstoneCollector:
                 self.blocked_by[partition] = str(blocked)
             except StorageError as error:
                 self.blocked_by[partition] = str(error)
-                log.error("a floor can't be raised", partition=partition, error=str(error))
+                log.error("Tombstone GC failed to raise a partition's watermark", partition=partition, error=str(error))
         if purged:
-            log.info("deleted for good", rows=purged)
+            log.info("Purged tombstones", rows=purged)
 
     def watermark_age_s(self, partition: int) -> float | None:
-        """How long ago lies what the floor of a partition covers; None where nothing was purged yet."""
+        """Return the age of a partition's GC watermark in seconds, or None if the partition has no watermark yet."""
         watermark = self._services.watermarks.gc_watermarks.get(partition)
         return (
             None
@@ -101,22 +104,22 @@ class TombstoneCollector:
         )
 
     def highest_before_start(self) -> int:
-        """Return an upper bound of the floors that this node can have confirmed before it started.
+        """Return an upper bound of the GC watermarks that this node can have confirmed before it started.
 
-        A restart forgets the seals, but the other replicas may still purge up to such a floor.
+        A restart loses the committed barriers, but the other replicas may still purge up to such a watermark.
         """
         context = self._services.context
         return context.ballots.ballot_at_age(int((context.clock.monotonic_s() - self._purgeable_at_start_s) * 1000))
 
     def _next_watermark(self) -> int | None:
-        """The ballot to raise a floor to: no two nodes ever take the same."""
+        """Return the ballot to raise a GC watermark to. It contains the node id, so no two nodes pick the same one."""
         ms = self._services.context.ballots.now_ms() - int(self._purge_after_s * 1000)
         return ballot_of(ms, 0, self._services.node_id) if ms > EPOCH_MS else None
 
     async def _raise_watermark(self, partition: int, node_ids: tuple[int, ...], is_full_pass: bool) -> int:
-        """Raises the floor of one partition, if there is anything to purge; how many rows went here.
+        """Raise a partition's GC watermark if there is anything to purge. Return the number of rows purged locally.
 
-        Raises _GcBlocked.
+        Raises _GcBlocked if the watermark cannot be raised now.
         """
         services = self._services
         watermark = self._next_watermark()
@@ -144,10 +147,13 @@ class TombstoneCollector:
         is_healthy = partial(self._services.context.peer_health.is_writable, needs_space=False)
         unavailable = [self._name(node_id) for node_id in members if not is_healthy(node_id)]
         if unavailable:
-            raise _GcBlocked(f"{', '.join(unavailable)} can't be asked: away, or unfit")
+            raise _GcBlocked(f"{', '.join(unavailable)} cannot take part (down or unhealthy)")
 
     async def _send_barrier_request(self, members: list[int], request: RaiseBarrier | ConfirmBarrier) -> int:
-        """Puts the gate up everywhere, or asks whether it has held; how many rows would go."""
+        """Raise or confirm the GC barrier on all members, and return the number of purgeable rows that they report.
+
+        Raises _GcBlocked unless every member agrees.
+        """
         purgeable = 0
         for node_id, reply in (await self._broadcast(members, request, REPLY_TIMEOUT_S)).items():
             if not isinstance(reply, BarrierReply):
@@ -158,31 +164,34 @@ class TombstoneCollector:
         return purgeable
 
     async def _compare(self, node_id: int, partition: int, watermark: int) -> None:
-        """Compares this replica with another, down to the last key."""
+        """Compare a partition with another replica. Raises _GcBlocked unless both are identical up to `watermark`."""
         services = self._services
         name = self._name(node_id)
         found = await self._comparer.find_differences(
             PeerSession(services.context, node_id, services.node_id, ComparisonCounters()), [partition]
         )
         if found is None:
-            raise _GcBlocked(f"{name} can't be compared with")
+            raise _GcBlocked(f"the comparison with {name} failed")
         old = [
             difference
             for difference in found.differences
             if blocks_watermark([difference.local, difference.remote], watermark)
         ]
         if old:
-            raise _GcBlocked(f"{name} differs in {len(old)} keys that are as old as the floor")
+            raise _GcBlocked(f"{name} differs in {len(old)} keys older than the GC watermark, which need repair first")
         if found.incomplete:
-            raise _GcBlocked(f"{name} differs too much to be compared to the end")
+            raise _GcBlocked(f"the comparison with {name} did not finish, usually because too many keys differ")
 
     async def _purge(self, node_ids: tuple[int, ...], purge: Purge) -> int:
-        """Who does not answer has kept its seal, and will hear of the floor when roots are compared."""
+        """Tell all replicas to purge their tombstones, and return the number of rows that this node purged.
+
+        A replica that misses the request keeps its committed barrier, and learns the watermark from anti-entropy.
+        """
         rows = 0
         for node_id, reply in (await self._broadcast(node_ids, purge, PURGE_TIMEOUT_S)).items():
             if not isinstance(reply, Purged):
                 log.info(
-                    "a replica purges later",
+                    "A replica did not confirm the tombstone purge; it will purge later",
                     peer=self._name(node_id),
                     partition=purge.partition,
                     why=_describe_failure(reply),
@@ -194,7 +203,7 @@ class TombstoneCollector:
     async def _broadcast(
         self, node_ids: Iterable[int], request: PeerRequest, timeout_s: float
     ) -> dict[int, PeerResult]:
-        """Sends one request to all of them at once; what has not come in time is lost."""
+        """Send a request to all given nodes concurrently, and return each node's reply, or NoReply after a timeout."""
         return await broadcast(self._services.context.transport, dict.fromkeys(node_ids, request), timeout_s)
 
     def _name(self, node_id: int) -> str:
@@ -202,5 +211,5 @@ class TombstoneCollector:
 
 
 def _describe_failure(reply: PeerResult) -> str:
-    """What an answer that was not hoped for says."""
-    return f"can't take part: {reply.reason}" if isinstance(reply, Unhealthy) else "did not answer"
+    """Describe a rejection or a missing reply, as a phrase that follows the node's name."""
+    return f"cannot take part: {reply.reason}" if isinstance(reply, Unhealthy) else "did not reply"

@@ -1,4 +1,4 @@
-"""X."""
+"""Handles the barrier and purge requests that a member receives during tombstone garbage collection (GC)."""
 
 from __future__ import annotations
 
@@ -13,17 +13,20 @@ from kvstore.cluster.protocol.repair_messages import BarrierReply, ConfirmBarrie
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import StorageError
 
-MEMBERSHIP_CHANGING = "the members are changing"
+MEMBERSHIP_CHANGING = "a membership change is in progress"
 OldestVersions = Mapping[str, Callable[[int], int | None]]
-"""What a member may still owe to somebody, in words -> the lowest origin of it in a partition, None for nothing."""
+"""Maps each kind of pending work, such as "a hint", to a function that returns its oldest version in a partition.
+
+The function returns None if the partition has no such work. The GC watermark must stay below these versions.
+"""
 log = structlog.get_logger()
 
 
 class GcParticipant:
-    """A member's side: it keeps still below the ballot, says whether it has, and purges.
+    """A member's side of tombstone GC: it raises and confirms barriers, and purges tombstones when told to.
 
-    Every answer leaves after the commit of all that was decided before it: what a replica was compared with must not be
-    gone after a power cut.
+    A reply is sent only after all earlier writes are on disk, so that a power failure cannot undo the state that the
+    replicas were compared in.
     """
 
     def __init__(self, services: NodeServices, oldest_versions: OldestVersions) -> None:
@@ -33,54 +36,56 @@ class GcParticipant:
         self._space_reclaimer = SpaceReclaimer(services.engine, services.commits, services.tasks)
         self._purging: set[int] = set()
         self.purged = 0
-        """Rows that went for good since this node started."""
+        """The number of rows that this node has purged since it started."""
 
     def handle(self, request: RaiseBarrier | ConfirmBarrier | Purge, respond: Respond, token: int) -> None:
-        """Answers one step; respond(token, reply) follows."""
+        """Handle one step of tombstone GC, and send the reply through `respond(token, reply)`."""
         reason = self._rejection_reason(request)
         if reason is not None:
             respond(token, Unhealthy(reason))
         elif isinstance(request, RaiseBarrier):
             self._open_barrier(request, respond, token)
         elif isinstance(request, ConfirmBarrier):
-            commits = self._services.commits  # what is being kept aside is noted once it is on disk
+            # A write that is being displaced becomes visible to the barrier only once it is on disk.
+            commits = self._services.commits
             commits.on_durable(commits.ticket, lambda: respond(token, self._confirm_barrier(request)))
         elif not self._may_purge(request.partition, request.watermark):
-            respond(token, Unhealthy("it can't say any more that it holds what it was compared with"))
+            respond(token, Unhealthy("it can no longer guarantee that its records are unchanged since the comparison"))
         else:
             self._services.tasks.spawn(self._purge(request, respond, token), "purge")
 
     def adopt_watermark(self, partition: int, watermark: int) -> None:
-        """Another replica of the partition has this floor.
+        """Adopt a higher GC watermark that another replica of the partition has reported.
 
-        If what is held here is what was compared, it is purged as if it had been asked for. Else only the floor rises,
-        and says no more than that what is absent here is absent for good: tombstones wait for the next floor.
+        If this replica has a committed barrier for the watermark, it purges as if it had received the purge request.
+        Otherwise it only raises its watermark, which marks its absent keys as purged, and keeps its tombstones until
+        the next watermark.
         """
         if watermark <= self._services.watermarks.gc_watermarks.get(partition, NONE) or partition in self._purging:
             return
         if self._services.node_id not in self._services.topology().owners[partition]:
-            return  # the floor of a partition that moves here comes after its keys
+            return  # a partition that is moving to this node gets its watermark only after all of its keys
         if self._may_purge(partition, watermark):
             self._services.tasks.spawn(self._purge(Purge(partition, watermark), _ignore_reply, 0), "purge")
         else:
             self._services.replica.partitions.raise_watermark(partition, watermark)
 
     def note_undelivered_write(self, partition: int, version: int) -> None:
-        """A weak write is kept from now on, for somebody or aside."""
+        """Record a new hint or displaced write. It breaks an open GC barrier at or above the write's version."""
         if self._barriers.is_active:
-            self._barriers.note_write(partition, version, "a write as old as the floor is being kept")
+            self._barriers.note_write(partition, version, "a write older than the GC watermark awaits delivery")
 
     def _rejection_reason(self, request: RaiseBarrier | ConfirmBarrier | Purge) -> str | None:
         services = self._services
         if not 0 <= request.partition < services.topology().partitions:
-            return f"there is no partition {request.partition}"
+            return f"partition {request.partition} does not exist"
         if unix_ms_of(request.watermark) >= services.context.ballots.now_ms():
-            return "the floor lies ahead of this node's clock"
+            return "the proposed GC watermark is ahead of this node's clock"
         if services.topology().change is not None and not isinstance(request, Purge):
             return MEMBERSHIP_CHANGING
         return services.health.write_rejection(needs_space=False)
 
-    # -- the gate ----------------------------------------------------------------------------------------------------
+    # -- the barrier -------------------------------------------------------------------------------------------------
 
     def _open_barrier(self, request: RaiseBarrier, respond: Respond, token: int) -> None:
         services = self._services
@@ -88,10 +93,10 @@ class GcParticipant:
         services.context.ballots.absorb(request.watermark)
         self._barriers.expire(now_s)
         self._barriers.open(request.partition, request.watermark, now_s)
-        services.tasks.spawn(self._report_barrier(request, respond, token), "answer at a gate")
+        services.tasks.spawn(self._report_barrier(request, respond, token), "reply to a GC barrier")
 
     async def _report_barrier(self, request: RaiseBarrier, respond: Respond, token: int) -> None:
-        # What is being kept aside at this moment is known of only once it is on disk.
+        # A write that is being displaced becomes visible to the barrier only once it is on disk.
         await self._services.commits.wait(self._services.commits.ticket)
         await self._services.ballots_durable()
         partition = request.partition
@@ -119,7 +124,7 @@ class GcParticipant:
         return BarrierReply(True)
 
     def _blocking_reason(self, partition: int, watermark: int) -> str | None:
-        """Why this member can't say that the gate has held and nothing as old is owed to anybody."""
+        """Return why this member cannot allow a GC watermark, such as a broken barrier or an old hint, or None."""
         services = self._services
         reason = self._barriers.failure_reason(partition, watermark)
         if reason is not None:
@@ -127,9 +132,9 @@ class GcParticipant:
         for description, oldest_version in self._oldest_versions.items():
             version = oldest_version(partition)
             if version is not None and version <= watermark:
-                return f"{description} is as old as the floor"
+                return f"{description} is older than the GC watermark"
         if any(services.trees.partition_of(key) == partition for key in services.replica.states.corrupt):
-            return "a record is damaged"
+            return "a record in the partition is corrupt"
         return "it is recovering the partition" if partition in services.health.recovering else None
 
     # -- the purge ---------------------------------------------------------------------------------------------------
@@ -147,7 +152,7 @@ class GcParticipant:
         try:
             rows, _ = await self._services.replica.partitions.purge(partition, watermark, unix_ms_of(watermark))
         except StorageError as error:
-            log.error("a partition can't be purged", partition=partition, error=str(error))
+            log.error("Failed to purge a partition's tombstones", partition=partition, error=str(error))
             respond(token, Unhealthy(str(error)))
             return
         finally:
@@ -160,4 +165,4 @@ class GcParticipant:
 
 
 def _ignore_reply(token: int, reply: PeerReply) -> None:
-    """Nobody asked."""
+    """Discard the reply of a purge that this node started on its own."""

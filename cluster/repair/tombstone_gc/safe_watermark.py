@@ -1,4 +1,4 @@
-"""How far a floor may be raised: no further than nobody needs what lies below. Pure."""
+"""Pure functions that decide how far the GC watermark can safely be raised."""
 
 from __future__ import annotations
 
@@ -10,24 +10,26 @@ from kvstore.storage.engine import RowSummary
 from kvstore.storage.record import Record
 
 REQUEST_TIMEOUT_S_MAX = 60.0
-"""The longest that an application may give a request (kvstore/server/http/parsing/parameters.py)."""
+"""The longest timeout that a client may set for a request (see kvstore/server/http/parsing/parameters.py)."""
 MARGIN_S = 10.0
-"""For what is on its way when a deadline passes."""
+"""Extra time for messages that are still in flight when a request's deadline passes."""
 
 
 def shortest_purge_after_s(clock_offset_max_s: float) -> float:
-    """How old a deletion must be at least before it may be purged.
+    """Return the lowest allowed setting for the age at which tombstones are purged.
 
-    No rule below rests on it: it is so long that hardly anything still under way is as old, and so nothing has to be
-    refused for a floor's sake. Two clocks may be apart by twice what one may be off.
+    Safety does not depend on this limit. It only ensures that almost no running operation is as old as the GC
+    watermark, so that requests are not rejected because of it. The clock offset counts twice, because two clocks can be
+    off in opposite directions.
     """
     return REQUEST_TIMEOUT_S_MAX + PREPARED_MS_MAX / 1000 + 2 * clock_offset_max_s + MARGIN_S
 
 
 def blocks_watermark(copies: Iterable[Record | RowSummary | None], watermark: int) -> bool:
-    """Whether a key that differs, of which these are the copies, keeps the floor from being raised so far.
+    """Return True if a key that differs between replicas prevents raising the GC watermark to `watermark`.
 
-    By origin, which is never above the ballot: a weak write that was merged under a ballot above the floor may still
-    be older than it, and a replica that has not heard of it would call it superseded.
+    `copies` holds the key's record on each replica. The check uses the version, which is never above the ballot. A weak
+    write that was re-proposed under a ballot above the watermark can still have a version below it, and a replica that
+    has not received that write would treat it as superseded.
     """
     return any(copy is not None and NONE < copy.version <= watermark for copy in copies)

@@ -20,7 +20,7 @@ from tests.support.http_client import Client, NoAnswer, until_ok
 KEYS = 120
 PAGE = 4096
 VALUE = "the value of key {} in round {}, and some more of it to be found on a disk"
-LOST = "this node lost its memory"
+LOST = "this node has lost state"
 
 
 class Ledger:
@@ -132,8 +132,10 @@ def test_an_empty_folder_is_filled_before_it_votes(cluster: ClusterHarness, ledg
     cluster.kill("n2", "n3")
     shutil.rmtree(cluster.data("n3"))
     cluster.spawn("n3")
-    wait_until(lambda: "it waits: for word of n2" in why_unready(cluster, "n3"), "n3 to say for whom it waits")
-    assert "n1 remembers this member with another folder" in why_unready(cluster, "n3")
+    wait_until(
+        lambda: "Waiting for a heartbeat reply from n2" in why_unready(cluster, "n3"), "n3 to say for whom it waits"
+    )
+    assert "n1 knows this member with another data directory" in why_unready(cluster, "n3")
     assert metric(cluster, "n3", "kvstore_recovering_partitions") == 64
     with closing(Client(cluster.http_address("n3"))) as client:
         for level in ("weak", "eventual"):  # it has nothing of its own to show, and asks another
@@ -157,7 +159,7 @@ def test_an_older_copy_of_the_folder(cluster: ClusterHarness, ledger: Ledger, tm
     shutil.rmtree(cluster.data("n3"))
     shutil.copytree(tmp_path / "copy", cluster.data("n3"))
     becomes_whole(cluster, ledger)
-    assert "it is an older state of itself" in cluster.log("n3")
+    assert "so the data directory is out of date" in cluster.log("n3")
     votes_again(cluster, ledger)
 
 
@@ -175,13 +177,13 @@ def test_an_older_copy_of_which_only_one_knows_that_is_down(
     shutil.copytree(tmp_path / "copy", cluster.data("n3"))
     cluster.spawn("n1")
     cluster.spawn("n3")
-    wait_until(lambda: "Not heard yet: n2" in why_unready(cluster, "n3"), "n3 to say whose word it waits for")
+    wait_until(lambda: "Waiting for: n2" in why_unready(cluster, "n3"), "n3 to say whose word it waits for")
     wait_until(lambda: metric(cluster, "n1", "kvstore_epoch") > 0, "n1 to answer")
     with closing(Client(cluster.http_address("n1"))) as client:
         assert client.get("key/0").status == 503
     cluster.spawn("n2")
     cluster.wait_ready()
-    assert "older state of itself" in cluster.log("n3")
+    assert "so the data directory is out of date" in cluster.log("n3")
     cluster.kill("n2")
     ledger.check("n1", "n3")
 
@@ -362,7 +364,7 @@ def test_malformed_pages_that_a_sweep_finds(cluster: ClusterHarness, ledger: Led
     assert cluster.terminate("n3") == 0
     cluster.restart("n3")
     malform(cluster.data("n3") / "kvstore.db")
-    wait_until(lambda: "start this node again" in why_unready(cluster, "n3"), "n3 to say what is to be done")
+    wait_until(lambda: "restart this node" in why_unready(cluster, "n3"), "n3 to say what is to be done")
     ledger.check("n1", "n2")
     assert cluster.terminate("n3") == 0
     is_learned_anew(cluster, ledger)

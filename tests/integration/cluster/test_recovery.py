@@ -164,7 +164,7 @@ async def test_an_empty_folder_is_filled_before_it_votes() -> None:
     node = await wiped(cluster, 2)
     await asyncio.sleep(A_WHILE_S)
     assert node.health.flags == HealthFlag.RECOVERING
-    assert "remembers this member with another folder" in node.health.reasons[0]
+    assert "knows this member with another data directory" in node.health.reasons[0]
     for node_id in (0, 1, 2):
         for key in (KEYS[1], KEYS[2]):
             read = await cluster.get(node_id, key)
@@ -327,11 +327,11 @@ async def test_it_waits_for_those_who_are_away_and_says_for_whom() -> None:
     node = await wiped(cluster, 2)
     await asyncio.sleep(A_WHILE_S)
     assert node.health.flags == HealthFlag.RECOVERING
-    assert "it waits: for word of n1" in node.health.reasons[0]
+    assert "Waiting for a heartbeat reply from n1" in node.health.reasons[0]
     cluster.network.treat(Fate.SILENT, RaisePromise, target=1)
     cluster.network.rejoin(1)
     await asyncio.sleep(60)
-    assert "promises of" in node.health.reasons[0]
+    assert "a promise from" in node.health.reasons[0]
     assert "n1" in node.health.reasons[0]
     cluster.network.heal()
     await recovered(node)
@@ -608,7 +608,7 @@ async def test_a_folder_with_pages_that_cannot_be_read_takes_no_part_any_more() 
     node.engine.scrub = scrub  # type: ignore[method-assign, assignment]
     await asyncio.sleep(5 * SCRUBBED_S)
     assert node.health.flags == HealthFlag.RECOVERING
-    assert "a page can't be read; start this node again" in node.health.reasons[0]
+    assert "a page can't be read; restart this node" in node.health.reasons[0]
     folder = await cluster.end(2)
     with pytest.raises(DataDirectoryCorrupt, match="a page can't be read"):
         await MemoryEngine(folder).open()

@@ -289,7 +289,7 @@ async def test_a_node_that_nobody_has_answered_refuses_everything() -> None:
     node = await restart_alone(cluster, 2)
     await asyncio.sleep(LONG_S)
     assert node.health.flags == HealthFlag.UNVERIFIED
-    assert "Not heard yet: n0, n1" in node.health.reasons[0]
+    assert "Waiting for: n0, n1" in node.health.reasons[0]
     ballot = node.ballots.next_ballot()
     for request in (
         ReadRecord(key, value=True),
@@ -367,7 +367,7 @@ async def test_a_contradiction_that_comes_after_the_majority_bars_the_node_at_on
     await settled(node)
     cluster.network.rejoin(2)
     await until(lambda: node.health.flags & HealthFlag.RECOVERING)
-    assert "n2 remembers 10000 transactions" in " ".join(node.health.reasons)
+    assert "n2 has seen 10000 commits" in " ".join(node.health.reasons)
     cluster.network.rejoin(3)
     await settled(node)
 
@@ -398,7 +398,7 @@ async def test_two_processes_on_copies_of_one_folder_are_noticed() -> None:
     await cluster.nodes[2].load()
     await cluster.nodes[2].start()
     await until(lambda: first.health.flags & HealthFlag.RECOVERING)
-    assert "another process works as this member" in " ".join(first.health.reasons)
+    assert "another process running as this member" in " ".join(first.health.reasons)
 
 
 async def test_what_is_remembered_is_on_disk_and_idle_nodes_come_to_rest() -> None:
@@ -464,7 +464,7 @@ async def test_a_folder_that_is_lost_at_once_is_noticed_by_one_that_was_killed_a
     await cluster.begin(1, await killed(cluster, 1))
     node = await cluster.begin(2)
     await until(lambda: node.health.flags & HealthFlag.RECOVERING)
-    assert "n1 remembers this member with another folder" in node.health.reasons[0]
+    assert "n1 knows this member with another data directory" in node.health.reasons[0]
     cluster.network.rejoin(0)
     await settled(node)
 
@@ -483,7 +483,7 @@ async def test_the_question_is_answered_once_it_is_on_disk_who_asked() -> None:
         await node.start()
     await asyncio.sleep(LONG_S)
     assert cluster.nodes[1].health.flags == HealthFlag.UNVERIFIED
-    assert "Not heard yet: n0" in cluster.nodes[1].health.reasons[0]
+    assert "Waiting for: n0" in cluster.nodes[1].health.reasons[0]
     cluster.nodes[0].disk.set()
     for node in cluster.nodes:
         await settled(node)
@@ -497,7 +497,7 @@ async def test_whoever_forgot_its_peers_is_whole_only_once_it_knows_them_again()
     node = await cluster.begin(2)
     await asyncio.sleep(LONG_S)
     assert node.health.flags == HealthFlag.RECOVERING
-    assert "for word of n1" in node.health.reasons[0]
+    assert "for a heartbeat reply from n1" in node.health.reasons[0]
     cluster.network.heal()
     await settled(node)
     cluster.network.cut_off(0)

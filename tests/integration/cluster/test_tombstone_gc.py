@@ -639,7 +639,7 @@ async def test_a_paused_member_holds_a_floor_back_though_it_seems_alive() -> Non
     await asyncio.sleep(5 * PASS_INTERVAL_S)
     assert held(cluster, b"key") == [True] * 3
     if cluster.topology.replica_ids[partition_of(cluster, b"key")][0] != 2:
-        assert "n2 did not answer" in why(cluster, b"key")
+        assert "n2 did not reply" in why(cluster, b"key")
     cluster.network.heal()
     await asyncio.sleep(3 * PASS_INTERVAL_S)
     assert held(cluster, b"key") == [False] * 3

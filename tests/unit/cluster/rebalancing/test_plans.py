@@ -71,13 +71,13 @@ def test_who_replaces_a_dead_member_gets_its_zone_and_its_partitions_and_nothing
     held = tuple(partition for partition, node_ids in enumerate(topology.owners) if 4 in node_ids)
     assert [(one.source, one.target, one.partitions) for one in told.transfers] == [("n4", "new", held)]
     assert (told.bytes, told.may_fail, told.refusals, told.members[-1].zone) == (1_000 * len(held), 0, (), "b")
-    assert "given up for dead" in told.warnings[0]
+    assert "removed without handing over its data" in told.warnings[0]
     assert told.id != plan(topology, Replace("n4", "new")).id
 
 
 @pytest.mark.parametrize(("replicas", "dead"), [(1, [0]), (2, [0]), (3, [0, 1])])
 def test_the_last_copy_is_not_given_up(replicas: int, dead: list[int]) -> None:
-    assert "where the last copy" in plan(cluster(5, replicas), Leave("n0"), dead=dead).refusals[0]
+    assert "may hold the only copies" in plan(cluster(5, replicas), Leave("n0"), dead=dead).refusals[0]
 
 
 def test_the_living_do_not_leave_the_dead_alone() -> None:
