@@ -1,4 +1,4 @@
-"""`make loadtest`, `python -m loadtests`: a profile on a fresh cluster, and where its report is."""
+"""Runs a Locust load test on a fresh local cluster and prints the result (`make loadtest`, `python -m loadtests`)."""
 
 from __future__ import annotations
 
@@ -25,24 +25,35 @@ from loadtests.verdict import LoadTestExitCode, print_verdict, read_verdict
 
 HERE = Path(__file__).parent
 STOP_TIMEOUT_S = 8
-"""What a user has begun is finished: longer than a node tries."""
+"""How long a stopping user may take to finish its request. This is longer than a node's default request timeout."""
 VERDICT_TIMEOUT_S = 180.0
-"""From the end of the load to the verdict."""
+"""How long to wait for Locust's verdict after the load has ended."""
 REPORT_TIMEOUT_S = 60.0
-"""The same when it is interrupted: somebody waits for it."""
+"""How long Locust may take to write its report after SIGTERM. This is shorter, because a person is waiting."""
 POLL_S = 0.25
 LOG_LINES = 30
 TAIL_BYTES = 4096
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--profile", type=click.Choice(tuple(PROFILES)), default="steps", help="How the load goes.")
-@click.option("--time", "seconds", type=DURATION, default="2m", help="How long it takes.")
-@click.option("--users", type=click.IntRange(1), default=60, help="At the peak.")
-@click.option("--processes", type=click.IntRange(1), default=2, help="Locust's worker processes.")
-@click.option("--report", type=click.Path(path_type=Path, file_okay=False), help="A folder. [default: by date]")
-@click.option("--thresholds", type=click.Path(path_type=Path, exists=True), default=DEFAULT_FILE, help="What decides.")
-@click.option("--base-port", type=click.IntRange(1024, 60_000), help="Of the first node. [default: a free one]")
+@click.option("--profile", type=click.Choice(tuple(PROFILES)), default="steps", help="The shape of the load.")
+@click.option("--time", "seconds", type=DURATION, default="2m", help="The duration of the load.")
+@click.option("--users", type=click.IntRange(1), default=60, help="The number of simulated users at the peak.")
+@click.option("--processes", type=click.IntRange(1), default=2, help="The number of Locust worker processes.")
+@click.option(
+    "--report",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="The directory for the report. [default: loadtest-report/DATE-PROFILE]",
+)
+@click.option(
+    "--thresholds",
+    type=click.Path(path_type=Path, exists=True),
+    default=DEFAULT_FILE,
+    help="The TOML file with the latency and failure limits that the test must meet.",
+)
+@click.option(
+    "--base-port", type=click.IntRange(1024, 60_000), help="The HTTP port of the first node. [default: a free port]"
+)
 @click.argument("locust", nargs=-1, type=click.UNPROCESSED)
 def main(
     *,
@@ -55,12 +66,12 @@ def main(
     base_port: int | None,
     locust: Sequence[str],
 ) -> None:
-    """Run a load test on a fresh three-node cluster. What stands after `--` goes to Locust.
+    """Run a load test on a fresh three-node cluster. Arguments after `--` are passed to Locust.
 
-    Exit code 0: thresholds kept and promises too; 1: a threshold was broken, or the test proves nothing; 9: a promise
-    was broken.
+    Exit code 0: all thresholds were met and the consistency check passed. 1: a threshold was not met, or the test was
+    inconclusive. 9: a consistency guarantee was violated.
     """
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: all is ended in order
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Treat SIGTERM like Ctrl-C: stop cleanly.
     try:
         load_thresholds(thresholds, profile)
     except ValueError as error:
@@ -68,7 +79,7 @@ def main(
     report_dir = report or Path("loadtest-report") / f"{time.strftime('%Y-%m-%dT%H-%M-%S')}-{profile}"
     report_dir = report_dir.absolute()
     report_dir.mkdir(parents=True, exist_ok=True)
-    (report_dir / "verdict.json").unlink(missing_ok=True)  # of an earlier run
+    (report_dir / "verdict.json").unlink(missing_ok=True)  # An earlier run may have left a verdict.
     options = ["-u", str(users), "-t", f"{max(1, round(seconds))}s", "--processes", str(processes)]
     options += ["--threshold-profile", profile, "--thresholds", str(thresholds.absolute()), *locust]
     try:
@@ -80,7 +91,7 @@ def main(
 
 
 def _run(cluster: LoadCluster, profile: str, seconds: float, report_dir: Path, options: Sequence[str]) -> list[str]:
-    """The load, from its start until the report is there. What went wrong with it, in words."""
+    """Run Locust until it exits, and return a description of each problem with the test run itself."""
     problems: list[str] = []
     process = _start_locust(cluster, report_dir, options)
     with ExitStack() as stack:
@@ -100,14 +111,14 @@ def _run(cluster: LoadCluster, profile: str, seconds: float, report_dir: Path, o
                 )
                 time.sleep(POLL_S)
         except ClusterFailed as error:
-            problems.append(f"no more nodes could be killed: {error}")
+            problems.append(f"The chaos profile stopped killing nodes: {error}")
         except KeyboardInterrupt:
-            problems.append("it was interrupted before its time was over")
-            progress.print_line("interrupted: the report follows (once more: end without it)")
+            problems.append("The load test was interrupted before its scheduled end.")
+            progress.print_line("Interrupted. Writing the report; press Ctrl-C again to exit without it.")
         if profile == "chaos":
             progress.print_line(f"nodes were killed {kill_count} times")
             if not kill_count:
-                problems.append("the load was over before a node was killed: give it more time")
+                problems.append("The load test ended before any node was killed. Use a longer --time.")
     if process.returncode:
         cluster.save_logs(report_dir / "nodes")
     return problems
@@ -128,20 +139,23 @@ def _start_locust(cluster: LoadCluster, report_dir: Path, options: Sequence[str]
 
 
 def _stop_locust(process: subprocess.Popen[bytes]) -> None:
-    """Asks the master alone to end: it needs its workers for the report. Afterwards none of them is left."""
+    """Stop the Locust master gracefully, then kill any Locust process that is left.
+
+    Only the master gets SIGTERM, because it needs its workers to write the report.
+    """
     try:
         if process.poll() is None:
             process.terminate()
             with suppress(subprocess.TimeoutExpired):
                 process.wait(REPORT_TIMEOUT_S)
-    finally:  # also when somebody doesn't want to wait
+    finally:  # This also runs after a second Ctrl-C.
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
 
 
 def progress_text(history: Path) -> str:
-    """In words, by the last whole row of Locust's history of all requests together; empty before there is one."""
+    """Return a progress line from the last complete total row of Locust's CSV history, or "" if there is none."""
     try:
         with history.open("rb") as file:
             names = next(csv.reader([file.readline().decode()]))
@@ -159,13 +173,13 @@ def progress_text(history: Path) -> str:
 
 
 def _print_result(report_dir: Path, problems: list[str]) -> int:
-    """Says where the report is and, last, what it came to. Returns the exit code."""
+    """Print the location of the report and then the verdict, and return the exit code."""
     print(f"\nreport: {report_dir / 'report.html'}\n        {report_dir}/*.csv, locust.log, verdict.json\n")
     try:
         verdict = read_verdict(report_dir / "verdict.json")
     except OSError:
         log = (report_dir / "locust.log").read_text(errors="replace").splitlines()
-        print("Locust came to no verdict. The end of its log:\n", *log[-LOG_LINES:], sep="\n")
+        print("Locust exited without writing a verdict. The last lines of its log are:\n", *log[-LOG_LINES:], sep="\n")
         return LoadTestExitCode.FAILED
     verdict = msgspec.structs.replace(verdict, problems=[*verdict.problems, *problems])
     verdict.write(report_dir / "verdict.json")

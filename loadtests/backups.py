@@ -1,6 +1,7 @@
-"""A backup under load, and its restore: `python -m loadtests.backups [--keys N] [--rate N]`.
+"""Measures a backup under load, and its restore: `python -m loadtests.backups [--keys N] [--rate N]`.
 
-Three nodes are backed up and five restored. Exit code 1 if a request failed or a key differs.
+The test backs up a three-node cluster and restores the backup into a five-node cluster. The exit code is 1 if a request
+failed during the backup or a restored key differs.
 """
 
 from __future__ import annotations
@@ -22,27 +23,27 @@ from loadtests.moves import BATCH, FixedRateLoad, run_kvstore
 
 
 async def run_timed(url: str, *arguments: str) -> None:
-    """Runs the command, and prints what it took."""
+    """Run a `kvstore` command, and print its duration and its output."""
     began_s = time.monotonic()
     output = await run_kvstore(url, *arguments)
     print(f"{time.monotonic() - began_s:6.1f} s  kvstore {' '.join(arguments)}: {output}", flush=True)
 
 
 async def back_up(urls: list[str], file: str, rate: int) -> list[str]:
-    """The errors that applications saw meanwhile."""
+    """Take a backup while sending requests, print the latencies, and return the error responses to the requests."""
     async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as tasks:
         load = FixedRateLoad(session, urls)
         running = tasks.create_task(load.run(rate))
         quiet_ms = await load.quiet_p99_ms()
         await run_timed(urls[0], "backup", file)
-        print(f"p99 before : meanwhile {quiet_ms:.0f} : {load.take_p99_ms():.0f} ms; {len(load.errors)} errors")
+        print(f"p99: {quiet_ms:.0f} ms before backup, {load.take_p99_ms():.0f} ms during it; {len(load.errors)} errors")
         running.cancel()
     await run_timed(urls[0], "backup", "check", file)
     return load.errors
 
 
 def fill(urls: list[str], keys: int) -> None:
-    """Writes so many keys, each with 255 bytes of its own."""
+    """Write `keys` keys under the prefix `kept/`, each with a random value of 255 bytes."""
     with connect(urls, timeout=60) as client:
         for first in range(0, keys, BATCH):
             numbers = range(first, min(first + BATCH, keys))
@@ -50,8 +51,8 @@ def fill(urls: list[str], keys: int) -> None:
 
 
 @click.command(help=__doc__)
-@click.option("--keys", default=100_000, show_default=True)
-@click.option("--rate", default=400, show_default=True, help="Requests a second during the backup.")
+@click.option("--keys", default=100_000, show_default=True, help="The number of keys to back up.")
+@click.option("--rate", default=400, show_default=True, help="Requests per second during the backup.")
 def main(keys: int, rate: int) -> None:
     with tempfile.TemporaryDirectory() as directory, fresh_cluster() as old:
         urls = list(old.urls.values())
@@ -65,9 +66,9 @@ def main(keys: int, rate: int) -> None:
         ):
             asyncio.run(run_timed(new.urls["n1"], "restore", file))
             listings = [
-                ((one.key, one.value) for one in side.list("kept/", values=True)) for side in (source, restored)
+                ((entry.key, entry.value) for entry in db.list("kept/", values=True)) for db in (source, restored)
             ]
-            same = Counter(one == other for one, other in zip_longest(*listings))
+            same = Counter(original == copy for original, copy in zip_longest(*listings))
     print(f"{same[True]:,} keys are equal, {same[False]:,} differ", *errors[:5], sep="\n")
     sys.exit(bool(errors) or same != Counter({True: keys}))
 

@@ -1,6 +1,7 @@
-"""A move from our cluster to etcd while an application writes: `python -m loadtests.copies [--keys N] [--rate N]`.
+"""Measures a live migration from kvstore to etcd: `python -m loadtests.copies [--keys N] [--rate N]`.
 
-Three nodes and three members. Exit code 1 if the copy failed, a key differs, or an acknowledged write is lost.
+The test runs `kvstore copy --follow` from a three-node cluster to a three-member etcd while an application writes. The
+exit code is 1 if the copy failed, a key differs, or an acknowledged write was lost.
 """
 
 from __future__ import annotations
@@ -32,22 +33,23 @@ BEGAN_S = time.monotonic()
 
 
 def log(message: str) -> None:
-    """A line of the timeline."""
+    """Print a message with the number of seconds since the program started."""
     print(f"{time.monotonic() - BEGAN_S:7.1f} s  {message}", flush=True)
 
 
 class WritingApplication:
-    """Changes, adds and deletes keys, and remembers what was acknowledged."""
+    """Simulates an application that updates, adds and deletes keys, and records the acknowledged writes."""
 
     def __init__(self, keys: int, rate: int) -> None:
         self._keys = keys
         self._rate = rate
         self.acknowledged: dict[str, bytes | None] = {}
-        self.writes = self.errors = 0
+        self.writes = 0
+        self.errors = 0
         self.is_stopping = False
 
     async def run(self, address: str) -> None:
-        """Until it is stopping."""
+        """Write to the store at `address` until `is_stopping` is set."""
         async with connect(address, timeout=30) as client:
             await asyncio.gather(*(self._write(client, number) for number in range(WRITERS)))
 
@@ -68,7 +70,7 @@ class WritingApplication:
 
 
 async def migrate(old: str, new: str, application: WritingApplication) -> int:
-    """The steps of docs/copy.md; the exit code of the copy."""
+    """Follow the migration steps of docs/guides/copy.md, and return the exit code of `kvstore copy`."""
     writing = asyncio.create_task(application.run(old))
     began_s = time.monotonic()
     command = (sys.executable, "-m", "kvstore", "copy", old, new, "--follow")
@@ -80,7 +82,8 @@ async def migrate(old: str, new: str, application: WritingApplication) -> int:
             log(f"copied and checked in {time.monotonic() - began_s:.1f} s")
             break
     await asyncio.sleep(FOLLOW_S)
-    application.is_stopping, stopped_s = True, time.monotonic()
+    application.is_stopping = True
+    stopped_s = time.monotonic()
     await writing
     with suppress(ProcessLookupError):
         copy.terminate()
@@ -94,26 +97,29 @@ async def migrate(old: str, new: str, application: WritingApplication) -> int:
 
 
 def compare(old: str, new: str, acknowledged: dict[str, bytes | None]) -> bool:
-    """By the ordinary client, with nothing of the copy's own check."""
+    """Return True if both stores hold the same keys and the target has every acknowledged write.
+
+    The comparison uses the ordinary client, so it does not depend on the check that `kvstore copy` makes itself.
+    """
     same = Counter[bool]()
     target_values = {}
     with connect(old, timeout=60) as source, connect(new, timeout=60) as target:
         listings = [
-            ((one.key, one.value, one.content_type) for one in side.list("kept/", values=True))
-            for side in (source, target)
+            ((entry.key, entry.value, entry.content_type) for entry in db.list("kept/", values=True))
+            for db in (source, target)
         ]
-        for one, other in zip_longest(*listings):
-            same[one == other] += 1
-            if other and other[0] in acknowledged:
-                target_values[other[0]] = other[1]
+        for original, copy in zip_longest(*listings):
+            same[original == copy] += 1
+            if copy and copy[0] in acknowledged:
+                target_values[copy[0]] = copy[1]
     lost = sum(target_values.get(key) != value for key, value in acknowledged.items())
     log(f"{same[True]:,} keys are equal, {same[False]:,} differ; {lost:,} acknowledged writes are lost")
     return not same[False] and not lost
 
 
 @click.command(help=__doc__)
-@click.option("--keys", default=100_000, show_default=True)
-@click.option("--rate", type=click.IntRange(1), default=200, show_default=True, help="Writes a second, at most.")
+@click.option("--keys", default=100_000, show_default=True, help="The number of keys to copy.")
+@click.option("--rate", type=click.IntRange(1), default=200, show_default=True, help="Maximum writes per second.")
 def main(keys: int, rate: int) -> None:
     if shutil.which("etcd") is None:
         raise click.ClickException("etcd is not installed (Debian: etcd-server)")

@@ -1,4 +1,7 @@
-"""`python -m loadtests.edits`: what edits, transactions and idempotency keys cost, through the Python client."""
+"""Measures the Python client's rate of puts, increments and transactions, with and without idempotency keys.
+
+Run it with `python -m loadtests.edits`.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ async def _rate(client: kvstore.AsyncClient, call: Call, callers: int, seconds: 
 
 
 async def _measure(urls: list[str], seconds: float) -> None:
-    click.echo(f"{'calls a second, by 1 and 64 callers':36}{'without keys':>16}{'with keys':>16}")
+    click.echo(f"{'calls per second, 1 and 64 callers':36}{'not idempotent':>16}{'idempotent':>16}")
     async with kvstore.connect_async(urls, idempotent=False) as plain, kvstore.connect_async(urls) as keyed:
         for name, call in CASES.items():
             rates = [await _rate(client, call, callers, seconds) for client in (plain, keyed) for callers in CALLERS]
@@ -55,9 +58,9 @@ async def _measure(urls: list[str], seconds: float) -> None:
 
 
 @click.command(context_settings={"show_default": True})
-@click.option("--seconds", type=click.FloatRange(0.1), default=3.0, help="For each figure.")
+@click.option("--seconds", type=click.FloatRange(0.1), default=3.0, help="The duration of each measurement.")
 def main(seconds: float) -> None:
-    """Measure on a fresh cluster of three nodes. A call that fails ends the run."""
+    """Measure puts, increments and transactions on a fresh three-node cluster. A failed call ends the run."""
     with fresh_cluster() as cluster:
         cluster.run(_measure(list(cluster.urls.values()), seconds))
 

@@ -1,4 +1,4 @@
-"""A fresh cluster of real processes, in a folder that goes with it. And how this package starts any other process."""
+"""Starts temporary clusters of real node processes, and other child processes, for load tests and benchmarks."""
 
 from __future__ import annotations
 
@@ -27,26 +27,32 @@ from kvstore.tools.local.cluster import (
 from kvstore.tools.local.node_process import NodePlan, die_with_parent_hook
 
 LOCUST_OFFSET = 70
-"""Workers meet their master on a port between those of the nodes for HTTP and those for peers."""
+"""The port of the Locust master, relative to the base port. It lies between the nodes' HTTP and peer ports."""
 RESTART_AFTER_S = 2.0
-"""Of a node that was killed in its turn."""
+"""How long a killed node stays down before it is restarted."""
 RESTART_TIMEOUT_S = 60.0
-"""From its start until it is ready again."""
+"""How long a restarted node may take to become ready."""
 FIRST_KILL_FRACTION = 0.1
+"""The fraction of a chaos run that passes before the first kill, so that the users have started."""
 LAST_KILL_FRACTION = 0.85
+"""No node is killed after this fraction of a chaos run, so that the users see the last node come back."""
 KILL_GAP_FRACTION = 1 / 15
-"""Of a chaotic run: users are there before the first death, and see the last one's node come back."""
+"""The time between a node's recovery and the next kill, as a fraction of the chaos run."""
 KILL_GAP_S_MIN = 1.5
-"""Between a node's return and the next death."""
+"""The minimum time between a node's recovery and the next kill."""
 
 NodeSettings = Callable[[str], Mapping[str, object]]
-"""Of the node of that name, those that are not as they come."""
+"""A function that takes a node name and returns the settings of that node that differ from the defaults."""
 
 
 def start_process(
     command: Sequence[str], log: IO[bytes] | int = subprocess.DEVNULL, **popen_options: Any
 ) -> subprocess.Popen[bytes]:
-    """A process that dies with us. Ctrl-C is for us alone, who end things in order."""
+    """Start a child process that the kernel kills when this process dies (on Linux).
+
+    The child gets its own process group, so that Ctrl-C reaches only this process, which then stops its children in
+    order.
+    """
     return subprocess.Popen(
         command,
         stdin=subprocess.DEVNULL,
@@ -59,7 +65,7 @@ def start_process(
 
 
 class LoadCluster(LocalCluster):
-    """Its nodes are started, killed and ended by `run`, for callers that have no event loop."""
+    """A local cluster for callers that have no event loop. They pass the cluster's coroutines to `run`."""
 
     def __init__(self, layout: Layout, directory: Path, runner: asyncio.Runner, settings: NodeSettings) -> None:
         def with_settings(plan: NodePlan) -> NodePlan:
@@ -72,9 +78,19 @@ class LoadCluster(LocalCluster):
         self._directory = directory
 
     def kill_nodes_in_rotation(self, seconds: float, log: Callable[[str], None]) -> Iterator[int]:
-        """Kills one node after another, once the one before is back. To be gone on with again and again.
+        """Kill and restart the nodes one at a time, waiting until each node is ready before killing the next.
 
-        seconds: how long the load runs. Yields how many it has killed so far. Raises ClusterFailed when one stays away.
+        This generator makes progress only while the caller keeps iterating over it.
+
+        Args:
+            seconds: The duration of the load test.
+            log: Called with a message for each kill and each recovery.
+
+        Yields:
+            The number of kills so far.
+
+        Raises:
+            ClusterFailed: A restarted node did not become ready.
         """
         began_s = time.monotonic()
         kill_count = 0
@@ -95,13 +111,13 @@ class LoadCluster(LocalCluster):
             started_s = time.monotonic()
             while (reason := self.run(node.unready_reason())) is not None:
                 if node.pid is None or time.monotonic() > started_s + RESTART_TIMEOUT_S:
-                    raise ClusterFailed(f"{name} did not come back: {reason}{node.log_tail()}")
+                    raise ClusterFailed(f"{name} did not become ready after its restart: {reason}{node.log_tail()}")
                 yield kill_count
             log(f"{time.monotonic() - began_s:5.1f} s  {name} is back, {time.monotonic() - died_s:.1f} s later")
             next_s = time.monotonic() + max(KILL_GAP_S_MIN, KILL_GAP_FRACTION * seconds)
 
     def save_logs(self, directory: Path) -> None:
-        """Copies what the nodes logged, for people who want to know why."""
+        """Copy the log files of all nodes into `directory`, so that a failed test can be investigated."""
         directory.mkdir(exist_ok=True)
         for log in self._directory.rglob("*.log"):
             shutil.copyfile(log, directory / f"{log.parent.name}-{log.name}")
@@ -111,15 +127,22 @@ class LoadCluster(LocalCluster):
 def fresh_cluster(
     nodes: int = 3, base_port: int | None = None, offsets: Sequence[int] = (), settings: NodeSettings = lambda name: {}
 ) -> Iterator[LoadCluster]:
-    """Nodes that are ready. Raises ClusterFailed.
+    """Start a cluster in a temporary directory and wait until it is ready. Stop and delete the cluster on exit.
 
-    base_port: of the first one; any free one when not said. offsets: which ports above it must be free besides.
+    Args:
+        nodes: The number of nodes.
+        base_port: The HTTP port of the first node, or None to choose a free port.
+        offsets: Additional ports that must be free, relative to the base port.
+        settings: Returns the non-default settings for each node name.
+
+    Raises:
+        ClusterFailed: A port is in use, or a node did not become ready.
     """
     layout, claim = free_layout(nodes) if base_port is None else (Layout(nodes, base_port), nullcontext())
     with claim, TemporaryDirectory(prefix="kvstore-loadtest-") as directory, asyncio.Runner() as runner:
         for port in (*layout.ports(), *(layout.base_port + offset for offset in offsets)):
             if not is_free(HOST, port):
-                raise ClusterFailed(f"port {port} is taken: choose another --base-port")
+                raise ClusterFailed(f"Port {port} is already in use. Choose another --base-port.")
         cluster = LoadCluster(layout, Path(directory), runner, settings)
         try:
             runner.run(cluster.start())

@@ -1,7 +1,4 @@
-"""One load test, from its start to its verdict: the options, the judge beside it, the exit code.
-
-Wired into Locust by its events.
-"""
+"""Connects the load test to Locust's events: command-line options, the consistency check and the exit code."""
 
 from __future__ import annotations
 
@@ -29,44 +26,45 @@ from loadtests.verdict import LoadTestVerdict, print_verdict
 from loadtests.verifier import BackgroundVerifier, CheckResult
 
 DEFAULT_NODES = "http://127.0.0.1:7001,http://127.0.0.1:7002,http://127.0.0.1:7003"
-"""Where `make run` listens."""
+"""The addresses of the nodes that `make run` starts."""
 DEFAULT_PROFILE_S = 120.0
+"""The duration of a profile if Locust's --run-time is not given."""
 DEFAULT_USERS = 60
-"""Of a profile, where nobody says how long and how many."""
+"""The peak number of users if Locust's --users is not given."""
 CSV_FLUSH_WAIT_S = 1.5
-"""Locust writes its CSV files once a second; the judge's row shall be in them."""
+"""How long to wait for the consistency check's row to reach the CSV files, which Locust writes once a second."""
 CHECK = "CHECK"
 RUN_PREFIX_OPTION = "kvstore_run"
-"""Under this name the options carry the run's prefix from the master to the workers."""
+"""The name of the option in which the Locust master passes the run's key prefix to the workers."""
 OPTIONS: dict[str, tuple[Any, str]] = {
-    "nodes": ("", f"Nodes to spread users over; or etcd://HOST,HOST, or file:PATH. [default: {DEFAULT_NODES}]"),
-    "no-routing": (False, "Users keep to their own node, and what it can't do itself is handed on."),
-    "client-share": (0.5, "The share of users, 0 to 1, that use the Python client. The others send plain HTTP."),
-    "no-judge": (False, "Measure only: no `kvstore verify` runs beside the load, on keys of its own."),
-    "keys": (1000, "Keys that are read and written."),
-    "counters": (4, "Hot keys that are counted up."),
-    "locks": (4, "Locks that are fought for."),
-    "value-bytes": (255, "Size of a value."),
-    "key-prefix": ("load/", "What every key and lock begins with."),
-    "thresholds": (str(DEFAULT_FILE), "The file of thresholds."),
-    "threshold-profile": ("", f"How the load goes ({', '.join(PROFILES)}), and which thresholds go first."),
+    "nodes": ("", f"The target: node URLs, etcd://HOST,HOST or file:PATH. [default: {DEFAULT_NODES}]"),
+    "no-routing": (False, "Send each user's requests to one fixed node, which forwards them as needed."),
+    "client-share": (0.5, "The fraction of users, 0 to 1, that use the Python client. The others send plain HTTP."),
+    "no-judge": (False, "Only measure. Do not check consistency with `kvstore verify` during the load."),
+    "keys": (1000, "The number of keys that each kind of user reads and writes."),
+    "counters": (4, "The number of hot keys that users increment."),
+    "locks": (4, "The number of locks that users compete for."),
+    "value-bytes": (255, "The size of each value in bytes."),
+    "key-prefix": ("load/", "The prefix of every key and lock name."),
+    "thresholds": (str(DEFAULT_FILE), "The TOML file with the latency and failure limits."),
+    "threshold-profile": ("", f"The shape of the load ({', '.join(PROFILES)}). It also selects the thresholds."),
     "verdict": ("", "A file to write the verdict to, as JSON."),
 }
-"""Name -> (default, help). Each is an environment variable, too: LOADTEST_VALUE_BYTES."""
+"""The default and help text of each option. Each has an environment variable too, such as LOADTEST_VALUE_BYTES."""
 CREDENTIAL_OPTIONS = ("token_file", "ca", "cert", "key")
-"""Options as `kvstore` has them."""
+"""The options that name credential files. They mean the same as in the `kvstore` command."""
 
 if (die_with_parent := die_with_parent_hook(os.getpid())) is not None:
-    # Locust's master leaves its workers behind when it is killed, or can't have its port. They would go on with their
-    # load, or join the master of another run.
+    # The Locust master leaves its workers running if it is killed or cannot bind its port. The workers would keep
+    # sending requests, or join the master of another run.
     os.register_at_fork(after_in_child=die_with_parent)
 
 _current_test: LoadTest | None = None
-"""The one of this process, for events that don't say whose they are."""
+"""The load test of this process, for Locust events that do not pass the environment."""
 
 
 class LoadTest:
-    """Of one Locust process: master, worker, or the only one."""
+    """The state of the load test in one Locust process, which is the master, a worker or a standalone process."""
 
     def __init__(self, environment: Environment) -> None:
         self.environment = environment
@@ -75,13 +73,13 @@ class LoadTest:
         self.verdict: LoadTestVerdict | None = None
         self.thresholds = Thresholds()
         self.prefix = "load/"
-        """What all names of this run begin with; no other run has the same."""
+        """The prefix of all keys and locks of this run. Every run gets a different prefix."""
         self.stop_requested = False
-        """Somebody asked it to end before its time is over."""
+        """Whether SIGTERM has asked the test to stop before its scheduled end."""
 
     @staticmethod
     def for_environment(environment: Environment) -> LoadTest:
-        """The one of that environment; made when it is first asked for."""
+        """Return the load test of a Locust environment, and create it on first use."""
         found = getattr(environment, "kvstore_load_test", None)
         if found is None:
             found = environment.kvstore_load_test = LoadTest(environment)
@@ -89,17 +87,17 @@ class LoadTest:
 
     @property
     def options(self) -> Any:
-        """Locust's options, ours among them."""
+        """The parsed command-line options, both Locust's and the load test's."""
         return self.environment.parsed_options
 
     @property
     def addresses(self) -> list[str]:
-        """Of each member that --nodes names, else --host, else of the nodes of `make run`. Raises ValueError."""
+        """The address of each target node, from --nodes, --host or the default. Raises ValueError if one is invalid."""
         return list(member_addresses(self._target_address, self.credentials))
 
     @property
     def targets_cluster(self) -> bool:
-        """Whether they are kvstore's own."""
+        """Whether the target is a kvstore cluster, as opposed to an engine such as etcd or a file."""
         return backend_kind(self._target_address) == "cluster"
 
     @property
@@ -108,29 +106,29 @@ class LoadTest:
 
     @cached_property
     def credentials(self) -> Credentials:
-        """Of the options and the client's variables. Raises ValueError."""
+        """The credentials from the options and the KVSTORE_* variables. Raises ValueError if they are invalid."""
         return Credentials.resolve(os.environ, **{name: getattr(self.options, name) for name in CREDENTIAL_OPTIONS})
 
     @cached_property
     def nodes(self) -> NodeSelector:
-        """Whom users ask."""
+        """The selector that chooses a node for each plain HTTP request."""
         return NodeSelector(
             self.addresses, self.credentials, is_routing=not self.options.no_routing, rotation=os.getpid()
         )
 
     @property
     def value(self) -> bytes:
-        """What is written."""
+        """The value that the users write."""
         return b"x" * self.options.value_bytes
 
     @property
     def is_worker(self) -> bool:
-        """It makes load, and judges nothing."""
+        """Whether this process is a Locust worker, which generates load but does not evaluate the results."""
         return isinstance(self.environment.runner, WorkerRunner)
 
     def begin(self) -> None:
-        """A new test, also after an earlier one in the web interface: new names, another judge."""
-        self.__dict__.pop("nodes", None)  # those that the last one was about
+        """Start a test with a new key prefix and a new verifier. Locust's web interface can start several tests."""
+        self.__dict__.pop("nodes", None)  # The previous test may have used other nodes.
         if not self.is_worker:
             setattr(self.options, RUN_PREFIX_OPTION, f"{self.options.key_prefix}{secrets.token_hex(4)}/")
             self.findings = []
@@ -140,7 +138,7 @@ class LoadTest:
         self.prefix = getattr(self.options, RUN_PREFIX_OPTION)
 
     def end(self) -> None:
-        """Hears the judge, and puts a row for it into Locust's own report."""
+        """Wait for the result of the consistency check, and add it as a row to Locust's report."""
         if self.verifier is None:
             return
         finding = self.verifier.finish()
@@ -154,17 +152,17 @@ class LoadTest:
             gevent.sleep(CSV_FLUSH_WAIT_S)
 
     def evaluate(self) -> None:
-        """Holds what was measured to the thresholds; sets the exit code."""
+        """Compare the measurements with the thresholds, write the verdict and set the exit code."""
         profile = self.options.threshold_profile
         measured = self._measured()
         problems = []
         if not measured:
-            problems.append("no request was made: this proves nothing")
+            problems.append("No request was sent, so the test is inconclusive.")
         elif all(stats.failures == stats.requests for stats in measured):
             shown = ", ".join(map(without_user, self.addresses))
-            problems.append(f"not one request succeeded: is there a cluster at {shown}?")
+            problems.append(f"Every request failed. Check that a cluster is running at {shown}.")
         if self.environment.runner.exceptions:
-            problems.append("users raised exceptions; see the log, or the file of exceptions")
+            problems.append("Simulated users raised exceptions. See Locust's log or its exceptions CSV file.")
         users = [user.__name__ for user in self.environment.user_classes]
         rows = check_thresholds(self.thresholds, profile, measured, users)
         self.verdict = LoadTestVerdict(profile, rows, self.findings, problems)
@@ -187,12 +185,12 @@ class LoadTest:
 
 
 class ProfileShape(LoadTestShape):
-    """As many users as the profile wants; without one, all of them all the time."""
+    """Sets the number of users over time according to the profile. Without a profile, the number is constant."""
 
     use_common_options = True
 
     def tick(self) -> tuple[int, float] | None:
-        """(users, users to start or stop a second); None at the end."""
+        """Return the target number of users and the spawn rate per second, or None to end the test."""
         test = LoadTest.for_environment(self.runner.environment)
         users, rate, run_time_s = (getattr(test.options, name) for name in ("num_users", "spawn_rate", "run_time"))
         profile = PROFILES.get(test.options.threshold_profile)
@@ -206,19 +204,19 @@ class ProfileShape(LoadTestShape):
 
 @events.init_command_line_parser.add_listener
 def add_options(parser: Any) -> None:
-    """Ours, beside Locust's own."""
+    """Add the load test's options to Locust's command line."""
     group = parser.add_argument_group("kvstore")
     for name, (default, text) in OPTIONS.items():
         settings = {"action": "store_true"} if default is False else {"type": type(default), "default": default}
         group.add_argument(f"--{name}", env_var=f"LOADTEST_{name.replace('-', '_').upper()}", help=text, **settings)
     for name in CREDENTIAL_OPTIONS:
-        text = f"In place of {VARIABLES[name]}."
+        text = f"Use this file instead of the one in {VARIABLES[name]}."
         parser.add_argument(f"--{name.replace('_', '-')}", metavar="FILE", help=text, include_in_web_ui=False)
 
 
 @events.init.add_listener
 def prepare(environment: Environment, **_: Any) -> None:
-    """Credentials or thresholds that mean nothing end it before it begins."""
+    """Validate the options, credentials and thresholds, and exit before the test starts if any of them is invalid."""
     global _current_test  # noqa: PLW0603 - Locust has one environment a process
     _current_test = test = LoadTest.for_environment(environment)
     if not test.is_worker:
@@ -228,7 +226,7 @@ def prepare(environment: Environment, **_: Any) -> None:
             test.credentials.check(test.addresses)
         except ValueError as error:
             sys.exit(str(error))
-        # Locust itself listens to SIGTERM only when a shape has come to its end
+        # Locust installs its own SIGTERM handler only after the load shape has ended.
         gevent.signal_handler(signal.SIGTERM, lambda: setattr(test, "stop_requested", True))
         try:
             users = list(environment.available_user_classes or ())
@@ -251,12 +249,12 @@ def on_test_stop(environment: Environment, **_: Any) -> None:
 def on_quitting(environment: Environment, **_: Any) -> None:
     test = LoadTest.for_environment(environment)
     if not test.is_worker:
-        environment.runner.stop()  # if somebody interrupted it
+        environment.runner.stop()  # The runner is still running if the test was interrupted.
         test.evaluate()
 
 
 @events.quit.add_listener
 def on_quit(exit_code: int, **_: Any) -> None:
-    """Last on the screen, after Locust's own tables."""
+    """Print the verdict last, after Locust's own tables."""
     if _current_test is not None and _current_test.verdict is not None:
         print_verdict(_current_test.verdict)

@@ -1,7 +1,8 @@
-"""What applications feel of a change of members: `python -m loadtests.moves [--keys N] [--rate N] [--verify]`.
+"""Measures request latency during membership changes: `python -m loadtests.moves [--keys N] [--rate N] [--verify]`.
 
-One node is filled, grows to three and five and shrinks to three again, under strong and eventual requests at a fixed
-rate. Their latency counts from the moment at which each was due. Exit code 1 if one failed or a key is missing.
+The test fills one node, grows the cluster to three and then five nodes, and shrinks it to three again. Meanwhile it
+sends strong and eventual requests at a fixed rate. Each latency is measured from the request's scheduled time. The exit
+code is 1 if a request failed or a key is missing.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ QUIET_S = 10.0
 
 
 class FixedRateLoad:
-    """Half puts and half gets, half strong and half eventual."""
+    """Sends requests at a fixed rate and records their latencies. Half are puts, and half are strong."""
 
     def __init__(self, session: aiohttp.ClientSession, urls: list[str]) -> None:
         self._session = session
@@ -40,7 +41,7 @@ class FixedRateLoad:
         self.errors: list[str] = []
 
     async def run(self, rate: int) -> None:
-        """For ever."""
+        """Send `rate` requests per second until the task is cancelled. A rate of 0 sends nothing."""
         began_s = time.monotonic()
         async with asyncio.TaskGroup() as requests:
             for number in itertools.count() if rate else ():
@@ -59,13 +60,13 @@ class FixedRateLoad:
             self.errors.append(text)
 
     def take_p99_ms(self) -> float:
-        """Since it was last asked."""
+        """Return the 99th percentile of the latencies since the previous call, and discard those latencies."""
         took_s = sorted(self._latencies_s)
         self._latencies_s = []
         return 1000 * took_s[len(took_s) * 99 // 100] if took_s else 0.0
 
     async def quiet_p99_ms(self) -> float:
-        """Once what went before has settled."""
+        """Wait for earlier activity to die down, then measure and return the 99th percentile latency."""
         await asyncio.sleep(QUIET_S)
         self.take_p99_ms()
         await asyncio.sleep(QUIET_S)
@@ -73,7 +74,7 @@ class FixedRateLoad:
 
 
 async def run_kvstore(url: str, *arguments: str) -> Any:
-    """What that command shows; ends the program where it fails."""
+    """Run a `kvstore` command and return its parsed JSON output. Raise ClickException if the command fails."""
     command = (sys.executable, "-m", "kvstore", *arguments, "--endpoints", url, "-o", "json")
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
@@ -84,10 +85,11 @@ async def run_kvstore(url: str, *arguments: str) -> Any:
 
 
 async def fill(session: aiohttp.ClientSession, url: str, keys: int) -> None:
-    """Writes so many keys."""
+    """Write `keys` keys under the prefix `kept/`."""
 
     async def put(first: int) -> None:
-        puts = [{"op": "put", "key": f"kept/{one}", "value": VALUE} for one in range(first, min(first + BATCH, keys))]
+        numbers = range(first, min(first + BATCH, keys))
+        puts = [{"op": "put", "key": f"kept/{number}", "value": VALUE} for number in numbers]
         async with session.post(f"{url}/v1/batch?timeout=1m", json={"operations": puts}) as response:
             assert {result["status"] for result in (await response.json())["results"]} == {200}
 
@@ -95,7 +97,7 @@ async def fill(session: aiohttp.ClientSession, url: str, keys: int) -> None:
 
 
 async def verify_until(url: str, is_over: asyncio.Event) -> None:
-    """Rounds of `kvstore verify`, one after the other."""
+    """Run `kvstore verify` repeatedly until `is_over` is set, then print the operation counts."""
     done = []
     while not is_over.is_set():
         done += (await run_kvstore(url, "verify", "--rate", "60", "--time", "20s"))["done"]
@@ -103,7 +105,7 @@ async def verify_until(url: str, is_over: asyncio.Event) -> None:
 
 
 async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -> bool:
-    """Prints a row for each change; whether all went well."""
+    """Print a table row for each membership change. Return True if no request failed and no key was lost."""
     first = cluster.urls["n1"]
     is_over = asyncio.Event()
     await cluster.start()
@@ -115,7 +117,7 @@ async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -
         if verifies:
             tasks.create_task(verify_until(first, is_over))
         print(
-            "| change | keys copied | seconds | p99 ms before : while it moves : after | errors |",
+            "| change | keys copied | seconds | p99 ms before : during : after | errors |",
             "|---" * 5 + "|",
             sep="\n",
         )
@@ -142,14 +144,16 @@ async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -
     for name in ("n1", "n2", "n3"):
         await cluster.kill(name)
     found = len((await run_kvstore(cluster.urls["n5"], "list", "kept/"))["keys"])
-    print(f"{found:,} of {keys:,} keys are on the two nodes that came last", *load.errors[:5], sep="\n")
+    print(f"{found:,} of {keys:,} keys are on the two nodes that joined last", *load.errors[:5], sep="\n")
     return found == keys and not load.errors
 
 
 @click.command(help=__doc__)
-@click.option("--keys", default=100_000, show_default=True)
-@click.option("--rate", default=400, show_default=True, help="Requests a second; 0 for an idle cluster.")
-@click.option("--verify", is_flag=True, help="Run `kvstore verify` all the while; it takes a share of the machine.")
+@click.option("--keys", default=100_000, show_default=True, help="The number of keys in the cluster.")
+@click.option("--rate", default=400, show_default=True, help="Requests per second. Use 0 for an idle cluster.")
+@click.option(
+    "--verify", is_flag=True, help="Also run `kvstore verify`, which uses CPU time and affects the latencies."
+)
 def main(keys: int, rate: int, verify: bool) -> None:
     async def run(cluster: LocalCluster) -> bool:
         try:

@@ -1,4 +1,4 @@
-"""Which node a user asks: the one that its request is best sent to, as the Python client does it, else its own."""
+"""Chooses the node for each plain HTTP request of a simulated user, with the same routing as the Python client."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 
 REFRESH_INTERVAL_S = 2.0
-"""One look serves all users of a process, so it may come often: nodes come and go in these tests."""
+"""How often to refresh the routing table. Tests kill nodes often, and one refresh serves all users of a process."""
 REFRESH_TIMEOUT_S = 1.0
 AVOID_S = 2.0
-"""A node that failed is asked again after that."""
+"""How long a node is avoided after a request to it has failed."""
 
 
 class NodeSelector:
-    """What the users of one process know of the cluster."""
+    """Chooses nodes for all users of one Locust process, from a shared routing table and a record of failures."""
 
     def __init__(
         self,
@@ -37,9 +37,15 @@ class NodeSelector:
         now_s: Callable[[], float] = time.monotonic,
         rotation: int = 0,
     ) -> None:
-        """is_routing: whether to look for better nodes than a user's own. ask: (node) -> its GET /v1/cluster, or None.
+        """Create a selector. The routing table is fetched with the first request.
 
-        turn: see RoutingTable.
+        Args:
+            addresses: The URLs of the nodes.
+            credentials: The credentials for fetching the cluster overview.
+            is_routing: Whether to route requests by key. If False, each user sends to its default node.
+            fetch_overview: Takes a node URL and returns the body of its GET /v1/cluster, or None on failure.
+            now_s: The monotonic clock.
+            rotation: Any number. Selectors with different numbers prefer different replicas of a key.
         """
         self._addresses = addresses
         self._now_s = now_s
@@ -51,13 +57,14 @@ class NodeSelector:
         self._refreshing: gevent.Greenlet | None = None
 
     def default_node(self, user: int) -> str:
-        """The node of the user of that number."""
+        """Return the node that is assigned to the user with this number."""
         return self._addresses[user % len(self._addresses)]
 
     def select(self, user: int, method: str, target: str, headers: Mapping[str, str], waits: bool = False) -> str:
-        """The best for this request, the user's own, or the next, whichever is not away. target: path and query.
+        """Return the node to which a user should send a request. `target` is the request's path and query.
 
-        When all are away, the one that has been for longest.
+        The order of preference is the node from the routing table, the user's default node, and then the other nodes.
+        Nodes that failed recently are skipped. If all nodes failed recently, the one whose failure is oldest is used.
         """
         now_s = self._now_s()
         first = user % len(self._addresses)
@@ -67,7 +74,7 @@ class NodeSelector:
         return min(nodes, key=lambda node: max(self._avoid_until_s[node], now_s))
 
     def mark_failed(self, node: str) -> None:
-        """It did not answer."""
+        """Avoid a node for AVOID_S seconds, because it did not respond or asked the user to retry later."""
         self._avoid_until_s[node] = self._now_s() + AVOID_S
 
     def _routed_node(
@@ -76,7 +83,7 @@ class NodeSelector:
         if now_s >= self._next_refresh_s:
             self._next_refresh_s = now_s + REFRESH_INTERVAL_S
             self._refreshing = gevent.spawn(self._refresh)
-        if self._table is None and self._refreshing is not None:  # nobody begins before it is known who is who
+        if self._table is None and self._refreshing is not None:  # Wait for the first routing table.
             self._refreshing.join()
         path, _, query = target.partition("?")
         route = route_of(method, path, dict(parse_qsl(query)), headers, waits=waits)

@@ -1,6 +1,7 @@
-"""The profiles of a load test: how many users there are after which share of its time. Pure.
+"""The load profiles, which set the number of simulated users over the course of a load test.
 
-A profile gets the share of the time that has passed, 0 to 1, and the number of users at its peak (`--users`).
+A profile is a pure function. It takes the elapsed fraction of the test, from 0 to 1, and the peak number of users
+(`--users`), and returns the current number of users.
 """
 
 from __future__ import annotations
@@ -13,27 +14,27 @@ STEPS = 5
 SPIKE_FROM = 0.4
 SPIKE_TO = 0.6
 BASE_FRACTION = 0.2
-"""Of the peak, before and after a spike."""
+"""The number of users before and after a spike, as a fraction of the peak."""
 RAMP_FRACTION = 0.1
-"""Of a soak's time, until all users are there."""
+"""The fraction of a soak test during which the number of users rises to the peak."""
 
 
 def steps(progress: float, peak: int) -> int:
-    """As many users more at each of five equal steps: at which load do latencies begin to rise?"""
+    """Raise the number of users in five equal steps, to show at which load the latencies start to rise."""
     step = min(int(progress * STEPS) + 1, STEPS)
     return max(1, round(peak * step / STEPS))
 
 
 def spike(progress: float, peak: int) -> int:
-    """A fifth of the users, all of them at once in the middle fifth, and a fifth again: does it recover?"""
+    """Run a fifth of the users, with a jump to all users in the middle, to show whether the cluster recovers."""
     return peak if SPIKE_FROM <= progress < SPIKE_TO else max(1, round(peak * BASE_FRACTION))
 
 
 def soak(progress: float, peak: int) -> int:
-    """All users for the whole time, after a short ramp in ten parts: does anything grow or wear out?"""
+    """Ramp up in ten short steps and then run all users, to reveal leaks and gradual slowdowns."""
     tenths = min(int(progress / RAMP_FRACTION * 10) + 1, 10)
     return max(1, round(peak * tenths / 10))
 
 
 PROFILES: Mapping[str, Profile] = {"steps": steps, "spike": spike, "soak": soak, "chaos": soak}
-"""In `chaos` nodes are killed meanwhile."""
+"""The profiles by name. `chaos` has the same load as `soak`, and `python -m loadtests` also kills nodes during it."""

@@ -1,6 +1,6 @@
-"""Which requests the users make, by their names in the report: only these can be held to a threshold.
+"""The names under which the report lists the requests of each kind of user. Thresholds refer to these names.
 
-Knows no Locust, so that a misspelt name is found before anything is started.
+This module does not import Locust, so that a misspelt name in a thresholds file is found before anything starts.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ MIXES: Mapping[str, Mapping[str, int]] = {
         "GET /v1/kv [strong]": 15,
     },
 }
-"""Of a hundred requests of such a user, how many are which."""
+"""The percentage of each request among the requests of a user class."""
 REQUESTS_BY_USER: Mapping[str, Iterable[str]] = {
     **MIXES,
     "HotKeyUser": ("GET /v1/kv [strong]", "PUT /v1/kv [strong] if-match"),
@@ -40,9 +40,9 @@ REQUESTS_BY_USER: Mapping[str, Iterable[str]] = {
 
 
 def is_sent_by(name: str, users: Iterable[str] = REQUESTS_BY_USER) -> bool:
-    """Whether one of these users makes such a request, or has it refused for a conflict.
+    """Return True if one of the user classes sends the named request. A suffix such as ": 409" is ignored.
 
-    Users that are not ours may make any.
+    A user class that this package does not define is assumed to send any request.
     """
     for status in CONFLICTS:
         name = name.removesuffix(f": {status}")

@@ -1,4 +1,4 @@
-"""What an answer says: its level, whether a write may be applied, and the name under which a failure is counted."""
+"""Interprets HTTP responses for the load test: the consistency level, and the name under which a failure counts."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 LEVELS = ("eventual", "weak", "strong")
-"""Each promises what those before it promise, and more."""
+"""The consistency levels from weakest to strongest. Each level includes the guarantees of the levels before it."""
 CONFLICTS = (409, 412)
 RETRY_LATER = (429, 503)
-OUTCOME_TEXTS = {"not-applied": "not applied", "unknown": "a write may be applied", "none": "nothing to apply"}
-"""By outcome."""
+OUTCOME_TEXTS = {"not-applied": "not applied", "unknown": "a write may have been applied", "none": "nothing to apply"}
+"""The text in the report for each value of the `outcome` field of an error response."""
 _LEVEL = re.compile(r"(?:^|[,\s])consistency=(\w+)")
 
 
 class LoadResponse(Struct, frozen=True):
-    """One answer, or the lack of it: status 0."""
+    """An HTTP response that a simulated user received. The status is 0 if no response arrived."""
 
     status: int
     headers: Mapping[str, str]
@@ -27,7 +27,7 @@ class LoadResponse(Struct, frozen=True):
 
     @property
     def problem(self) -> dict[str, object]:
-        """The problem object of a refusal; empty where there is none."""
+        """The JSON problem details of an error response, or an empty dict if the response has none."""
         if self.status < 400:
             return {}
         try:
@@ -38,12 +38,12 @@ class LoadResponse(Struct, frozen=True):
 
     @property
     def was_not_sent(self) -> bool:
-        """Nobody listened: surely nothing was applied."""
+        """Whether the connection was refused, in which case the request was certainly not applied."""
         return isinstance(self.error, ConnectionRefusedError)
 
     @property
     def version(self) -> str:
-        """The ETag, or what the write receipt says; empty where neither is."""
+        """The key's version from the ETag or from the JSON body, or "" if the response has neither."""
         if tag := self.headers.get("etag", "").strip('"'):
             return tag
         try:
@@ -53,7 +53,7 @@ class LoadResponse(Struct, frozen=True):
 
     @property
     def retry_after_s(self) -> float:
-        """0 where it is not said."""
+        """The value of the Retry-After header in seconds, or 0 if the header is missing or invalid."""
         try:
             return float(self.headers.get("retry-after", "0"))
         except ValueError:
@@ -61,34 +61,34 @@ class LoadResponse(Struct, frozen=True):
 
 
 def failure_name(response: LoadResponse, method: str) -> str:
-    """Under which name a failed request is counted: what happened, and what it means for a write."""
+    """Return the name under which the report counts a failed request: the error, and whether a write was applied."""
     if response.was_not_sent:
-        return "node away: nothing was sent"
+        return "connection refused: nothing was sent"
     if response.status == 0:
-        return "connection lost or silent" + ("" if method == "GET" else ": a write may be applied")
+        return "connection lost or timed out" + ("" if method == "GET" else ": a write may have been applied")
     code = response.problem.get("code", "")
     outcome = OUTCOME_TEXTS.get(str(response.problem.get("outcome")), "")
-    later = "try later" if response.status in RETRY_LATER and "retry-after" in response.headers else ""
+    later = "retry later" if response.status in RETRY_LATER and "retry-after" in response.headers else ""
     details = ", ".join(filter(None, (outcome, later)))
     return f"{response.status} {code}".strip() + (f": {details}" if details else "")
 
 
 def requested_level(name: str) -> str:
-    """The level in a request's name, as in `GET /v1/kv [strong]`."""
+    """Return the consistency level in a request name, such as `strong` for `GET /v1/kv [strong]`."""
     return name.partition("[")[2].partition("]")[0]
 
 
 def receipt_level_error(response: LoadResponse, requested: str) -> str | None:
-    """What is wrong with the level of the answer's receipt; None when it is the level asked for, or a higher one."""
+    """Return an error message if the KV-Receipt header is missing or reports a weaker level than requested."""
     receipt = response.headers.get("kv-receipt", "")
     match = _LEVEL.search(receipt)
     if match is None:
-        return "no level in the answer: KV-Receipt is missing"
+        return "unknown consistency level: the KV-Receipt header is missing"
     return level_error(match[1], requested)
 
 
 def level_error(given: str, requested: str) -> str | None:
-    """Describe the failure if the given consistency level is lower than the requested one."""
+    """Return an error message if the given consistency level is weaker than the requested level, or else None."""
     if given not in LEVELS or LEVELS.index(given) < LEVELS.index(requested):
-        return f"lower level than asked: {requested} was asked for, {given} was given"
+        return f"consistency level too weak: requested {requested}, but got {given}"
     return None

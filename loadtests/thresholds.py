@@ -1,4 +1,4 @@
-"""Reads thresholds.toml and holds what was measured to it. Pure: whoever measured brings the figures."""
+"""Reads thresholds.toml, and compares the measurements of a load test with its limits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DEFAULT_FILE = Path(__file__).with_name("thresholds.toml")
 
 
 class RequestLimits(Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """Of one request name; None sets no limit."""
+    """The limits for one request name. None means that there is no limit."""
 
     p95_ms: float | None = None
     p99_ms: float | None = None
@@ -28,19 +28,22 @@ class RequestLimits(Struct, forbid_unknown_fields=True, omit_defaults=True):
 
 
 class ThresholdSection(Struct, forbid_unknown_fields=True):
-    """The thresholds of a profile, which go before the common ones."""
+    """Default limits and limits by request name, either for one profile or for the whole thresholds file."""
 
     any: RequestLimits = field(default_factory=RequestLimits)
     requests: dict[str, RequestLimits] = field(default_factory=dict)
 
 
 class Thresholds(ThresholdSection, forbid_unknown_fields=True):
-    """The whole file."""
+    """The contents of a thresholds file: the common limits, and the overrides for each profile."""
 
     profiles: dict[str, ThresholdSection] = field(default_factory=dict)
 
     def limits_for(self, name: str, profile: str) -> RequestLimits:
-        """What holds for that request in that profile: the nearer word wins."""
+        """Return the limits for a request in a profile.
+
+        The profile's limits override the common ones. Within each, a request's own limits override those of `any`.
+        """
         section = self.profiles.get(profile, ThresholdSection())
         merged = {}
         for limits in filter(None, (self.any, self.requests.get(name), section.any, section.requests.get(name))):
@@ -48,14 +51,14 @@ class Thresholds(ThresholdSection, forbid_unknown_fields=True):
         return RequestLimits(**merged)
 
     def required_requests(self, profile: str, users: Iterable[str] = REQUESTS_BY_USER) -> list[str]:
-        """Requests that must be there even if none was made: those that these users make."""
+        """Return the names of the requests that have a `requests_min` and that one of the user classes sends."""
         section = self.profiles.get(profile, ThresholdSection())
         names = dict.fromkeys([*self.requests, *section.requests])
         return [name for name in names if self.limits_for(name, profile).requests_min and is_sent_by(name, users)]
 
 
 class RequestStats(Struct, frozen=True):
-    """What the report says of one request name."""
+    """The request count, failure count and latencies that Locust measured for one request name."""
 
     name: str
     requests: int = 0
@@ -65,12 +68,12 @@ class RequestStats(Struct, frozen=True):
 
     @property
     def failure_share(self) -> float:
-        """0 to 1."""
+        """The fraction of the requests that failed, from 0 to 1."""
         return self.failures / self.requests if self.requests else 0.0
 
 
 class ThresholdResult(Struct, frozen=True):
-    """One request name: measured, its limits, and which of them it broke."""
+    """The measurements and limits of one request name, and the names of the limits that were not met."""
 
     measured: RequestStats
     limits: RequestLimits
@@ -78,37 +81,44 @@ class ThresholdResult(Struct, frozen=True):
 
 
 def load_thresholds(path: Path, profile: str = "", users: Iterable[str] = REQUESTS_BY_USER) -> Thresholds:
-    """For a run of that profile, if it has one. users: all that there are, by their classes' names.
+    """Read and validate a thresholds file.
 
-    Raises ValueError that says in a line what is wrong: a threshold that nothing is ever held to would seem kept.
+    Args:
+        path: The TOML file.
+        profile: The profile of the run, or "" if the run has none.
+        users: The class names of all available users.
+
+    Raises:
+        ValueError: The file is unreadable or invalid, or the profile is unknown. A limit for a request that no user
+            sends is also an error, because that limit would always appear to be met.
     """
     try:
         thresholds = msgspec.convert(read_toml(path), Thresholds)
     except OSError as error:
-        raise ValueError(f"the thresholds in {path} can't be read: {error.strerror}") from error
+        raise ValueError(f"Cannot read the thresholds file {path}: {error.strerror}") from error
     except ValueError as error:
-        raise ValueError(f"{path} is no file of thresholds: {error}") from error
+        raise ValueError(f"Invalid thresholds file {path}: {error}") from error
     sections = (thresholds, *thresholds.profiles.values())
     for name in itertools.chain.from_iterable(section.requests for section in sections):
         if not is_sent_by(name, users):
-            raise ValueError(f'{path} limits "{name}", which no user asks for{_suggestion(name)}')
+            raise ValueError(f'Unknown request "{name}" in {path}: no user sends it. {_suggestion(name)}')
     if profile and profile not in {*PROFILES, *thresholds.profiles}:
         known = ", ".join(dict.fromkeys([*PROFILES, *thresholds.profiles]))
-        raise ValueError(f'{path} has no thresholds for a profile "{profile}"; there are {known}')
+        raise ValueError(f'Unknown profile "{profile}": it is not built in or defined in {path}. Use one of: {known}')
     return thresholds
 
 
 def _suggestion(name: str) -> str:
-    """What was probably meant."""
+    """Return a sentence that suggests the closest valid request name, or that lists all valid names."""
     names = dict.fromkeys(itertools.chain.from_iterable(REQUESTS_BY_USER.values()))
     near = difflib.get_close_matches(name, names, 1)
-    return f'; did you mean "{near[0]}"?' if near else f"; there are {', '.join(names)}"
+    return f'Did you mean "{near[0]}"?' if near else f"The valid names are: {', '.join(names)}"
 
 
 def check_thresholds(
     thresholds: Thresholds, profile: str, measured: Iterable[RequestStats], users: Iterable[str] = REQUESTS_BY_USER
 ) -> list[ThresholdResult]:
-    """A row for each request that was made, or should have been by these users."""
+    """Return a result for each request that was measured, and for each required request that was never sent."""
     by_name: Mapping[str, RequestStats] = {stats.name: stats for stats in measured}
     rows = []
     for name in dict.fromkeys([*by_name, *thresholds.required_requests(profile, users)]):

@@ -1,9 +1,10 @@
-"""How a user's request travels: as plain HTTP, or through the Python client's Store with its default options.
+"""The two ways in which a simulated user sends requests: plain HTTP, or the Python client with its default options.
 
-Against a cluster, --client-share divides the users between the two. An engine or a file needs the client.
+Against a cluster, --client-share divides the users between the two transports. An engine or a file needs the client.
 
-Both count it under the same name (requests.py), so that reports can be compared and the same thresholds hold.
-Conflicts get a row of their own and are no failures; nor is a key without a value, or a lease that was lost.
+Both transports report a request under the same name (see request_names.py), so reports can be compared and the same
+thresholds apply. Conflicts get their own row and are not failures. A missing key or a lost lease is not a failure
+either.
 """
 
 from __future__ import annotations
@@ -39,12 +40,16 @@ from loadtests.responses import (
 
 BACK_OFF_S_MAX = 5.0
 VersionedValue = tuple[bytes, str | None]
-"""A value and its version."""
+"""A value and its version. The version is None if the key does not exist."""
 NOT_FOUND: VersionedValue = b"", None
 
 
 class UserTransport(Protocol):
-    """Of one user. name: METHOD ROUTE [LEVEL]. A request that fails is counted, and gives None."""
+    """Sends the requests of one simulated user and records them in Locust's statistics.
+
+    `name` is the request's name in the report, in the form `METHOD ROUTE [LEVEL]`. A failed request is recorded and
+    returns None.
+    """
 
     def get(self, name: str, key: str) -> VersionedValue | None: ...
     def put(self, name: str, put: Put) -> None: ...
@@ -57,7 +62,7 @@ class UserTransport(Protocol):
 
 
 class HttpTransport:
-    """Each request is sent once. A lower level than was asked for is a failure."""
+    """Sends each request once as plain HTTP. A response with a weaker consistency level than requested is a failure."""
 
     def __init__(self, load_test: LoadTest, user: int, session: FastHttpSession) -> None:
         self._load_test = load_test
@@ -95,7 +100,7 @@ class HttpTransport:
         self._send(name, f"/v1/locks/{lease.name}", headers={"KV-Lock-Token": lease.token}, expected=(200, 410))
 
     def close(self) -> None:
-        """The session is Locust's."""
+        """Do nothing, because Locust owns the HTTP session."""
 
     def _send_for_key(self, name: str, key: str, **more: Any) -> LoadResponse:
         return self._send(name, f"/v1/kv/{key}?consistency={requested_level(name)}", **more)
@@ -110,7 +115,7 @@ class HttpTransport:
         expected: tuple[int, ...] = (200,),
         waits: bool = False,
     ) -> LoadResponse:
-        """target: path and query. waits: for a lock that others hold."""
+        """Send a request and record its result. `target` is the path and query. `waits` marks a wait for a lock."""
         method, _, report_name = name.partition(" ")
         all_headers = {**self._load_test.credentials.headers(), **(headers or {})}
         node = self._load_test.nodes.select(self._user, method, target, all_headers, waits)
@@ -139,7 +144,7 @@ class HttpTransport:
 
 
 class ClientTransport:
-    """Begins at the user's own member, and goes on to others as an application's client does."""
+    """Sends requests through the Python client's backend, with the routing and failover that an application gets."""
 
     def __init__(self, load_test: LoadTest, user: int) -> None:
         members = load_test.addresses

@@ -1,4 +1,4 @@
-"""The users. Each request is named with its level, so that a report splits by consistency."""
+"""The simulated Locust users. Request names include the consistency level, so the report shows each level apart."""
 
 from __future__ import annotations
 
@@ -15,20 +15,21 @@ from loadtests.transports import ClientTransport, HttpTransport, UserTransport
 
 CONNECT_TIMEOUT_S = 2.0
 RESPONSE_TIMEOUT_S = 15.0
-"""Longer than a node tries (5 s unless asked for more): its own answer says more than silence."""
+"""This is longer than a node's default request timeout of 5 s, because the node's error says more than a timeout."""
 LIST_LIMIT = 20
 TTL_S = 5
+"""The duration of a lock's lease."""
 WAIT_S = 2
-"""A lock's lease, and how long a user stands in line for it."""
+"""How long a user waits in the queue for a lock."""
 WORK_S_MAX = 0.1
-"""How long a holder works, at most."""
+"""The maximum time for which a user simulates work while it holds a lock."""
 RENEW_PROBABILITY = 0.3
 
-_numbers = itertools.count(random.SystemRandom().randrange(1000))  # workers begin at different nodes
+_numbers = itertools.count(random.SystemRandom().randrange(1000))  # Each worker starts at a different node.
 
 
 class KvUser(FastHttpUser):
-    """A user of a cluster, an engine or a file."""
+    """The base class of the simulated users. The target can be a cluster, an engine or a file."""
 
     abstract = True
     insecure = False
@@ -52,22 +53,22 @@ class KvUser(FastHttpUser):
         )
 
     def on_stop(self) -> None:
-        """Its connections end with it."""
+        """Close the user's connections."""
         self.transport.close()
 
     def random_name(self, kind: str, count: int) -> str:
-        """Of one of the run's keys or locks of a kind, each as likely as the others."""
+        """Return one of `count` key or lock names of the given kind, chosen uniformly at random."""
         return f"{self.load_test.prefix}{kind}/{self.rng.randrange(count)}"
 
 
 class MixUser(KvUser):
-    """Draws each request from a mix."""
+    """A user that chooses each request at random, with the weights that MIXES gives for its class."""
 
     abstract = True
 
     @task
     def send_request(self) -> None:
-        """One request, on keys that no other kind of users has."""
+        """Send one request. Each user class has its own set of keys."""
         kind = type(self).__name__
         keys = self.load_test.options.keys
         (name,) = self.rng.choices(list(MIXES[kind]), list(MIXES[kind].values()))
@@ -82,25 +83,25 @@ class MixUser(KvUser):
 
 
 class ReadMostlyUser(MixUser):
-    """A web application's cache or configuration: many readers, few writers, on keys that nobody deletes."""
+    """Simulates a cache or a configuration store: many reads, few writes and no deletes."""
 
     weight = 5
 
 
 class WriteHeavyUser(MixUser):
-    """Sessions, events, measurements: what is written is seldom read."""
+    """Simulates a store for sessions, events or measurements: many writes and few reads."""
 
     weight = 3
 
 
 class HotKeyUser(KvUser):
-    """Many add one to the same few counters, by compare-and-set. To lose is no failure."""
+    """Increments a few shared counters with compare-and-set. A lost race does not count as a failure."""
 
     weight = 2
 
     @task
     def increment(self) -> None:
-        """Writes one more under the version that it read; a 412 is another's win."""
+        """Read a counter and write the next value if the version is unchanged. A 412 means that another user won."""
         counter = self.random_name("counter", self.load_test.options.counters)
         if before := self.transport.get("GET /v1/kv [strong]", counter):
             value, version = before
@@ -110,13 +111,13 @@ class HotKeyUser(KvUser):
 
 
 class LockUser(KvUser):
-    """Waits for one of a few locks, writes under its fence, sometimes renews it, and releases it."""
+    """Waits for one of a few locks, writes with its fencing token, sometimes renews it, and releases it."""
 
     weight = 2
 
     @task
     def critical_section(self) -> None:
-        """The whole of it. That others hold the lock (409) is no failure; nor is a lease that was lost (410)."""
+        """Acquire, use and release a lock. A held lock (409) or a lost lease (410) does not count as a failure."""
         lock = self.random_name("lock", self.load_test.options.locks)
         lease = self.transport.acquire("POST /v1/locks [strong]", lock, f"user-{self.number}", TTL_S, WAIT_S)
         if lease is None:

@@ -1,4 +1,4 @@
-"""What a load test came to: thresholds, checks, the exit code, and the tables that people read."""
+"""The verdict of a load test: the threshold results, the consistency check, the exit code and the printed table."""
 
 from __future__ import annotations
 
@@ -19,30 +19,30 @@ from loadtests.verifier import CheckResult
 GOOD = "green"
 BAD = "bold red"
 WIDTH = 120
-"""Where no terminal says how wide it is."""
+"""The width of the table when the output is not a terminal."""
 
 
 class LoadTestExitCode(IntEnum):
-    """What the exit of a load test says; a violation outweighs all else. 9 as for `kvstore verify`."""
+    """The exit codes of a load test. A consistency violation takes precedence, and is 9 as in `kvstore verify`."""
 
     PASSED = 0
     FAILED = 1
-    """A threshold was broken, or a check could not be decided."""
+    """A threshold was not met, the consistency check was undecided, or the test itself had a problem."""
     VIOLATED = 9
 
 
 class LoadTestVerdict(Struct, frozen=True):
-    """All that decides."""
+    """All results that determine the exit code of a load test. This is the content of verdict.json."""
 
     profile: str
     rows: list[ThresholdResult]
     findings: list[CheckResult]
     problems: list[str] = field(default_factory=list, name="troubles")
-    """What went wrong with the test itself: it proves nothing then."""
+    """Problems with the test run itself. Any problem makes the test inconclusive."""
 
     @property
     def exit_code(self) -> LoadTestExitCode:
-        """Which of the three it is."""
+        """The exit code for the worst of the results."""
         verdicts = {finding.verdict for finding in self.findings}
         if "violated" in verdicts:
             return LoadTestExitCode.VIOLATED
@@ -51,25 +51,25 @@ class LoadTestVerdict(Struct, frozen=True):
         return LoadTestExitCode.PASSED
 
     def write(self, path: Path) -> None:
-        """As JSON, with the exit code beside it."""
+        """Write the verdict and its exit code to a JSON file."""
         plain = msgspec.to_builtins(self) | {"exit_code": int(self.exit_code)}
         path.write_bytes(msgspec.json.format(msgspec.json.encode(plain), indent=2) + b"\n")
 
 
 def read_verdict(path: Path) -> LoadTestVerdict:
-    """What write() wrote. Raises OSError where there is none."""
+    """Read a verdict.json file. Raise OSError if the file cannot be read."""
     return msgspec.json.decode(path.read_bytes(), type=LoadTestVerdict)
 
 
 def print_verdict(verdict: LoadTestVerdict) -> None:
-    """On stdout: each threshold beside what was measured, and the checks."""
+    """Print a table of the measurements and their limits, followed by the consistency check and any problems."""
     table = Table(title=f"thresholds, profile {verdict.profile or 'none'}: measured / limit", title_justify="left")
     table.add_column("request", overflow="fold")
     for column in ("requests", "failed %", "p95 ms", "p99 ms"):
         table.add_column(column, justify="right", no_wrap=True)
     table.add_column("verdict", overflow="fold")
     for row in sorted(verdict.rows, key=lambda row: row.measured.name):
-        status = Text(f"broken: {', '.join(row.broken)}", BAD) if row.broken else Text("kept", GOOD)
+        status = Text(f"failed: {', '.join(row.broken)}", BAD) if row.broken else Text("passed", GOOD)
         table.add_row(Text(row.measured.name), *_cells(row), status)
     console = Console(width=None if sys.stdout.isatty() else WIDTH)
     console.print(table)

@@ -1,6 +1,6 @@
-"""The judge of a load test: `kvstore verify` beside the load, on keys of its own, for as long as the load lasts.
+"""Checks the consistency guarantees during a load test by running `kvstore verify` on separate keys.
 
-It runs in rounds, since nobody may know how long a test will last; a round that has begun is finished.
+The check runs in rounds, because the duration of the test may be unknown. A round that has started runs to its end.
 """
 
 from __future__ import annotations
@@ -20,20 +20,21 @@ from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.tools.local.cluster import plain_environment
 
 ROUND_S = 10
-"""Of load; final reads, tidying up and judging come on top."""
+"""How long one round of `kvstore verify` sends requests. Its final reads, clean-up and analysis take extra time."""
 RATE = 60
-"""Steps a second at most: the load is Locust's."""
+"""The maximum operations per second of `kvstore verify`. The rate is low because Locust generates the load."""
 LAST_ROUND_TIMEOUT_S = 170.0
-"""For the round that is under way when the load ends."""
+"""How long to wait for the running round of `kvstore verify` after the load has ended."""
 CHECK_NAME = "promises"
+"""The name of the consistency check in Locust's report and in verdict.json."""
 OUTCOMES = ("ok", "conflict", "fail", "unknown")
 CheckVerdict = Literal["held", "violated", "undecided"]
 _VERDICTS: dict[int, CheckVerdict] = {0: "held", 9: "violated"}
-"""By exit code; any other is undecided."""
+"""The verdict for each exit code of `kvstore verify`. Any other exit code means "undecided"."""
 
 
 class CheckResult(Struct, frozen=True):
-    """What came of one check."""
+    """The result of the consistency check that ran during a load test."""
 
     check: str
     verdict: CheckVerdict
@@ -41,10 +42,10 @@ class CheckResult(Struct, frozen=True):
 
 
 class BackgroundVerifier:
-    """Of one test."""
+    """Runs rounds of `kvstore verify` in a greenlet for the duration of one load test."""
 
     def __init__(self, nodes: Sequence[str], seconds: float | None, credentials: Credentials = NO_CREDENTIALS) -> None:
-        """seconds: how long the test will last, if that is known."""
+        """Start the first round. `seconds` is the duration of the load test, or None if the duration is unknown."""
         round_s = max(1, round(min(seconds or ROUND_S, ROUND_S)))
         self._command = [sys.executable, "-P", "-m", "kvstore", "verify", "-o", "json"]
         self._command += ["--rate", str(RATE), "--time", f"{round_s}s"]
@@ -54,19 +55,22 @@ class BackgroundVerifier:
             "KVSTORE_ENDPOINTS": ",".join(nodes),
         }
         self._is_stopping = False
-        self._operations = self._rounds = 0
+        self._operations = 0
+        self._rounds = 0
         self._failed_rounds: list[CheckResult] = []
-        """Of rounds that did not hold."""
+        """The results of the rounds that found a violation or were undecided."""
         self._running = gevent.spawn(self._run)
 
     def finish(self) -> CheckResult:
-        """The load is over: waits for the round that is under way."""
+        """Wait for the running round to end, and return the worst result of all rounds."""
         self._is_stopping = True
         self._running.join(LAST_ROUND_TIMEOUT_S)
         if not self._running.dead:
             self._running.kill()
             self._failed_rounds.append(
-                CheckResult(CHECK_NAME, "undecided", f"no verdict within {LAST_ROUND_TIMEOUT_S:g} s")
+                CheckResult(
+                    CHECK_NAME, "undecided", f"Timeout: kvstore verify did not finish within {LAST_ROUND_TIMEOUT_S:g} s"
+                )
             )
         worst = sorted(self._failed_rounds, key=lambda result: result.verdict != "violated")
         if worst:

@@ -1,6 +1,6 @@
-"""Delay and memory of watches, on three fresh nodes with default settings: `python -m loadtests.watches`.
+"""Measures the event delay and memory use of watches on a fresh three-node cluster: `python -m loadtests.watches`.
 
-All watch at n1, and one client writes through n2. A delay counts from when its put was sent.
+All watchers connect to n1, and one client writes through n2. Each delay is measured from when the put was sent.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _SENT = re.compile(rb'"value":"([0-9.]+)"')
 
 
 class WatchConnection(asyncio.Protocol):
-    """Does as little as it can: it shares the machine with the nodes."""
+    """A minimal watch client that records event delays. It does little work because it shares the nodes' CPUs."""
 
     def __init__(self, prefix: str, delays_s: list[float]) -> None:
         self._prefix = prefix
@@ -47,7 +47,7 @@ class WatchConnection(asyncio.Protocol):
 
 
 async def measure(cluster: LoadCluster, watchers: int, prefixes: int, puts: int, rate: float) -> None:
-    """Prints the figures. Raises ClickException where a watcher is refused, or events are missing."""
+    """Run the test and print the results. Raise ClickException if a watch is rejected or the event count is wrong."""
     node = psutil.Process(cluster.processes["n1"].pid)
     delays_s: list[float] = []
     gets_s: list[float] = []
@@ -79,10 +79,10 @@ async def measure(cluster: LoadCluster, watchers: int, prefixes: int, puts: int,
             gets_s.append(time.monotonic() - sent_s)
             await asyncio.sleep(1 / rate)
     await poll_until(lambda: len(delays_s) >= expected, TIMEOUT_S)
-    click.echo(f"{len(delays_s):,} events: {_percentiles(delays_s)}\ngets at n1 meanwhile: {_percentiles(gets_s)}")
+    click.echo(f"{len(delays_s):,} events: {_percentiles(delays_s)}\nconcurrent gets at n1: {_percentiles(gets_s)}")
     click.echo(f"n1: {sum(node.cpu_times()[:2]) - cpu_s:.1f} s of CPU in {time.monotonic() - began_s:.1f} s")
     if len(delays_s) != expected:
-        raise click.ClickException(f"{expected:,} events were expected")
+        raise click.ClickException(f"Wrong number of events: expected {expected:,}, but received {len(delays_s):,}.")
 
 
 def _percentiles(times_s: Sequence[float]) -> str:
@@ -91,10 +91,12 @@ def _percentiles(times_s: Sequence[float]) -> str:
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
-@click.option("--watchers", default=10_000)
-@click.option("--prefixes", default=1_000, help="Among which they are shared out; a put concerns one.")
-@click.option("--puts", default=200)
-@click.option("--rate", default=20.0, help="Puts a second, at most.")
+@click.option("--watchers", default=10_000, help="The number of watchers.")
+@click.option(
+    "--prefixes", default=1_000, help="The number of watched prefixes. Each put changes a key under one prefix."
+)
+@click.option("--puts", default=200, help="The number of puts.")
+@click.option("--rate", default=20.0, help="Maximum puts per second.")
 def main(watchers: int, prefixes: int, puts: int, rate: float) -> None:
     with fresh_cluster() as cluster:
         raise_open_file_limit(watchers)

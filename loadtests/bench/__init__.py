@@ -1,1 +1,6 @@
-"""What a cluster can do, beside etcd or a bare route: cases as data, and one generator of load."""
+"""Benchmarks that compare kvstore's throughput and latency with etcd, diskcache or a bare HTTP server.
+
+Start with cases.py, which lists the cases that __main__.py runs. scripts.py builds their requests, load_generator.py
+sends them, and systems.py starts the servers. client.py, embedded.py and startup.py are separate benchmarks of the
+Python client, the embedded file and the command line.
+"""

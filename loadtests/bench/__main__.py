@@ -1,7 +1,8 @@
-"""`python -m loadtests.bench`: the cases of cases.py on fresh clusters, beside etcd or a bare route, in one table.
+"""Runs the cases of cases.py on fresh clusters and prints one table: `python -m loadtests.bench`.
 
-Everything runs on this machine: members and clients share its cores, and both sides get the same work from the same
-clients, in rounds that alternate, so that a drift of the machine's speed meets both. What counts are the ratios.
+kvstore is compared with etcd or with a bare HTTP route. Servers and clients share the cores of this machine. Both
+systems get the same requests from the same clients in alternating rounds, so a change in the machine's speed affects
+both. The ratios are therefore more reliable than the absolute figures.
 """
 
 from __future__ import annotations
@@ -33,45 +34,48 @@ from loadtests.bench.scripts import BenchWorkload
 from loadtests.bench.systems import BARE, MeasuredSystem, cpu_s, rss_mib, server_cpu_affinity, start_systems
 
 REQUEST_TIMEOUT_S = 5.0
-"""Of clients at a fixed rate; with a member that dies, and under an overload, 1 s."""
+"""The request timeout in fixed-rate cases. Cases that kill a member or cause an overload use 1 s instead."""
 OVERLOAD_CONNECTIONS = 3_000
-"""Open before an overload begins; more are made when all of these wait for answers."""
+"""The number of connections opened before an overload starts. More are opened when all of them are busy."""
 FILLING_CLIENTS = 16
 QUICK_KEYS = 3_000
 
 
 @dataclass(frozen=True)
 class CaseResult:
-    """Of one side in one case: medians over the rounds."""
+    """The measurements of one system in one benchmark case. The field names are the keys of the --json file."""
 
     per_s: float
     p50_ms: float
     p99_ms: float
     p999_ms: float
     failed: float
-    """Requests a round that were answered otherwise than 2xx, or not at all."""
+    """The number of requests per round that got no response or a status other than 2xx."""
     silence_ms: float
-    """The longest time in which nobody was answered."""
+    """The longest time between two successful responses."""
     cpu_us: float
-    """Processor time of all members per request."""
+    """The CPU time of all members per successful request."""
     rss_mib: float
-    """Of the member that has most."""
+    """The resident memory of the member that uses the most."""
     of_peak: float = 0.0
-    """Under an overload, as what follows: per_s by what clients got who waited for their answers, before and after."""
+    """The throughput under overload, divided by the mean closed-loop throughput before and after the overload.
+
+    This field and the following fields are measured only in overload cases.
+    """
     refused_per_s: float = 0.0
     refused_p99_ms: float = 0.0
     silent_per_s: float = 0.0
-    """Not answered within the clients' patience."""
+    """The number of requests per second that timed out or could not be sent."""
     held_dead: float = 0.0
-    """Members that another one held for dead at its end."""
+    """The number of times that one member considered another member down at the end of the overload."""
     quick_after_s: float = 0.0
-    """From its end until a put was quick again."""
+    """The time from the end of the overload until puts were fast again."""
     late_ms: float = 0.0
-    """How late the clients themselves were (p99). Large, and the figures are theirs."""
+    """How far the load generator fell behind its schedule (p99). If this is large, the clients were the bottleneck."""
 
 
 def measure(system: MeasuredSystem, case: BenchCase, seconds: float) -> CaseResult:
-    """One round."""
+    """Run one round of a case against one system, and return the measurements."""
     workload = _workload(case, secrets.token_hex(4))
     script = (scripts.ETCD if system.name == "etcd" else scripts.KVSTORE)[case.script]
 
@@ -118,7 +122,7 @@ def _at_fixed_rate(
 
     async def run() -> LoadStats:
         await load.open(OVERLOAD_CONNECTIONS if case.overload_factor else case.clients)
-        if case.kills_member and len(system.pids) > 1:  # a bare route is alone
+        if case.kills_member and len(system.pids) > 1:  # The bare route has only one process.
             threading.Timer(seconds / 3, system.kill_leader).start()
         return await load.run()
 
@@ -127,12 +131,12 @@ def _at_fixed_rate(
 
 
 def _workload(case: BenchCase, run: str = "") -> BenchWorkload:
-    """Cases with the same kind of keys share them."""
+    """Return the workload of a case. Cases with the same consistency level and value size share their keys."""
     return BenchWorkload(case.keys, case.value_bytes, f"{case.level}-{case.value_bytes}-", case.level, run)
 
 
 def _fill(system: MeasuredSystem, cases: list[BenchCase]) -> None:
-    """Writes all keys that these cases ask for."""
+    """Write all the keys that the cases use."""
     largest: dict[str, BenchWorkload] = {}
     for case in cases:
         workload = _workload(case)
@@ -144,7 +148,7 @@ def _fill(system: MeasuredSystem, cases: list[BenchCase]) -> None:
 
 def _median(rounds: list[CaseResult]) -> CaseResult:
     return CaseResult(
-        *(statistics.median(values) for values in zip(*(asdict(one).values() for one in rounds), strict=True))
+        *(statistics.median(values) for values in zip(*(asdict(result).values() for result in rounds), strict=True))
     )
 
 
@@ -156,7 +160,10 @@ def measure_group(
     separate_cores: bool,
     show_status: Callable[[str], None],
 ) -> dict[str, dict[str, CaseResult]]:
-    """By case and side. tell: called before each round with what comes."""
+    """Run a group of cases on fresh clusters, and return the median results by case name and system name.
+
+    `show_status` is called with a progress message before each round.
+    """
     found: dict[str, dict[str, list[CaseResult]]] = {}
     with ExitStack() as stack:
         with server_cpu_affinity(separate_cores):
@@ -174,21 +181,32 @@ def measure_group(
                     show_status(f"{case.name}: {system.name}")
                     figures = measure(system, case, 3 * seconds if case.kills_member else seconds)
                     found.setdefault(case.name, {}).setdefault(system.name, []).append(figures)
-    return {name: {system: _median(of) for system, of in by_system.items()} for name, by_system in found.items()}
+    return {
+        name: {system: _median(results) for system, results in by_system.items()} for name, by_system in found.items()
+    }
 
 
 _SUPPORTED_SCRIPTS = {"etcd": scripts.ETCD, BARE: ("get", "put")}
+_HEADINGS = {
+    "silence_ms": "longest gap ms",
+    "of_peak": "fraction of peak",
+    "silent_per_s": "unanswered per s",
+    "held_dead": "suspected down",
+    "quick_after_s": "recovery s",
+    "late_ms": "client lag ms",
+}
+"""The column headings of the CaseResult fields whose names do not explain themselves."""
 
 
 def print_table(results: dict[str, dict[str, CaseResult]], beside: str) -> None:
-    """One table, which Markdown understands."""
+    """Print the results as one Markdown table, without the columns in which every value is zero."""
     names = "kvstore" if beside == "none" else f"kvstore : {beside}"
     table = Table(box=box.MARKDOWN)
     table.add_column(f"case ({names})")
     every = [figures for by_system in results.values() for figures in by_system.values()]
     columns = [field.name for field in fields(CaseResult) if any(getattr(figures, field.name) for figures in every)]
     for column in ("ratio", *columns):
-        table.add_column(column.replace("_", " "), justify="right")
+        table.add_column(_HEADINGS.get(column, column.replace("_", " ")), justify="right")
     for name, by_system in results.items():
         rates = [figures.per_s for figures in by_system.values()]
         ratio = f"{rates[0] / rates[1]:.2f}" if len(rates) > 1 and rates[1] else ""
@@ -207,12 +225,18 @@ def _format_number(value: float) -> str:
 
 @click.command(context_settings={"show_default": True})
 @click.argument("groups", nargs=-1, type=click.Choice([*GROUPS, security.GROUP]), metavar="[GROUP]...")
-@click.option("--beside", type=click.Choice(["etcd", "bare", "none"]), help="[default: etcd, where it is installed]")
-@click.option("--rounds", type=click.IntRange(1), default=3, help="Of each case and side; the medians are shown.")
-@click.option("--seconds", type=click.FloatRange(0.1), default=3.0, help="Of a round.")
-@click.option("--quick", is_flag=True, help="One round of a second at most, on few keys.")
-@click.option("--apart", is_flag=True, help="The clients have a core of their own, the members the others.")
-@click.option("--json", "file", type=click.Path(path_type=Path, dir_okay=False), help="Keep the figures there.")
+@click.option(
+    "--beside",
+    type=click.Choice(["etcd", "bare", "none"]),
+    help="The system to compare kvstore with. [default: etcd if it is installed]",
+)
+@click.option("--rounds", type=click.IntRange(1), default=3, help="Rounds per case and system. The medians are shown.")
+@click.option("--seconds", type=click.FloatRange(0.1), default=3.0, help="The duration of a round.")
+@click.option("--quick", is_flag=True, help="Run one round of at most one second, with fewer keys.")
+@click.option("--apart", is_flag=True, help="Pin the clients to one core and the servers to the other cores.")
+@click.option(
+    "--json", "file", type=click.Path(path_type=Path, dir_okay=False), help="Also write the results to this JSON file."
+)
 def main(
     *,
     groups: tuple[str, ...],
@@ -223,11 +247,12 @@ def main(
     apart: bool,
     file: Path | None,
 ) -> None:
-    """Measure cases of kvstore beside etcd, or beside a bare route that keeps nothing, and print a table.
+    """Benchmark kvstore against etcd, or against a bare HTTP route that stores nothing, and print a table.
 
-    All groups when none is named, but for `security`, which holds clusters with tokens and with TLS against open ones.
+    If no group is named, all groups run except `security`, which compares clusters that use tokens or TLS with a
+    cluster that uses neither.
     """
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so that all is ended in order
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # This lets the clusters be stopped.
     beside = beside or ("etcd" if shutil.which("etcd") else "none")
     cases = [case for case in CASES if not groups or case.group in groups]
     if quick:
@@ -249,8 +274,8 @@ def main(
         security.print_table(security_costs)
     if file:
         plain = {
-            name: {system: asdict(figures) for system, figures in of.items()}
-            for name, of in (results | security_costs).items()
+            name: {system: asdict(figures) for system, figures in by_system.items()}
+            for name, by_system in (results | security_costs).items()
         }
         file.write_text(json.dumps(plain, indent=2) + "\n")
 

@@ -1,4 +1,4 @@
-"""The cases, as data: a new one is a line here."""
+"""The list of benchmark cases. To add a case, add a line to CASES."""
 
 from __future__ import annotations
 
@@ -7,37 +7,40 @@ from dataclasses import dataclass, replace
 
 @dataclass(frozen=True)
 class BenchCase:
-    """So many clients, of which each goes through a script."""
+    """One benchmark case: a number of clients that each run the same request script."""
 
     group: str
-    """Those of a group are measured one after another on the same clusters."""
+    """The cases of a group run one after another on the same clusters."""
     name: str
     script: str
-    """Of scripts.py."""
+    """The name of the request script, which is a key of KVSTORE in scripts.py."""
     level: str = "strong"
     clients: int = 96
     keys: int = 10_000
     value_bytes: int = 255
     members: int = 3
     rate: float = 0.0
-    """Requests a second that come whether or not the last are answered; 0: each client waits for its answer."""
+    """The requests per second of an open-loop case. With 0, each client waits for a response before it sends again."""
     overload_factor: float = 0.0
-    """In place of a rate: so many times what clients get who wait for their answers. More than 1 is an overload."""
+    """Sets the request rate to this multiple of the closed-loop throughput. A factor above 1 is an overload."""
     units_per_request: float = 1.0
-    """What a request is, in the unit that the case is about."""
+    """Converts requests to the reported unit: 100 for a batch of 100 keys, or 0.5 for half a lock-release pair."""
     kills_member: bool = False
-    """A member does meanwhile, and stays away in the cases that follow in its group."""
+    """Whether a member is killed during the case. The member stays down for the remaining cases of the group."""
     is_compared: bool = True
-    """Whether etcd has the like."""
+    """Whether the case also runs against the other system. This is False if etcd has no equivalent."""
 
 
 def _put_and_get(case: BenchCase) -> tuple[BenchCase, BenchCase]:
-    """Of puts, and of gets."""
+    """Return a put variant and a get variant of a case."""
     return replace(case, name=f"put, {case.name}"), replace(case, name=f"get, {case.name}", script="get")
 
 
 def _overload(case: BenchCase) -> tuple[BenchCase, BenchCase]:
-    """Twice and four times what the cluster can carry. Nobody compares that: what counts is the share of the peak."""
+    """Return variants of a case at two and four times the cluster's capacity.
+
+    These variants are compared with kvstore's own peak throughput, not with another system.
+    """
     return (
         replace(case, name=f"{case.name}, twice the peak", times=2.0, is_compared=False),
         replace(case, name=f"{case.name}, four times the peak", times=4.0, is_compared=False),

@@ -1,7 +1,7 @@
-"""`python -m loadtests.bench.client`: what an application gets from the Python client with its default options.
+"""Benchmarks the Python client with its default options: `python -m loadtests.bench.client`.
 
-`calls` compares call rates with those of etcd through the gRPC client aetcd. Both have three members on this machine
-and sync every write to disk. Their rounds alternate, so that a change in the machine's speed affects both.
+`calls` compares call rates with those of etcd through the gRPC client aetcd. Both clusters have three members on this
+machine and sync every write to disk. Their rounds alternate, so that a change in the machine's speed affects both.
 `cpu` compares the client's processor time per get with that of a bare aiohttp request.
 """
 
@@ -45,7 +45,7 @@ ETCD_LEASE_S = 3_600
 WARM_UP_S = 0.2
 
 Call = Callable[[int], Awaitable[object]]
-"""Makes one call. Its argument is the number of the caller."""
+"""A function that makes one measured call. Its argument is the number of the caller."""
 
 
 class KvstoreCalls:
@@ -80,7 +80,7 @@ class KvstoreCalls:
 
 
 class EtcdCalls:
-    """Return the equivalent calls for etcd. The callers are spread over one client per member."""
+    """The measured calls on etcd. The callers are spread over one client per member."""
 
     def __init__(self, clients: Sequence[Any], keys: Sequence[str]) -> None:
         self._clients = clients
@@ -251,7 +251,10 @@ def calls_command(names: tuple[str, ...], rounds: int, seconds: float, keys: int
 @click.option("--rounds", type=click.IntRange(1), default=5, help="Rounds per client. The medians are shown.")
 @click.option("--gets", type=click.IntRange(1), default=3_000, help="The number of gets in a round.")
 def cpu_command(rounds: int, gets: int) -> None:
-    """Compare the client's processor time per get with a bare aiohttp request's. One caller shares no requests."""
+    """Compare the client's processor time per get with that of a bare aiohttp request.
+
+    There is only one caller, so the client cannot combine gets into batches.
+    """
     with start_systems("none", 3) as (nodes,):
         urls = _urls(nodes)
         key = "bench"

@@ -1,4 +1,4 @@
-"""`python -m loadtests.bench.embedded`: get and put rates of `kvstore.open()` beside those of diskcache, in one run.
+"""Compares the get and put rates of `kvstore.open()` with those of diskcache: `python -m loadtests.bench.embedded`.
 
 Both use SQLite with their default settings, on the same disk, in alternating rounds. A kvstore put is on disk when it
 returns. A diskcache put is not: it uses a write-ahead log that is synced only at checkpoints.
@@ -49,7 +49,7 @@ class Comparison:
 def measure(
     seconds: float = 1.0, rounds: int = 3, threads: Sequence[int] = THREADS, directory: Path | None = None
 ) -> list[Comparison]:
-    """Measure gets and puts for `seconds` per round and side, in a temporary directory inside `directory`."""
+    """Measure gets and puts for `seconds` per round and store, in a temporary directory inside `directory`."""
     with (
         tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=directory) as temporary,
         kvstore.open(Path(temporary, "app.db")) as db,
@@ -105,8 +105,20 @@ def table(comparisons: Sequence[Comparison]) -> Table:
 
 
 @click.command()
-@click.option("--seconds", type=click.FloatRange(0, min_open=True), default=1.0, show_default=True, help="Per round.")
-@click.option("--rounds", type=click.IntRange(1), default=3, show_default=True, help="The median round is shown.")
+@click.option(
+    "--seconds",
+    type=click.FloatRange(0, min_open=True),
+    default=1.0,
+    show_default=True,
+    help="The duration of a round.",
+)
+@click.option(
+    "--rounds",
+    type=click.IntRange(1),
+    default=3,
+    show_default=True,
+    help="The number of rounds. The medians are shown.",
+)
 @click.option(
     "--directory",
     type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path),

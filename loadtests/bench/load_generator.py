@@ -1,13 +1,13 @@
-"""The load: clients on raw keep-alive connections, one request at a time on each.
+"""Generates HTTP load on raw keep-alive connections, with one request at a time on each connection.
 
-Built on asyncio protocols, not on a client library, so that on a small machine the client leaves the processor to the
-servers. Clients come in two kinds:
+The clients are asyncio protocols and use no HTTP library, so that they leave most of a small machine's CPU to the
+servers. There are two kinds of load:
 
-    patient      a closed loop: each sends its next request when the last is answered, so a slow server is asked less
-    impatient    an open loop: requests come at a fixed rate, however slowly they are answered, as those of strangers
-                 do; each takes an idle connection or opens one, and a client hangs up on what is not answered in time.
-                 Latencies count from the moment at which the request was due, so that a loop which falls behind does
-                 not flatter the server
+- Closed loop (`run_closed_loop`): each client sends its next request when the previous response arrives, so a slow
+  server receives fewer requests.
+- Open loop (`OpenLoopLoad`): requests are sent at a fixed rate, however slowly the server responds. Each request takes
+  an idle connection or opens a new one, and a timeout closes the connection. Latency is measured from the request's
+  scheduled time, so a generator that falls behind does not make the server look faster.
 """
 
 from __future__ import annotations
@@ -18,31 +18,31 @@ import time
 from array import array
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
-from itertools import cycle
+from itertools import chain, cycle
 from typing import cast
 
 import uvloop
 
 SEND_INTERVAL_S = 0.001
-"""How often the requests that have become due are sent."""
+"""How often the open-loop generator sends the requests that have become due."""
 TIMEOUT_CHECK_S = 0.02
-"""How often the patience of those who wait is looked at."""
+"""How often the open-loop generator checks the pending requests for timeouts."""
 CONNECTIONS_MAX = 12_000
-"""Of impatient clients; a request that finds none free counts as one that nobody answered."""
+"""The connection limit of the open-loop generator. A request that finds no free connection counts as failed."""
 CONNECT_BATCH = 100
 HEADERS_END = b"\r\n\r\n"
 
 Addresses = list[tuple[str, int]]
 Script = Generator[bytes, bytes, None]
-"""What one client does: yields a request, and is sent the whole answer. It may end."""
+"""The behaviour of one client: a generator that yields requests and receives the complete responses. It may end."""
 RequestFactory = Callable[[int], bytes]
-"""The bytes of the request of that number."""
+"""A function that returns the bytes of the request with a given number."""
 OnEnd = Callable[[int, int], None]
-"""Of each request its number and the status that it was answered with; 0 where it was not answered in time."""
+"""A callback that receives each request's number and response status. The status is 0 if no response arrived."""
 
 
 def is_complete_response(buffer: bytes) -> bool:
-    """Whether the one answer that is under way has come to its end: by its length, or its last chunk."""
+    """Return True if the buffer holds a complete HTTP response, judging by its Content-Length or its last chunk."""
     end = buffer.find(HEADERS_END)
     if end < 0:
         return False
@@ -54,7 +54,7 @@ def is_complete_response(buffer: bytes) -> bool:
 
 
 class Latencies:
-    """Every single one, so that percentiles are exact; eight bytes each."""
+    """Stores every latency sample, at eight bytes each, so that percentiles are exact."""
 
     def __init__(self) -> None:
         self._seconds = array("d")
@@ -64,56 +64,55 @@ class Latencies:
         return len(self._seconds)
 
     def add(self, seconds: float) -> None:
-        """One more."""
         self._seconds.append(seconds)
         self._is_sorted = False
 
     def percentile_ms(self, share: float) -> float:
-        """The least that at least this share of them does not exceed (nearest rank), in milliseconds; 0 of none."""
+        """Return the nearest-rank percentile for a share from 0 to 1, in milliseconds. Return 0 without samples."""
         if not self._seconds:
             return 0.0
         if not self._is_sorted:
             self._seconds = array("d", sorted(self._seconds))
             self._is_sorted = True
-        rank = -int(-share * len(self._seconds) // 1)  # rounded up
+        rank = -int(-share * len(self._seconds) // 1)  # This rounds up.
         return 1000 * self._seconds[min(max(rank, 1), len(self._seconds)) - 1]
 
 
 @dataclass
 class LoadStats:
-    """What became of the requests of one run."""
+    """The outcomes and latencies of the requests of one run."""
 
     seconds: float
     offered: int = 0
     succeeded: Latencies = field(default_factory=Latencies)
-    """Of those answered 2xx within the patience, how long they took."""
+    """The latencies of the requests that got a 2xx response before the timeout."""
     rejected: Latencies = field(default_factory=Latencies)
-    """The same of those answered 429 or 503 with Retry-After."""
+    """The latencies of the requests that got a 429 or 503 response with a Retry-After header."""
     unanswered: int = 0
-    """Not answered within the patience, or cut off."""
+    """The number of requests that timed out or lost their connection."""
     unsent: int = 0
-    """Those that found no connection."""
+    """The number of requests that were not sent because the connection limit was reached."""
     other: dict[int, int] = field(default_factory=dict)
-    """Other answers by status."""
+    """The number of all other responses, by status."""
     send_lag: Latencies = field(default_factory=Latencies)
-    """How late impatient clients themselves were, each time that they sent some."""
+    """How far the open-loop generator was behind its schedule each time that it sent requests."""
     longest_gap_s: float = 0.0
-    """The longest time in which nobody was answered 2xx."""
+    """The longest time between two 2xx responses."""
     last_success_s: float = 0.0
-    """When the last 2xx came; 0 before the first."""
+    """The time of the latest 2xx response, or 0 before the first."""
 
     @property
     def goodput(self) -> float:
-        """Requests answered 2xx in time, per second."""
+        """The number of requests per second that got a 2xx response before the timeout."""
         return len(self.succeeded) / self.seconds
 
     @property
     def failed(self) -> int:
-        """All that were answered otherwise, or not at all."""
+        """The number of requests that did not get a 2xx response before the timeout."""
         return len(self.rejected) + self.unanswered + self.unsent + sum(self.other.values())
 
     def record_response(self, latency_s: float, now_s: float, status: int, may_retry: bool) -> None:
-        """An answer came in time."""
+        """Record a response that arrived before the timeout."""
         if 200 <= status < 300:
             self.succeeded.add(latency_s)
             self.longest_gap_s = max(self.longest_gap_s, now_s - (self.last_success_s or now_s))
@@ -125,7 +124,7 @@ class LoadStats:
 
 
 class _ClosedLoopClient(asyncio.Protocol):
-    """Goes through its script, until that ends or it is stopped."""
+    """Runs one script on one connection, until the script ends or the client is stopped."""
 
     def __init__(self, script: Script, stats: LoadStats, is_over: asyncio.Future[None]) -> None:
         self._script = script
@@ -134,10 +133,10 @@ class _ClosedLoopClient(asyncio.Protocol):
         self._buffer = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one by duck typing
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass.
 
     def begin(self) -> None:
-        """Once all are connected: handshakes are not what is measured."""
+        """Send the first request. This is called after all clients have connected, so handshakes are not measured."""
         request = next(self._script, None)
         if request is None or self._is_over.done():
             self.stop()
@@ -160,12 +159,12 @@ class _ClosedLoopClient(asyncio.Protocol):
             self._send(request)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if not self._is_over.done():  # the server went away
+        if not self._is_over.done():  # The server closed the connection.
             self._stats.unanswered += 1
             self._is_over.set_result(None)
 
     def stop(self) -> None:
-        """What is not answered by now is not counted."""
+        """Close the connection. A request that is still in flight counts as neither a success nor a failure."""
         if not self._is_over.done():
             self._is_over.set_result(None)
             self._transport.abort()
@@ -202,18 +201,18 @@ async def _run_closed_loop(
 def run_closed_loop(
     addresses: Addresses, scripts: list[Script], seconds: float | None, tls: ssl.SSLContext | None = None
 ) -> LoadStats:
-    """A client for each script, spread over the addresses, for so long; None: until all scripts have ended."""
+    """Run one client per script, spread over the addresses, for `seconds` or, if None, until all scripts end."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(_run_closed_loop(addresses, scripts, seconds, tls))
 
 
 class _OpenLoopConnection(asyncio.Protocol):
-    """Of impatient clients: one request at a time."""
+    """A connection of the open-loop generator. It carries one request at a time."""
 
     __slots__ = ("_buffer", "_load", "due_s", "host", "number", "transport")
 
     def __init__(self, load: OpenLoopLoad, host: int, number: int = -1, due_s: float = 0.0) -> None:
-        """number: of the request that it is made for; -1: none yet."""
+        """Create a connection for the request with the given number, or an idle connection if the number is -1."""
         self._load = load
         self.host = host
         self._buffer = b""
@@ -244,7 +243,7 @@ class _OpenLoopConnection(asyncio.Protocol):
 
 
 class OpenLoopLoad:
-    """One run."""
+    """Sends requests at a fixed rate for a fixed time, regardless of how fast the servers respond."""
 
     def __init__(
         self,
@@ -257,7 +256,7 @@ class OpenLoopLoad:
         connections_max: int = CONNECTIONS_MAX,
         on_end: OnEnd = lambda number, status: None,
     ) -> None:
-        """rate: requests per second over all addresses, which take turns."""
+        """Prepare a run of `rate` requests per second in total, which go to the addresses in rotation."""
         self._addresses = addresses
         self._make_request = make_request
         self._rate = rate
@@ -267,15 +266,15 @@ class OpenLoopLoad:
         self._idle: list[list[_OpenLoopConnection]] = [[] for _ in addresses]
         self._host_cycle = cycle(range(len(addresses)))
         self._waiting: dict[int, _OpenLoopConnection] = {}
-        """By number, in the order in which they were due."""
+        """The connection of each pending request by request number, in the order in which the requests were due."""
         self._opening: set[asyncio.Task[None]] = set()
         self._refusing_hosts: set[int] = set()
-        """Hosts that refuse connections: clients go on with the others, where there are any."""
+        """The indexes of the hosts that refused a connection. They are skipped unless all hosts have refused."""
         self._connections = 0
         self.stats = LoadStats(seconds)
 
     async def open(self, connections: int) -> None:
-        """Opens so many connections before the clock runs: making them all at once would be a load of its own."""
+        """Open connections before the measurement starts, because a burst of new connections is a load in itself."""
         for first in range(0, connections, CONNECT_BATCH):
             hosts = (next(self._host_cycle) for _ in range(first, min(first + CONNECT_BATCH, connections)))
             opening = [self._open(_OpenLoopConnection(self, host)) for host in hosts]
@@ -283,7 +282,7 @@ class OpenLoopLoad:
             await asyncio.gather(*opening)
 
     async def run(self) -> LoadStats:
-        """Sends for so many seconds, and waits until each is answered or given up."""
+        """Send all requests on schedule, wait until each has a response or has timed out, and return the statistics."""
         began_s = time.perf_counter()
         sent = 0
         next_sweep_s = began_s
@@ -300,7 +299,7 @@ class OpenLoopLoad:
                 next_sweep_s = now_s + TIMEOUT_CHECK_S
                 self._time_out_requests(now_s - self._timeout_s)
             await asyncio.sleep(SEND_INTERVAL_S)
-        for connection in (one for idle in self._idle for one in idle):
+        for connection in chain.from_iterable(self._idle):
             if connection.transport is not None:
                 connection.transport.abort()
         return self.stats
@@ -338,13 +337,13 @@ class OpenLoopLoad:
                 self._refusing_hosts.add(connection.host)
             self.on_connection_lost(connection)
             return
-        if connection.number < 0:  # for later, or given up meanwhile
+        if connection.number < 0:  # The connection was opened in advance, or its request has timed out.
             self._idle[connection.host].append(connection)
         else:
             connection.send(connection.number, connection.due_s, self._make_request(connection.number))
 
     def on_response(self, connection: _OpenLoopConnection, status: int, may_retry: bool, keep_alive: bool) -> None:
-        """An answer came."""
+        """Record a response, and return its connection to the idle pool unless the server is closing it."""
         number = connection.number
         connection.number = -1
         if self._waiting.pop(number, None) is not None:
@@ -360,7 +359,7 @@ class OpenLoopLoad:
             self._idle[connection.host].append(connection)
 
     def on_connection_lost(self, connection: _OpenLoopConnection) -> None:
-        """The connection has ended, under a request or without one."""
+        """Handle a closed connection. If a request was pending on it, count that request as unanswered."""
         self._connections -= 1
         if connection.number >= 0 and self._waiting.pop(connection.number, None) is not None:
             self._record_unanswered(connection.number)

@@ -1,4 +1,4 @@
-"""What an overload leaves behind: members that are held for dead, and puts that are slow for a while."""
+"""Measures how a cluster recovers from an overload: falsely suspected members, and the time until puts are fast."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from contextlib import closing
 from loadtests.bench.load_generator import Addresses
 
 FAST_PUT_S = 0.1
-"""A strong put that takes no longer is quick: some ten times what it takes at rest."""
+"""A strong put counts as fast if it takes at most this long, which is about ten times its latency when idle."""
 FAST_PUTS_NEEDED = 5
-"""So many quick ones in a row, and the cluster has recovered."""
+"""The cluster counts as recovered after this many consecutive fast puts."""
 RECOVERY_TIMEOUT_S = 60.0
 
 
 def count_suspected_members(addresses: Addresses) -> int:
-    """How often one member holds another for dead."""
+    """Return the number of pairs of members in which the first does not consider the second alive."""
     members = [
         member for address in addresses for member in json.loads(_send(address, "GET", "/v1/cluster")[1])["members"]
     ]
@@ -25,7 +25,10 @@ def count_suspected_members(addresses: Addresses) -> int:
 
 
 def recovery_time_s(addresses: Addresses) -> float:
-    """Puts one key after another until several in a row were quick; how long until the first of those was done."""
+    """Send puts until several in a row are fast, and return the time until the first of those completed.
+
+    Return infinity if the cluster does not recover within RECOVERY_TIMEOUT_S.
+    """
     began_s = time.perf_counter()
     fast_puts = 0
     number = 0
@@ -47,7 +50,7 @@ def recovery_time_s(addresses: Addresses) -> float:
 
 
 def _send(address: tuple[str, int], method: str, path: str) -> tuple[int, bytes]:
-    """One request over a connection of its own: status and body."""
+    """Send one request on a new connection, and return the status and the body of the response."""
     with closing(http.client.HTTPConnection(*address, timeout=30)) as connection:
         connection.request(method, path, b"x" if method == "PUT" else None)
         response = connection.getresponse()

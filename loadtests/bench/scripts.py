@@ -1,4 +1,7 @@
-"""What a client does, in kvstore's words and in etcd's: each function makes a script for load.py."""
+"""The request scripts of the benchmark clients, for kvstore's HTTP API and for etcd's JSON gateway.
+
+A script is a generator that yields raw HTTP requests and receives the responses. load_generator.py runs the scripts.
+"""
 
 from __future__ import annotations
 
@@ -12,29 +15,29 @@ from typing import Any
 from loadtests.bench.load_generator import HEADERS_END, Script
 
 BATCH = 100
-"""Keys in a request of `batch` and `fill`."""
+"""The number of keys per request in `batch`, and the maximum number in `fill`."""
 REQUEST_BYTES_MAX = 512 << 10
-"""Of values in one request: etcd takes 1.5 MiB with its base64 and all."""
+"""The maximum total size of the values in one `fill` request. etcd accepts 1.5 MiB, including encoding overhead."""
 LEASE_S = 30
 
 
 @dataclass(frozen=True)
 class BenchWorkload:
-    """On which keys, and how."""
+    """The keys, value size and consistency level that a request script uses."""
 
     keys: int
     value_bytes: int
     prefix: str
-    """Of all its keys."""
+    """The prefix of all keys of the workload."""
     level: str = "strong"
-    """Of kvstore's requests. etcd answers from the member that was asked, where a get is not strong."""
+    """The consistency level of kvstore requests. For etcd, any level other than strong selects serializable reads."""
     run: str = ""
-    """In the names of locks: no two runs share one."""
+    """A run id that is part of every lock name, so that two runs never share a lock."""
     headers: str = ""
-    """More lines for the heads of puts, gets and batches."""
+    """Extra HTTP header lines for puts, gets and batches, each ending in CRLF."""
 
     def key(self, number: int) -> str:
-        """The key of that number."""
+        """Return the key with the given number."""
         return f"{self.prefix}{number:09d}"
 
 
@@ -60,14 +63,14 @@ def _kv_path(workload: BenchWorkload, key: str) -> str:
 
 
 def get(workload: BenchWorkload, number: int) -> Script:
-    """Gets of random keys."""
+    """Yield gets of random keys."""
     rng = Random(number)
     while True:
         yield _request("GET", _kv_path(workload, workload.key(rng.randrange(workload.keys))), headers=workload.headers)
 
 
 def put(workload: BenchWorkload, number: int) -> Script:
-    """Puts of random keys."""
+    """Yield puts of random keys."""
     rng = Random(number)
     value = b"x" * workload.value_bytes
     while True:
@@ -75,7 +78,7 @@ def put(workload: BenchWorkload, number: int) -> Script:
 
 
 def mixed(workload: BenchWorkload, number: int) -> Script:
-    """A put, a get, and so on."""
+    """Yield puts and gets of random keys alternately."""
     puts = put(workload, number)
     gets = get(workload, number)
     while True:
@@ -84,7 +87,7 @@ def mixed(workload: BenchWorkload, number: int) -> Script:
 
 
 def compare_and_set(workload: BenchWorkload, number: int) -> Script:
-    """Puts of one key on condition of the version that it had last: a refusal tells the new one."""
+    """Yield conditional puts of one key. Each uses the version from the previous response, even if that was a 412."""
     value = b"x" * workload.value_bytes
     condition = "If-None-Match: *\r\n"
     while True:
@@ -93,7 +96,7 @@ def compare_and_set(workload: BenchWorkload, number: int) -> Script:
 
 
 def batch(workload: BenchWorkload, number: int) -> Script:
-    """Puts of neighbouring keys, a hundred in a request."""
+    """Yield batch requests that each put BATCH consecutive keys."""
     rng = Random(number)
     while True:
         yield _batch(workload, rng.randrange(workload.keys - BATCH + 1), BATCH)
@@ -106,7 +109,7 @@ def _batch(workload: BenchWorkload, first: int, count: int) -> bytes:
 
 
 def lock(workload: BenchWorkload, number: int) -> Script:
-    """Takes a lock and gives it back. As many clients want one lock as there are more clients than keys."""
+    """Yield requests that acquire and release a lock. Clients share locks if there are more clients than keys."""
     path = f"/v1/locks/bench-{workload.run}-{number % workload.keys}"
     while True:
         grant = _body((yield _post(path, {"owner": "bench", "ttl": f"{LEASE_S}s", "wait": "60s"})))
@@ -114,7 +117,7 @@ def lock(workload: BenchWorkload, number: int) -> Script:
 
 
 def etcd_get(workload: BenchWorkload, number: int) -> Script:
-    """Ranges of one random key."""
+    """Yield etcd range requests that each read one random key."""
     rng = Random(number)
     is_serializable = workload.level != "strong"
     while True:
@@ -123,7 +126,7 @@ def etcd_get(workload: BenchWorkload, number: int) -> Script:
 
 
 def etcd_put(workload: BenchWorkload, number: int) -> Script:
-    """Puts of random keys."""
+    """Yield etcd puts of random keys."""
     rng = Random(number)
     value = _base64("x" * workload.value_bytes)
     while True:
@@ -131,7 +134,7 @@ def etcd_put(workload: BenchWorkload, number: int) -> Script:
 
 
 def etcd_batch(workload: BenchWorkload, number: int) -> Script:
-    """A hundred puts in a transaction."""
+    """Yield etcd transactions that each put BATCH consecutive keys."""
     rng = Random(number)
     while True:
         yield _etcd_batch(workload, rng.randrange(workload.keys - BATCH + 1), BATCH)
@@ -144,7 +147,7 @@ def _etcd_batch(workload: BenchWorkload, first: int, count: int) -> bytes:
 
 
 def etcd_lock(workload: BenchWorkload, number: int) -> Script:
-    """The lock of etcd's JSON gateway, under a lease that each client takes once."""
+    """Yield requests that acquire and release an etcd lock, under a lease that the client creates once."""
     name = _base64(f"bench-{workload.run}-{number % workload.keys}")
     lease = _body((yield _post("/v3/lease/grant", {"TTL": 20 * LEASE_S})))["ID"]
     while True:
@@ -153,7 +156,7 @@ def etcd_lock(workload: BenchWorkload, number: int) -> Script:
 
 
 ScriptFactory = Callable[[BenchWorkload, int], Script]
-"""The script of the client of that number."""
+"""A function that returns the script for a workload and a client number."""
 KVSTORE: dict[str, ScriptFactory] = {
     "get": get, "put": put, "mixed": mixed, "compare-and-set": compare_and_set, "batch": batch, "lock": lock,
 }  # fmt: skip
@@ -163,7 +166,7 @@ ETCD: dict[str, ScriptFactory] = {
 
 
 def fill(workload: BenchWorkload, is_etcd: bool, clients: int) -> list[Script]:
-    """Write each key, all clients together; what is refused is sent again."""
+    """Return scripts that together write every key of the workload. A request that fails is sent again."""
     batch_size = max(1, min(BATCH, REQUEST_BYTES_MAX // workload.value_bytes))
     make, success_marker = (_etcd_batch, b'"response_put"') if is_etcd else (_batch, b'"status":200')
 
@@ -173,11 +176,14 @@ def fill(workload: BenchWorkload, is_etcd: bool, clients: int) -> list[Script]:
             while (yield make(workload, start, count)).count(success_marker) < count:
                 pass
 
-    starts = iter(range(0, workload.keys, batch_size))  # shared: each takes the next
+    starts = iter(range(0, workload.keys, batch_size))  # All scripts share this iterator.
     return [write(starts) for _ in range(min(clients, len(range(0, workload.keys, batch_size))))]
 
 
 def request_factory(script: Script) -> Callable[[int], bytes]:
-    """For impatient clients, who ask without having heard the last answer: of scripts that don't look at answers."""
-    next(script)  # a request that is not sent: from here on it can be told of answers
+    """Adapt a script for the open-loop generator, which sends requests without waiting for responses.
+
+    The script must ignore its responses, because it receives empty ones.
+    """
+    next(script)  # Start the generator so that it accepts send(). Its first request is discarded.
     return lambda number: script.send(b"")

@@ -1,7 +1,8 @@
-"""What tokens and TLS cost: the same strong puts and gets on clusters that differ in nothing else.
+"""Measures the cost of tokens and TLS, with the same strong puts and gets on clusters that are otherwise identical.
 
-A machine's speed drifts by more than tokens cost, and of two clusters that are alike one is a little faster for life.
-So rounds are short, each is held against the open cluster's next to it, and the clusters are made anew several times.
+A machine's speed drifts by more than tokens cost, and one of two identical clusters is often slightly faster for as
+long as it runs. So the rounds are short, each round is compared with the adjacent round of the unsecured ("open")
+cluster, and the clusters are recreated several times. Each set of fresh clusters is called a generation.
 """
 
 from __future__ import annotations
@@ -38,20 +39,20 @@ OPEN = "open"
 CLIENTS = 96
 WORKLOAD = BenchWorkload(keys=3_000, value_bytes=255, prefix="bench/")
 ORDERS = tuple(itertools.permutations((OPEN, "tokens", "TLS")))
-"""Nobody is always first, or always behind the same other."""
+"""All orders of the three clusters, so that no cluster always runs first or always follows the same cluster."""
 GENERATIONS_A_ROUND = 3
 
 
 @dataclass(frozen=True)
 class SecurityCost:
-    """Of one kind of cluster in one case."""
+    """The throughput of one cluster variant (open, tokens or TLS) in one benchmark case."""
 
     per_s: float
     ratio: float
-    """To what the open cluster did."""
+    """The throughput divided by that of the cluster without tokens or TLS."""
     failed: int
     error: float = 0.0
-    """The standard error of the ratio, among the generations of clusters."""
+    """The standard error of the ratio across the generations of clusters."""
 
 
 @dataclass(frozen=True)
@@ -91,7 +92,7 @@ def _with_tls(stack: ExitStack, directory: Path) -> _ClusterVariant:
 
 
 def _generation(seconds: float, separate_cores: bool) -> Iterator[tuple[str, str, SecurityCost]]:
-    """By case and side, on fresh clusters, of which each has so many seconds of each case."""
+    """Measure each case for `seconds` on each of three fresh clusters, and yield (case, variant, cost)."""
     with TemporaryDirectory(prefix="kvstore-bench-") as directory, ExitStack() as stack:
         with server_cpu_affinity(separate_cores):
             variants = {OPEN: _ClusterVariant(stack.enter_context(fresh_cluster()))}
@@ -104,36 +105,40 @@ def _generation(seconds: float, separate_cores: bool) -> Iterator[tuple[str, str
                 clients = [script(variants[name].workload, number) for number in range(CLIENTS)]
                 rounds[name].append(variants[name].run(clients, seconds / len(ORDERS)))
             for name, results in rounds.items():
-                ratios = [one.goodput / (other.goodput or 1) for one, other in zip(results, rounds[OPEN], strict=True)]
-                per_s = statistics.median(one.goodput for one in results)
-                cost = SecurityCost(per_s, statistics.median(ratios), sum(one.failed for one in results))
+                ratios = [
+                    stats.goodput / (other.goodput or 1) for stats, other in zip(results, rounds[OPEN], strict=True)
+                ]
+                per_s = statistics.median(stats.goodput for stats in results)
+                cost = SecurityCost(per_s, statistics.median(ratios), sum(stats.failed for stats in results))
                 yield f"{GROUP}: strong {script.__name__}", name, cost
 
 
 def measure(
     generations: int, seconds: float, separate_cores: bool, show_status: Callable[[str], None]
 ) -> dict[str, dict[str, SecurityCost]]:
-    """By case and side. tell: called before each generation."""
+    """Return the mean cost by case and cluster variant. `show_status` gets a message before each generation."""
     found: dict[str, dict[str, list[SecurityCost]]] = defaultdict(lambda: defaultdict(list))
     for number in range(generations):
         show_status(f"{GROUP}: clusters {number + 1} of {generations}")
         for case, variant, cost in _generation(seconds, separate_cores):
             found[case][variant].append(cost)
-    return {case: {variant: _mean(costs) for variant, costs in of.items()} for case, of in found.items()}
+    return {
+        case: {variant: _mean(costs) for variant, costs in by_variant.items()} for case, by_variant in found.items()
+    }
 
 
 def _mean(costs: list[SecurityCost]) -> SecurityCost:
-    ratios = [one.ratio for one in costs]
+    ratios = [cost.ratio for cost in costs]
     error = statistics.stdev(ratios) / len(ratios) ** 0.5 if len(ratios) > 1 else 0.0
-    per_s = statistics.mean(one.per_s for one in costs)
-    return SecurityCost(per_s, statistics.mean(ratios), sum(one.failed for one in costs), error)
+    per_s = statistics.mean(cost.per_s for cost in costs)
+    return SecurityCost(per_s, statistics.mean(ratios), sum(cost.failed for cost in costs), error)
 
 
 def print_table(results: dict[str, dict[str, SecurityCost]]) -> None:
-    """One table, which Markdown understands."""
+    """Print the results as one Markdown table."""
     table = Table("case", "cluster", "per s", "ratio", "standard error", "failed", box=box.MARKDOWN)
     for case, by_variant in results.items():
-        for variant, one in by_variant.items():
-            error = f"{one.error:.3f}" if one.error else ""
-            table.add_row(case, variant, f"{one.per_s:,.0f}", f"{one.ratio:.3f}", error, str(one.failed))
+        for variant, cost in by_variant.items():
+            error = f"{cost.error:.3f}" if cost.error else ""
+            table.add_row(case, variant, f"{cost.per_s:,.0f}", f"{cost.ratio:.3f}", error, str(cost.failed))
     Console(width=240).print(table)

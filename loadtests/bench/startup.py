@@ -1,4 +1,4 @@
-"""`python -m loadtests.bench.startup`: how long short commands take, beside `python -c 'import click'`."""
+"""Compares the run time of short commands with `python -c 'import click'`: `python -m loadtests.bench.startup`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What kvstore is measured beside, each fresh and in processes of its own: a cluster of etcd, and a bare route.
+"""Starts the systems that the benchmark measures: a kvstore cluster, an etcd cluster and a bare HTTP route.
 
-The bare route is one aiohttp handler that answers every request at once and keeps nothing: what a request costs before
-any key-value store has done anything. It can be run by itself: `python -m loadtests.bench.systems PORT`.
+The bare route is one aiohttp handler that responds immediately and stores nothing. It shows the cost of an HTTP request
+without any key-value store. To run it alone, use `python -m loadtests.bench.systems PORT`.
 """
 
 from __future__ import annotations
@@ -30,23 +30,25 @@ from loadtests.fresh_cluster import fresh_cluster, start_process
 BARE = "bare route"
 READY_S_MAX = 30.0
 ETCD_OFFSET = 20
+"""The first etcd client port, relative to kvstore's base port. kvstore's peer ports start at an offset of 100."""
 ETCD_PEER_OFFSET = 40
+"""The first etcd peer port, relative to kvstore's base port."""
 BARE_OFFSET = 60
-"""Above the base port, where kvstore's nodes are; their peers are a hundred above it."""
+"""The port of the bare route, relative to kvstore's base port."""
 ETCD_QUOTA_BYTES = 8 << 30
-"""The default, 2 GiB, would end runs with large values."""
+"""The storage quota of etcd. Runs with large values would exceed its default of 2 GiB."""
 MIB = 1 << 20
 CORES = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_setaffinity") else []
-"""That this process had to choose among when it began."""
+"""The CPU cores that this process was allowed to use when it started."""
 
 
 def cpu_s(pids: Sequence[int]) -> float:
-    """Processor seconds that these processes have had so far; those that have ended count nothing."""
+    """Return the total CPU seconds that the processes have used so far. Processes that have exited are ignored."""
     return sum(sum(process.cpu_times()[:2]) for process in _running_processes(pids))
 
 
 def rss_mib(pids: Sequence[int]) -> float:
-    """Resident memory of the one that has most."""
+    """Return the largest resident memory of any of the processes, in MiB."""
     return max((process.memory_info().rss for process in _running_processes(pids)), default=0) / MIB
 
 
@@ -56,16 +58,16 @@ def _running_processes(pids: Sequence[int]) -> Iterator[psutil.Process]:
 
 @contextmanager
 def server_cpu_affinity(separate_cores: bool) -> Iterator[None]:
-    """What is started in the body has all cores but the last, which this process keeps afterwards; or all share all.
+    """Pin processes started in the `with` block to all cores but the last, then pin this process to the last core.
 
-    Left to themselves clients take more of the cores the more they send: under twice the load there is less left for
-    the members than at the peak that they are held against.
+    Nothing is pinned if `separate_cores` is False. Without pinning, the clients use more CPU as the rate rises, so the
+    servers have less CPU during an overload than during the peak measurement with which it is compared.
     """
     if not separate_cores:
         yield
         return
     if len(CORES) < 2:
-        sys.exit("--apart takes two cores that this process may choose among, and there are not; nothing was measured")
+        sys.exit("--apart requires at least two CPU cores and support for CPU affinity. Nothing was measured.")
     os.sched_setaffinity(0, CORES[:-1])
     yield
     os.sched_setaffinity(0, CORES[-1:])
@@ -73,17 +75,17 @@ def server_cpu_affinity(separate_cores: bool) -> Iterator[None]:
 
 @dataclass
 class MeasuredSystem:
-    """Processes that are measured."""
+    """The running server processes of one system under test."""
 
     name: str
     addresses: Addresses
     pids: list[int]
-    """Of those at the addresses."""
+    """The process id of the server at each address."""
     leader: Callable[[Addresses], int] = lambda addresses: 0
-    """Whose death hurts most, by its place. Of kvstore none is more than the others."""
+    """Returns the index of the leader, whose failure is the worst case. kvstore has no leader, so it uses index 0."""
 
     def kill_leader(self) -> None:
-        """The leader, for good."""
+        """Kill the leader, and remove it from the addresses. The leader is not restarted."""
         index = self.leader(self.addresses)
         os.kill(self.pids.pop(index), signal.SIGKILL)
         del self.addresses[index]
@@ -91,7 +93,7 @@ class MeasuredSystem:
 
 @contextmanager
 def etcd(members: int, base_port: int) -> Iterator[MeasuredSystem]:
-    """Members with etcd's default durability, reached over the JSON gateway of each."""
+    """Start an etcd cluster with default durability. The benchmark uses the JSON gateway of each member."""
     addresses = [(HOST, base_port + ETCD_OFFSET + number) for number in range(members)]
     peers = [f"http://{HOST}:{base_port + ETCD_PEER_OFFSET + number}" for number in range(members)]
     shared = ["--logger", "zap", "--log-level", "error",
@@ -115,12 +117,12 @@ def _leader(addresses: Addresses) -> int:
         status = _fetch_json(address, "/v3/maintenance/status", b"{}")
         if status["header"]["member_id"] == status.get("leader"):
             return index
-    raise RuntimeError("no member of etcd says that it leads")
+    raise RuntimeError("No etcd member reports that it is the leader.")
 
 
 @contextmanager
 def bare_route(base_port: int) -> Iterator[MeasuredSystem]:
-    """The yardstick."""
+    """Start an HTTP server that stores nothing, as a baseline."""
     address = (HOST, base_port + BARE_OFFSET)
     with ExitStack() as stack:
         pid = _start_in(stack, [sys.executable, "-m", "loadtests.bench.systems", str(address[1])])
@@ -130,12 +132,12 @@ def bare_route(base_port: int) -> Iterator[MeasuredSystem]:
 
 @contextmanager
 def start_systems(beside: str, members: int) -> Iterator[list[MeasuredSystem]]:
-    """A fresh cluster of kvstore, and what it is measured beside: etcd, bare, or none."""
+    """Start a fresh kvstore cluster and the system to compare it with. `beside` is "etcd", "bare" or "none"."""
     with fresh_cluster(members) as cluster, ExitStack() as stack:
         nodes = cluster.processes.values()
         pids = [node.pid for node in nodes if node.pid is not None]
         if len(pids) < members:
-            raise ClusterFailed("a node has ended right after it was ready")
+            raise ClusterFailed("A node exited immediately after it became ready.")
         found = [MeasuredSystem("kvstore", [(HOST, node.plan.http_port) for node in nodes], pids)]
         if beside == "etcd":
             found.append(stack.enter_context(etcd(members, cluster.base_port)))
@@ -145,7 +147,7 @@ def start_systems(beside: str, members: int) -> Iterator[list[MeasuredSystem]]:
 
 
 def _start_in(stack: ExitStack, command: list[str]) -> int:
-    """The id of a process that goes with the stack; nothing of it is kept."""
+    """Start a process that is killed when the stack closes, and return its process id. Its output is discarded."""
     process = start_process(command)
     stack.callback(process.wait)
     stack.callback(process.kill)
@@ -164,12 +166,12 @@ def _wait_until(is_ready: Callable[[], bool], name: str) -> None:
             if is_ready():
                 return
         if time.monotonic() > until_s:
-            raise RuntimeError(f"{name} was not ready within {READY_S_MAX:g} s; is its port taken?")
+            raise RuntimeError(f"Timeout: {name} was not ready within {READY_S_MAX:g} s. Its port may be in use.")
         time.sleep(0.1)
 
 
 async def _respond(request: web.BaseRequest) -> web.Response:
-    """Reads the body, as a store must, and answers as many bytes as a value has."""
+    """Read the request body, as a store would, and respond with a body of 255 bytes, the size of a value."""
     await request.read()
     return web.Response(body=b'"%s"' % (b"x" * 253))
 
@@ -180,5 +182,5 @@ async def _serve(port: int) -> None:
 
 
 if __name__ == "__main__":
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:  # as the nodes
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:  # The nodes use uvloop too.
         runner.run(_serve(int(sys.argv[1])))

@@ -1,1 +1,5 @@
-"""What clusters of 3 to 1,000 nodes cost, worked out by the nodes' own code without starting one: docs/scale.md."""
+"""Computes the balance and overhead of clusters of 3 to 1,000 nodes, for docs/design/scale.md.
+
+No node is started. cost_model.py calls the nodes' own placement code and encoders, and __main__.py writes the table and
+the plot.
+"""

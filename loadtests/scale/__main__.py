@@ -1,4 +1,4 @@
-"""Writes the table of docs/scale.md and its plot anew. Needs matplotlib."""
+"""Regenerates the table and the plot of docs/design/scale.md. It requires matplotlib."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from matplotlib import pyplot
 from kvstore.api.limits import PARTITIONS_MAX
 from loadtests.scale.cost_model import ScaleFigures, compute_figures
 
-PAGE = Path(__file__).parents[2] / "docs" / "scale.md"
+PAGE = Path(__file__).parents[2] / "docs" / "design" / "scale.md"
 SIZES = (3, 5, 12, 20, 30, 50, 100, 300, 1_000)
 PARTITIONS_DEFAULT = 64
 
 
 def table_row(figures: ScaleFigures, by_default: ScaleFigures) -> str:
-    """A line of the table."""
+    """Return the Markdown row for one cluster size, from its figures with the maximum and default partition counts."""
     ratios = (
         figures.founded,
         figures.balanced,
@@ -28,8 +28,8 @@ def table_row(figures: ScaleFigures, by_default: ScaleFigures) -> str:
     cells = (
         f"{figures.nodes:,}",
         *(
-            "; ".join(f"{ratio:.2f}" for ratio in some)
-            for some in (ratios[:3], ratios[3:], (figures.join, figures.leave))
+            "; ".join(f"{ratio:.2f}" for ratio in group)
+            for group in (ratios[:3], ratios[3:], (figures.join, figures.leave))
         ),
         f"{figures.plan_bytes:,}; {figures.topology_bytes:,}",
         f"{figures.frames_per_s:,.0f}; {figures.bytes_per_s:,.0f}",
@@ -39,7 +39,7 @@ def table_row(figures: ScaleFigures, by_default: ScaleFigures) -> str:
 
 
 def plot(most: list[ScaleFigures], default: list[ScaleFigures]) -> None:
-    """Evenness and heartbeats, side by side."""
+    """Save an SVG file with two charts: how evenly the data is placed, and the heartbeat traffic per node."""
     pyplot.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "scale"})
     figure, (even, beats) = pyplot.subplots(1, 2, figsize=(10, 4), layout="constrained")
     for rows, partitions, colour in ((default, PARTITIONS_DEFAULT, "C1"), (most, PARTITIONS_MAX, "C0")):
@@ -65,7 +65,7 @@ def plot(most: list[ScaleFigures], default: list[ScaleFigures]) -> None:
 
 
 def main() -> None:
-    """The rows that begin with a number are replaced; the words around them stay."""
+    """Replace the table rows that start with a number, leave the rest of the page unchanged, and redraw the plot."""
     most, default = (list(compute_figures(SIZES, partitions)) for partitions in (PARTITIONS_MAX, PARTITIONS_DEFAULT))
     rows = "".join(map(table_row, most, default))
     PAGE.write_text(re.sub(r"(?m)(^\| \d.*\n)+", rows, PAGE.read_text("utf-8"), count=1), "utf-8")

@@ -1,4 +1,7 @@
-"""The figures of one size of cluster. Counted, not timed: every machine gets the same."""
+"""Computes the balance and overhead of a cluster of a given size.
+
+Nothing is timed, so the results are the same on every machine.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ from kvstore.storage.ballot import BALLOT_MAX, EPOCH_MS
 REPLICAS = 3
 EPOCH = 1_000
 LARGE = 1 << 30
-"""What counters stand at in a cluster that has run for long: small numbers take fewer bytes."""
+"""A typical counter value in a long-running cluster. Small values would be encoded in fewer bytes."""
 ID = "0" * 32
 
 ReplicaSets = list[tuple[str, ...]]
@@ -35,33 +38,35 @@ ReplicaSets = list[tuple[str, ...]]
 
 @dataclass(frozen=True, kw_only=True)
 class ScaleFigures:
-    """Of a cluster of so many nodes in one zone."""
+    """The balance and overhead of a single-zone cluster with a given number of nodes."""
 
     nodes: int
     founded: float
-    """The fullest node over the mean, as are the next two."""
+    """The fullest node's replica count divided by the mean, in a cluster that started with all its members."""
     balanced: float
+    """The fullest node's replica count divided by the mean, after `kvstore cluster balance`."""
     grown: float
+    """The fullest node's replica count divided by the mean, in a cluster that grew from one node."""
     join: float
-    """Replicas that move when one more joins, over one node's even share."""
+    """The number of replicas that move when one more node joins, divided by one node's even share."""
     leave: float
-    """The same when the fullest then leaves."""
+    """The number of replicas that move when the fullest node then leaves, divided by one node's even share."""
     plan_bytes: int
     topology_bytes: int
 
     @property
     def connections(self) -> int:
-        """Of one node: it dials each other one, and is dialled by it."""
+        """The number of peer connections per node: one outgoing and one incoming for each other node."""
         return 2 * (self.nodes - 1)
 
     @property
     def frames_per_s(self) -> float:
-        """That one node sends: its beats, and its replies to those of the others."""
+        """The number of heartbeats and heartbeat replies that one node sends per second."""
         return self.connections / HEARTBEAT_INTERVAL_S
 
     @property
     def bytes_per_s(self) -> float:
-        """Of those frames."""
+        """The bytes of heartbeats and heartbeat replies that one node sends per second."""
         beat = Heartbeat(EPOCH_MS, LARGE, 0, self.nodes - 1, ID, BALLOT_MAX)
         alive = HeartbeatReply(EPOCH_MS, LARGE, 0, RememberedState(ID, LARGE), BALLOT_MAX)
         frames = (
@@ -72,7 +77,7 @@ class ScaleFigures:
 
 
 def compute_figures(sizes: Iterable[int], partitions: int) -> Iterator[ScaleFigures]:
-    """Of a cluster that begins as one node and grows from each of these sizes to the next."""
+    """Yield the figures for each size, for a cluster that starts with one node and grows through the sizes."""
     grown: ReplicaSets = [("n1",)] * partitions
     for nodes in sizes:
         zones = _zones(nodes)
@@ -113,7 +118,7 @@ def _moved(before: ReplicaSets, after: ReplicaSets) -> int:
 
 
 def _plan(names: list[str], before: ReplicaSets, after: ReplicaSets) -> ChangePlan:
-    """Of the last one's join."""
+    """Return the membership change plan for the join of the last node in `names`."""
     given: dict[str, list[int]] = defaultdict(list)
     for partition, (old, new) in enumerate(zip(before, after, strict=True)):
         for source in set(old) - set(new):
@@ -121,20 +126,20 @@ def _plan(names: list[str], before: ReplicaSets, after: ReplicaSets) -> ChangePl
     had = _replica_counts(before)
     has = _replica_counts(after)
     shares = tuple(MemberShare(name, "", "stays", True, had[name], has[name]) for name in names)
-    transfers = tuple(Transfer(source, names[-1], tuple(some), LARGE, LARGE) for source, some in given.items())
+    transfers = tuple(Transfer(source, names[-1], tuple(moved), LARGE, LARGE) for source, moved in given.items())
     return ChangePlan(
         ID, EPOCH, (f"join {names[-1]}",), REPLICAS, REPLICAS, shares, transfers, has[names[-1]], LARGE, LARGE
     )
 
 
 def _topology(names: list[str], before: ReplicaSets, after: ReplicaSets) -> Topology:
-    """At its largest: while the last one joins, it has both placements."""
+    """Return the topology while the last node joins. It is largest then, because it holds two placements."""
     node_ids = {name: node_id for node_id, name in enumerate(names)}
     members = tuple(Member(name, node_id, "10.100.100.100", 7400) for name, node_id in node_ids.items())
     *voters, joining = node_ids.values()
 
     def placement(sets: ReplicaSets) -> Placement:
-        return tuple(tuple(node_ids[name] for name in one) for one in sets)
+        return tuple(tuple(node_ids[name] for name in replicas) for replicas in sets)
 
     steps = (f"join {names[-1]}",)
     change = MembershipChange(

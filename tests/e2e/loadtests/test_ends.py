@@ -81,7 +81,7 @@ def test_an_interrupted_run_still_reports_and_leaves_nobody(tmp_path: Path) -> N
     print(out)
     verdict = read_verdict(tmp_path / "verdict.json")
     assert process.returncode == LoadTestExitCode.FAILED
-    assert verdict.problems == ["it was interrupted before its time was over"]
+    assert verdict.problems == ["The load test was interrupted before its scheduled end."]
     assert [finding.verdict for finding in verdict.findings] == ["held"]
     assert (tmp_path / "report.html").exists()
     assert str(tmp_path / "report.html") in out
@@ -101,9 +101,9 @@ def test_workers_end_with_a_master_that_cannot_have_its_port(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("text", "option", "said"),
     [
-        ("[any", [], "is no file of thresholds"),
-        ('[requests."GET /v1/kv [srtong]"]', [], 'did you mean "GET /v1/kv [strong]"?'),
-        ("", ["--threshold-profile", "choas"], 'no thresholds for a profile "choas"'),
+        ("[any", [], "Invalid thresholds file"),
+        ('[requests."GET /v1/kv [srtong]"]', [], 'Did you mean "GET /v1/kv [strong]"?'),
+        ("", ["--threshold-profile", "choas"], 'Unknown profile "choas"'),
     ],
 )
 def test_thresholds_that_mean_nothing_are_refused_in_a_line(

@@ -26,4 +26,4 @@ def test_a_lie_outweighs_a_broken_threshold_and_both_are_told(tmp_path: Path) ->
 
     assert ended.code == LoadTestExitCode.VIOLATED
     assert [finding["verdict"] for finding in ended.verdict["findings"]] == ["violated"]
-    assert "broken: p95_ms" in ended.out
+    assert "failed: p95_ms" in ended.out

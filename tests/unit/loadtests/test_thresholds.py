@@ -84,7 +84,9 @@ def test_a_request_that_the_chosen_users_do_not_make_is_not_missed() -> None:
 
 @pytest.mark.parametrize("section", ["requests", "profiles.chaos.requests"])
 def test_a_request_that_nobody_can_make_is_refused(tmp_path: Path, section: str) -> None:
-    with pytest.raises(ValueError, match=r'limits "GET /v1/kv \[srtong\]".* did you mean "GET /v1/kv \[strong\]"'):
+    with pytest.raises(
+        ValueError, match=r'Unknown request "GET /v1/kv \[srtong\]".* Did you mean "GET /v1/kv \[strong\]"'
+    ):
         thresholds(tmp_path, f'[{section}."GET /v1/kv [srtong]"]\np95_ms = 1')
 
 
@@ -101,12 +103,12 @@ def test_a_profile_that_is_not_there_is_refused(tmp_path: Path) -> None:
 
     for profile in ("", "steps", "mine"):
         load_thresholds(path, profile)
-    with pytest.raises(ValueError, match=r'no thresholds for a profile "choas"; there are .*chaos, mine'):
+    with pytest.raises(ValueError, match=r'Unknown profile "choas".* Use one of: .*chaos, mine'):
         load_thresholds(path, "choas")
 
 
 def test_a_missing_file_is_refused_in_words(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"missing.toml can't be read: No such file"):
+    with pytest.raises(ValueError, match=r"Cannot read .*missing.toml: No such file"):
         load_thresholds(tmp_path / "missing.toml")
 
 
@@ -114,7 +116,7 @@ def test_a_missing_file_is_refused_in_words(tmp_path: Path) -> None:
     "text", ["[any]\np95 = 1", "any = 1", "[any]\np95_ms = 'fast'", "[any", "[any]\nfailures_max = 5"]
 )
 def test_a_file_that_means_nothing_is_refused(tmp_path: Path, text: str) -> None:
-    with pytest.raises(ValueError, match="is no file of thresholds"):
+    with pytest.raises(ValueError, match="Invalid thresholds file"):
         thresholds(tmp_path, text)
 
 
@@ -170,5 +172,5 @@ def test_the_exit_code(
     print_verdict(verdict)
     said = capsys.readouterr().out
     assert "[seen]" in said
-    assert ("broken: p95_ms" in said) == (BROKEN in rows)
+    assert ("failed: p95_ms" in said) == (BROKEN in rows)
     assert all(trouble in said for trouble in troubles)
