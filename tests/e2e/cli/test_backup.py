@@ -82,7 +82,7 @@ async def test_a_snapshot_outlasts_changes_and_a_node_but_not_a_majority(tmp_pat
                 first = next((name for name in cluster.names if name in str(reading.omitted)), "n1")
                 cluster.kill(first)
                 assert await values_of(reading) == held
-                assert f"only {first} had" in str(reading.omitted)
+                assert f"stored only on {first}" in str(reading.omitted)
 
                 cluster.restart(first)
                 cluster.kill(second := cluster.others(first)[0])
