@@ -5,10 +5,10 @@ from __future__ import annotations
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.output import note, show_fields, wants_json
 from kvstore.errors import NotAllowed
-from kvstore.tools.copy.report import Differences, Report
+from kvstore.tools.copy.report import CopyReport, Differences
 
 
-def conclude(report: Report, output: str | None, *, only_checks: bool) -> None:
+def conclude(report: CopyReport, output: str | None, *, only_checks: bool) -> None:
     """Raises CommandFailed unless the target has all of the source."""
     different = report.different
     kept = report.kept

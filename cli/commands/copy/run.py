@@ -22,12 +22,12 @@ from kvstore.cli.common.errors import CommandFailed, describe_error, exit_code_o
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.backup.chain import load_chain
-from kvstore.tools.copy.backup_source import Saved, merge, save
-from kvstore.tools.copy.checkpoint import Ledger, UnknownCheckpointVersion
+from kvstore.tools.copy.backup_source import BackupSource, merge, save
+from kvstore.tools.copy.checkpoint import CopyCheckpoint, UnknownCheckpointVersion
 from kvstore.tools.copy.copier import Copier, check
-from kvstore.tools.copy.endpoint import NO_PROBE, Side
+from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, StoreEndpoint
 from kvstore.tools.copy.follower import Follower
-from kvstore.tools.copy.report import Report
+from kvstore.tools.copy.report import CopyReport
 
 COMPLETE = "the copy is complete"
 UNFINISHED = "the copy is not complete: the same command resumes it"
@@ -48,10 +48,10 @@ class Job:
     deletes: bool
     patience_s: float
 
-    def run(self) -> Report:
+    def run(self) -> CopyReport:
         """Raises CommandFailed, UsageError, BackupError, OSError."""
         with ProgressDisplay() as self._progress:
-            self._report = Report(self._progress.show, self._progress.print_line)
+            self._report = CopyReport(self._progress.show, self._progress.print_line)
             self._quiet_until_s = 0.0
             try:
                 signals.run(self._run())
@@ -73,35 +73,35 @@ class Job:
             else:
                 await self._into_store(source, await self._reached(self.target, stack))
 
-    async def _opened(self, place: Place, stack: AsyncExitStack) -> Side | Saved:
+    async def _opened(self, place: Place, stack: AsyncExitStack) -> StoreEndpoint | BackupSource:
         if place.kind != "backup":
             return await self._reached(place, stack)
         chain = load_chain([Path(place.address)])
         for backup in chain:
             backup.check(checking(self._progress, backup.path))
         described(chain[-1])
-        return Saved(chain, self.prefix)
+        return BackupSource(chain, self.prefix)
 
-    async def _reached(self, place: Place, stack: AsyncExitStack) -> Side:
+    async def _reached(self, place: Place, stack: AsyncExitStack) -> StoreEndpoint:
         def on_trouble(error: Exception) -> None:
             if monotonic() > self._quiet_until_s:
                 self._quiet_until_s = monotonic() + TROUBLE_EVERY_S
                 self._progress.print_line(f"trying {place.role} again: {error}")
 
-        side = Side(place.store(), self.prefix, self.patience_s, on_trouble)
+        side = StoreEndpoint(place.store(), self.prefix, self.patience_s, on_trouble)
         stack.push_async_callback(side.store.close)
         try:
             with no_response_as_unreachable():
                 await side.store.open()
-                await side.glance()
+                await side.sample_keys()
         except KvstoreError as error:
             raise _failed(error, _own_credentials(error, place.role), f"{place.role}: ") from None
         return side
 
-    async def _into_backup(self, source: Side | Saved, path: Path) -> None:
+    async def _into_backup(self, source: StoreEndpoint | BackupSource, path: Path) -> None:
         report = self._report
         credentials = self.source.credentials
-        if isinstance(source, Saved):
+        if isinstance(source, BackupSource):
             if path in [one.path.resolve() for one in source.chain]:
                 raise click.UsageError(f"FROM builds on {path}, and nothing was copied; name another target")
             backup = merge(source, path)
@@ -109,40 +109,42 @@ class Job:
             async with Nodes(parse_endpoints(self.source.address, credentials.scheme), credentials) as nodes:
                 backup = await save_snapshot(nodes, lambda _: path, [], self._progress, self.prefix)
         else:
-            report.say(WHAT_TRAVELS)
+            report.print_line(WHAT_TRAVELS)
             signals.set_change_status(UNSAVED)
             backup = await save(source, path, report)
             signals.set_change_status("the backup is written, but not compared with FROM: --check does that")
-            await check(source, Saved([backup], self.prefix), report)
+            await check(source, BackupSource([backup], self.prefix), report)
         signals.set_change_status(COMPLETE)
         described(backup)
         report.keys = report.written = report.checked = backup.trailer.keys
 
-    async def _into_store(self, source: Side | Saved, target: Side) -> None:
-        if isinstance(source, Side) and self.source.kind == self.target.kind != "file":
-            with suppress(*NO_PROBE):  # the keys will tell whether they are refused, too
+    async def _into_store(self, source: StoreEndpoint | BackupSource, target: StoreEndpoint) -> None:
+        if isinstance(source, StoreEndpoint) and self.source.kind == self.target.kind != "file":
+            with suppress(*PROBE_REJECTIONS):  # the keys will tell whether they are refused, too
                 if await source.is_same_as(target):
                     raise click.UsageError(THE_SAME)
-        self._report.say(WHAT_TRAVELS)
+        self._report.print_line(WHAT_TRAVELS)
         signals.set_change_status(UNFINISHED)
         with closing(self._ledger()) as ledger:
             copier = Copier(source, target, ledger, self._report, deletes=self.deletes)
-            if self.follows and isinstance(source, Side):
+            if self.follows and isinstance(source, StoreEndpoint):
                 await self._follow(Follower(source, copier))
             else:
                 await copier.run()
             if not self._report.different.count and not self._report.refused:
-                ledger.forget()
+                ledger.delete()
                 signals.set_change_status(COMPLETE)
 
-    def _ledger(self) -> Ledger:
+    def _ledger(self) -> CopyCheckpoint:
         try:
-            return Ledger(*self.source.names, "to", *self.target.names, self.prefix)
+            return CopyCheckpoint(*self.source.names, "to", *self.target.names, self.prefix)
         except UnknownCheckpointVersion as error:
             raise CommandFailed(str(error)) from None
         except OSError as error:
-            self._report.say(f"{error.filename}: {error.strerror}; a resumed copy will need --delete to end exact")
-            return Ledger()
+            self._report.print_line(
+                f"{error.filename}: {error.strerror}; a resumed copy will need --delete to end exact"
+            )
+            return CopyCheckpoint()
 
     async def _follow(self, follower: Follower) -> None:
         """The first signal has it finish, the second ends it."""
@@ -152,7 +154,7 @@ class Job:
         if not running.done():
             follower.finish()
             left = "the last changes" if follower.has_caught_up else "all that is left, which may take a while"
-            self._report.say(f"finishing: bringing over {left}; a second Ctrl-C gives up")
+            self._report.print_line(f"finishing: bringing over {left}; a second Ctrl-C gives up")
         await running
 
 

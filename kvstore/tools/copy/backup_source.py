@@ -16,12 +16,12 @@ from kvstore.errors import BadRequest
 from kvstore.storage.ballot import ballot_of
 from kvstore.tools.backup.chain import chain_entries
 from kvstore.tools.backup.file import FRAME_BYTES, Backup, BackupHeader, BackupWriter, entry_size, omitted_by_prefix
-from kvstore.tools.copy.endpoint import Side
-from kvstore.tools.copy.pairs import Item, Pages
-from kvstore.tools.copy.report import Report
+from kvstore.tools.copy.endpoint import StoreEndpoint
+from kvstore.tools.copy.pairs import KeyState, Pages
+from kvstore.tools.copy.report import CopyReport
 
 
-class Saved:
+class BackupSource:
     """The keys below a prefix, of a chain of backups."""
 
     def __init__(self, chain: Sequence[Backup], prefix: str) -> None:
@@ -32,11 +32,11 @@ class Saved:
         """Without what has expired since."""
         page = []
         size = 0
-        zero_s = _zero_s()
+        offset_s = _monotonic_offset_s()
         for entry in self.entries():
-            expires_s = entry.expires_at_ms / 1000 - zero_s if entry.expires_at_ms else inf
+            expires_s = entry.expires_at_ms / 1000 - offset_s if entry.expires_at_ms else inf
             if entry.is_user_value and expires_s > monotonic():
-                page.append(Item(entry.key.decode(), entry.value or b"", entry.content_type, expires_s))
+                page.append(KeyState(entry.key.decode(), entry.value or b"", entry.content_type, expires_s))
                 size += entry_size(entry)
             if size > FRAME_BYTES:
                 yield page
@@ -59,7 +59,7 @@ class Saved:
         return (entry for entry in chain_entries(self.chain) if entry.key.startswith(prefix))
 
 
-def merge(source: Saved, path: Path) -> Backup:
+def merge(source: BackupSource, path: Path) -> Backup:
     """One whole backup of a chain that was checked."""
     last = source.chain[-1]
     with BackupWriter(
@@ -71,29 +71,29 @@ def merge(source: Saved, path: Path) -> Backup:
         return writer.finish()
 
 
-async def save(source: Side, path: Path, report: Report) -> Backup:
+async def save(source: StoreEndpoint, path: Path, report: CopyReport) -> Backup:
     """Of a store that has no snapshots: each page is of its own moment."""
     now_ms = SystemClock().wall_ms()
-    zero_s = _zero_s()
+    offset_s = _monotonic_offset_s()
     version = ballot_of(now_ms, 0, 0)
     with BackupWriter(path, BackupHeader(secrets.token_hex(16), now_ms)) as writer:
         async for page in source.pages():
             for item in page:
-                expires_at_ms = 0 if item.expires_s == inf else int((zero_s + item.expires_s) * 1000)
+                expires_at_ms = 0 if item.expires_s == inf else int((offset_s + item.expires_s) * 1000)
                 try:
                     writer.add(
                         SnapshotEntry(
                             validation.key(item.key.encode()), version, item.value, item.content_type, expires_at_ms
                         )
                     )
-                except BadRequest as refusal:
-                    report.refuse(item.key, refusal)
+                except BadRequest as error:
+                    report.record_refusal(item.key, error)
             report.written = writer.trailer.keys
             report.advance("copying", report.written)
         writer.trailer.omitted = omitted_by_prefix(source.prefix)
         return writer.finish()
 
 
-def _zero_s() -> float:
+def _monotonic_offset_s() -> float:
     """The Unix time at which the monotonic clock began."""
     return SystemClock().wall_ms() / 1000 - monotonic()

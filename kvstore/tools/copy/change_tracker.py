@@ -14,29 +14,29 @@ from math import inf
 from kvstore.backends.events import EventBatch
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.errors import ReadTimedOut
-from kvstore.tools.copy.endpoint import BACKOFF, MAY_PASS, NO_PROBE, Side, is_probe
+from kvstore.tools.copy.endpoint import BACKOFF, PROBE_REJECTIONS, TRANSIENT_ERRORS, StoreEndpoint, is_probe
 
-BYTES_MAX = 128 << 20
-KEY_BYTES = 100
+PENDING_BYTES_MAX = 128 << 20
+KEY_OVERHEAD_BYTES = 100
 """Of the keys that wait, each counted with the second beside its length: about a million."""
 
 
-class Changed:
+class ChangeTracker:
     """From when it is entered; an async context manager. Raises KvstoreError."""
 
-    def __init__(self, source: Side) -> None:
+    def __init__(self, source: StoreEndpoint) -> None:
         self._source = source
         self._tasks = Tasks()
         self._keys: set[str] = set()
         self._probes: set[str] = set()
         self._bytes = 0
-        self._id = ""
+        self._last_event_id = ""
         self._is_current = False
         self._failure: Exception | None = None
         self.has_gap = False
         """Others may have changed, too. Who begins to compare all keys sets it back."""
 
-    async def __aenter__(self) -> Changed:
+    async def __aenter__(self) -> ChangeTracker:
         await self._watch()
         return self
 
@@ -55,8 +55,8 @@ class Changed:
     async def drain(self) -> None:
         """Ends the watch. Then each write that was acknowledged before the call is to be taken, or it has a gap."""
         try:
-            async with asyncio.timeout(self._source.patience_s):
-                await (self._resume() if self._id else self._send_probe())
+            async with asyncio.timeout(self._source.timeout_s):
+                await (self._resume() if self._last_event_id else self._send_probe())
         except TimeoutError:
             raise ReadTimedOut("The source did not tell its last changes in time.") from None
         await self._tasks.cancel_all()
@@ -65,42 +65,42 @@ class Changed:
         await self._tasks.cancel_all()
         self._is_current = False
         while True:
-            with suppress(*MAY_PASS):
+            with suppress(*TRANSIENT_ERRORS):
                 await self._watch()
                 break
             await asyncio.sleep(BACKOFF.first_s)
-        await self._until(lambda: self._is_current)
+        await self._wait_until(lambda: self._is_current)
 
     async def _send_probe(self) -> None:
         try:
             async with self._source.probe() as key:
-                await self._until(lambda: key in self._probes)
-        except NO_PROBE:
+                await self._wait_until(lambda: key in self._probes)
+        except PROBE_REJECTIONS:
             self.has_gap = True
 
-    async def _until(self, is_true: Callable[[], bool]) -> None:
+    async def _wait_until(self, is_true: Callable[[], bool]) -> None:
         await poll_until(lambda: is_true() or self.has_gap or self._failure is not None, inf)
 
     async def _watch(self) -> None:
-        stream = self._source.store.changes(self._source.prefix, self._id or None, with_values=False)
-        self._note(await anext(stream))
+        stream = self._source.store.changes(self._source.prefix, self._last_event_id or None, with_values=False)
+        self._record(await anext(stream))
         self._tasks.spawn(self._listen(stream), "watch the source")
 
     async def _listen(self, stream: AsyncGenerator[EventBatch]) -> None:
         try:
             async with aclosing(stream):
-                async for news in stream:
-                    self._note(news)
+                async for batch in stream:
+                    self._record(batch)
         except Exception as error:
             self._failure = error
 
-    def _note(self, news: EventBatch) -> None:
-        for key in {event.key for event in news.events} - self._keys:
+    def _record(self, batch: EventBatch) -> None:
+        for key in {event.key for event in batch.events} - self._keys:
             (self._probes if is_probe(key) else self._keys).add(key)
-            self._bytes += KEY_BYTES + len(key)
-        if news.is_reset or self._bytes > BYTES_MAX:
+            self._bytes += KEY_OVERHEAD_BYTES + len(key)
+        if batch.is_reset or self._bytes > PENDING_BYTES_MAX:
             self._keys = set()
             self._bytes = 0
             self.has_gap = True
-        self._id = news.id
-        self._is_current |= news.is_current
+        self._last_event_id = batch.id
+        self._is_current |= batch.is_current

@@ -17,9 +17,9 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO
 
-from kvstore.tools.copy.pairs import Item
+from kvstore.tools.copy.pairs import KeyState
 
-MARK_BYTES = 8
+HASH_BYTES = 8
 READ_BYTES = 1 << 20
 MAGIC = b"KVCOPYCP"
 VERSION = 1
@@ -30,14 +30,14 @@ class UnknownCheckpointVersion(Exception):
     """The checkpoint file has a format that this release cannot read. The file was not changed."""
 
 
-class Ledger:
+class CopyCheckpoint:
     """Raises OSError, and UnknownCheckpointVersion when it is opened."""
 
     def __init__(self, *names: str) -> None:
         """names: what tells this copy from others. Without any it lasts only as long as the process."""
-        self._path = _folder() / sha256(ascii(names).encode()).hexdigest()[:32] if names else None
+        self._path = _state_directory() / sha256(ascii(names).encode()).hexdigest()[:32] if names else None
         self._file: IO[bytes] = self._path.open("a+b") if self._path else TemporaryFile("a+b")  # noqa: SIM115
-        self._marks: defaultdict[bytes, bytearray] = defaultdict(bytearray)
+        self._hashes: defaultdict[bytes, bytearray] = defaultdict(bytearray)
         """By their first two bytes. Read only when somebody asks, and each once."""
         try:
             self._read_bytes = self._prepare()
@@ -63,25 +63,25 @@ class Ledger:
                 f"{VERSION}; nothing was copied. Resume with the release that began the copy, or remove the file "
                 "and add --delete"
             )
-        self._file.truncate(size // MARK_BYTES * MARK_BYTES)  # A full disk may have cut the last hash.
+        self._file.truncate(size // HASH_BYTES * HASH_BYTES)  # A full disk may have cut the last hash.
         return len(HEADER) if header == HEADER else 0
 
-    def note(self, items: Iterable[Item]) -> None:
+    def record(self, items: Iterable[KeyState]) -> None:
         """They are of the source."""
-        self._file.write(b"".join(map(_mark, items)))
+        self._file.write(b"".join(map(_hash, items)))
         self._file.flush()
 
-    def among(self, items: Iterable[Item]) -> set[str]:
+    def recorded_keys(self, items: Iterable[KeyState]) -> set[str]:
         """The keys of those that were noted."""
-        keys = {_mark(item): item.key for item in items}
+        keys = {_hash(item): item.key for item in items}
         self._file.seek(self._read_bytes)
-        while keys and (marks := self._file.read(READ_BYTES)):
-            self._read_bytes += len(marks)
-            for begin in range(0, len(marks), MARK_BYTES):
-                self._marks[marks[begin : begin + 2]] += marks[begin : begin + MARK_BYTES]
-        return {key for mark, key in keys.items() if mark in self._marks[mark[:2]]}
+        while keys and (hashes := self._file.read(READ_BYTES)):
+            self._read_bytes += len(hashes)
+            for begin in range(0, len(hashes), HASH_BYTES):
+                self._hashes[hashes[begin : begin + 2]] += hashes[begin : begin + HASH_BYTES]
+        return {key for digest, key in keys.items() if digest in self._hashes[digest[:2]]}
 
-    def forget(self) -> None:
+    def delete(self) -> None:
         """The copy is complete: from now on all that the target has is its own."""
         if self._path:
             self._path.unlink(missing_ok=True)
@@ -91,11 +91,11 @@ class Ledger:
         self._file.close()
 
 
-def _folder() -> Path:
-    folder = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "kvstore", "copies")
-    folder.mkdir(0o700, parents=True, exist_ok=True)
-    return folder
+def _state_directory() -> Path:
+    directory = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "kvstore", "copies")
+    directory.mkdir(0o700, parents=True, exist_ok=True)
+    return directory
 
 
-def _mark(item: Item) -> bytes:
-    return sha256(b"%b\0%b" % (item.key.encode(), item.value)).digest()[:MARK_BYTES]
+def _hash(item: KeyState) -> bytes:
+    return sha256(b"%b\0%b" % (item.key.encode(), item.value)).digest()[:HASH_BYTES]

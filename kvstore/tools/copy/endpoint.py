@@ -22,171 +22,171 @@ from kvstore.backends.halving import send_halving_if_too_large
 from kvstore.backends.store import BatchResults, CallOptions, Store
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import KvstoreError
-from kvstore.tools.copy.pairs import Item, Pages, Pair
+from kvstore.tools.copy.pairs import KeyPair, KeyState, Pages
 from kvstore.values import Delete, Entry, Get, Put, Value
 
-TRY_S = 20.0
+ATTEMPT_TIMEOUT_S = 20.0
 BACKOFF = BackoffSchedule(first_s=0.2, max_s=0.2)
 """The pause between attempts is constant and has no jitter."""
-MAY_PASS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUnknown, errors.ReadFailed)
-REFUSALS = (errors.BadRequest, errors.NotAllowed)
-NO_PROBE = (*REFUSALS, errors.DiskFull)
-PROBE = ".kvstore-copy-"
+TRANSIENT_ERRORS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUnknown, errors.ReadFailed)
+REJECTIONS = (errors.BadRequest, errors.NotAllowed)
+PROBE_REJECTIONS = (*REJECTIONS, errors.DiskFull)
+PROBE_PREFIX = ".kvstore-copy-"
 PROBE_TTL_S = 60
-GLANCE_KEYS = 100
+SAMPLE_KEYS = 100
 EXPIRING_MAX = 200
 """Of one batch. Each may cost an engine a lease, and lasts longer by the time that it waits for that."""
-is_probe = re.compile(re.escape(PROBE) + "[0-9a-f]{16}$").search
+is_probe = re.compile(re.escape(PROBE_PREFIX) + "[0-9a-f]{16}$").search
 T = TypeVar("T")
 
 
-class Side:
+class StoreEndpoint:
     """Of a store that is open. All of it raises KvstoreError."""
 
-    def __init__(self, store: Store, prefix: str, patience_s: float, on_trouble: Callable[[Exception], None]) -> None:
+    def __init__(self, store: Store, prefix: str, timeout_s: float, on_retry: Callable[[Exception], None]) -> None:
         """patience_s: how long a step is tried. on_trouble is told why one is tried again."""
         self.store = store
         self.prefix = prefix
-        self.patience_s = patience_s
-        self._on_trouble = on_trouble
-        self._terms = CallOptions("strong", timeout_s=min(TRY_S, patience_s))
+        self.timeout_s = timeout_s
+        self._on_retry = on_retry
+        self._options = CallOptions("strong", timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s))
         self._ttl_s_min = TTL_S_MIN
         """An engine tells its own when it refuses a shorter one."""
 
-    async def glance(self) -> set[tuple[str, str]]:
+    async def sample_keys(self) -> set[tuple[str, str]]:
         """The first keys and their versions. It has no patience: a wrong address is told soon."""
-        page = await self.store.page(self.prefix, None, GLANCE_KEYS, CallOptions("strong"), with_values=False)
-        return {(one.key, one.version) for one in page.entries}
+        page = await self.store.page(self.prefix, None, SAMPLE_KEYS, CallOptions("strong"), with_values=False)
+        return {(entry.key, entry.version) for entry in page.entries}
 
-    async def is_same_as(self, target: Side) -> bool:
+    async def is_same_as(self, target: StoreEndpoint) -> bool:
         """Whether both are one store, under any names. Where they look alike, a probe in the target decides."""
-        before = await self.glance()
-        there = await target.glance()
-        after = await self.glance()
-        if before == after != there and not before & there:
+        before = await self.sample_keys()
+        in_target = await target.sample_keys()
+        after = await self.sample_keys()
+        if before == after != in_target and not before & in_target:
             return False
         async with target.probe() as key:
-            return await self._patiently(partial(self.store.exists, key, self._terms))
+            return await self._retry(partial(self.store.exists, key, self._options))
 
     @asynccontextmanager
     async def probe(self) -> AsyncIterator[str]:
         """A key of its own that is there meanwhile, and is never copied. It does not wait for room."""
-        key = self.prefix + PROBE + secrets.token_hex(8)
-        await self._patiently(partial(self.store.write, Put(key, b"", ttl=PROBE_TTL_S), self._terms), NO_PROBE)
+        key = self.prefix + PROBE_PREFIX + secrets.token_hex(8)
+        await self._retry(partial(self.store.write, Put(key, b"", ttl=PROBE_TTL_S), self._options), PROBE_REJECTIONS)
         try:
             yield key
         finally:
-            await self._patiently(partial(self.store.write, Delete(key), self._terms), NO_PROBE)
+            await self._retry(partial(self.store.write, Delete(key), self._options), PROBE_REJECTIONS)
 
     async def count(self) -> int:
         """About how many keys it has: a strong count would cost as much as a pass."""
         total = 0
         after = None
-        terms = CallOptions("weak", timeout_s=TRY_S)
+        options = CallOptions("weak", timeout_s=ATTEMPT_TIMEOUT_S)
         while True:
-            some, after = await self._patiently(partial(self.store.count_page, self.prefix, after, terms))
-            total += some
+            page_count, after = await self._retry(partial(self.store.count_page, self.prefix, after, options))
+            total += page_count
             if after is None:
                 return total
 
     async def pages(self) -> Pages:
         """All that it has. The next page is fetched while one is worked on."""
-        coming = asyncio.ensure_future(self._page(None))
+        next_page = asyncio.ensure_future(self._page(None))
         is_last = False
         try:
             while not is_last:
-                items, after = await coming
+                items, after = await next_page
                 if not (is_last := after is None):
-                    coming = asyncio.ensure_future(self._page(after))
+                    next_page = asyncio.ensure_future(self._page(after))
                 if items:
                     yield items
         finally:
-            coming.cancel()
+            next_page.cancel()
 
-    async def _page(self, after: str | None) -> tuple[list[Item], str | None]:
-        ask = partial(self.store.page, self.prefix, after, LIST_LIMIT_MAX, self._terms, with_values=True)
-        page = await self._patiently(ask)
-        return [_item(one) for one in page.entries if not is_probe(one.key)], page.next
+    async def _page(self, after: str | None) -> tuple[list[KeyState], str | None]:
+        fetch = partial(self.store.page, self.prefix, after, LIST_LIMIT_MAX, self._options, with_values=True)
+        page = await self._retry(fetch)
+        return [_item(entry) for entry in page.entries if not is_probe(entry.key)], page.next
 
-    async def read(self, keys: Sequence[str]) -> dict[str, Item | None]:
+    async def read(self, keys: Sequence[str]) -> dict[str, KeyState | None]:
         """What they hold: of as many as fit into one answer, and of one at least."""
-        held: dict[str, Item | None] = {}
+        items: dict[str, KeyState | None] = {}
 
         async def attempt() -> None:
-            results = await self.store.batch([Get(key) for key in keys], self._terms)
+            results = await self.store.batch([Get(key) for key in keys], self._options)
             for key, result in zip(keys, results, strict=True):
                 if isinstance(result, Value):
-                    held[key] = _item(result)
-                elif result is None or _is_no_key(result):
-                    held[key] = None
-            if not held:
-                raise next(one for one in results if isinstance(one, KvstoreError))
+                    items[key] = _item(result)
+                elif result is None or _is_invalid_key(result):
+                    items[key] = None
+            if not items:
+                raise next(entry for entry in results if isinstance(entry, KvstoreError))
 
-        await self._patiently(attempt)
-        return held
+        await self._retry(attempt)
+        return items
 
-    async def write(self, pairs: Sequence[Pair]) -> dict[str, KvstoreError]:
+    async def write(self, pairs: Sequence[KeyPair]) -> dict[str, KvstoreError]:
         """Makes each key as it is wanted. Returns those that the store refuses, and why."""
-        left = {pair.key: pair for pair in pairs}
+        pending = {pair.key: pair for pair in pairs}
         refused: dict[str, KvstoreError] = {}
 
         async def attempt() -> None:
-            some = [*_next_batch(left.values())]
+            batch = [*_next_batch(pending.values())]
             ttl_s_min = self._ttl_s_min
-            results = await send_halving_if_too_large(self._send, [_operation(pair, ttl_s_min) for pair in some])
+            results = await send_halving_if_too_large(self._send, [_operation(pair, ttl_s_min) for pair in batch])
             failed: list[KvstoreError] = []
-            overtaken = []
-            for pair, result in zip(some, results, strict=True):
+            conflicts = []
+            for pair, result in zip(batch, results, strict=True):
                 if (shortest_s := _shortest_ttl_s(result)) > ttl_s_min:
                     self._ttl_s_min = shortest_s
-                elif isinstance(result, REFUSALS):
-                    refused[left.pop(pair.key).key] = result
+                elif isinstance(result, REJECTIONS):
+                    refused[pending.pop(pair.key).key] = result
                 elif isinstance(result, errors.ConditionFailed):
-                    overtaken.append(pair.key)
+                    conflicts.append(pair.key)
                 elif isinstance(result, KvstoreError):
                     failed.append(result)
                 else:
-                    del left[pair.key]
-            if overtaken:
-                await self._look_again(overtaken, left)
+                    del pending[pair.key]
+            if conflicts:
+                await self._recheck_conflicts(conflicts, pending)
             if len(failed) == len(results):
                 raise failed[0]
 
-        while left:
-            await self._patiently(attempt)
+        while pending:
+            await self._retry(attempt)
         return refused
 
-    async def _look_again(self, keys: list[str], left: dict[str, Pair]) -> None:
+    async def _recheck_conflicts(self, keys: list[str], pending: dict[str, KeyPair]) -> None:
         """As a rule a try whose answer was lost has done it. What somebody has just written is not deleted."""
         for key, found in (await self.read(keys)).items():
-            pair = left.pop(key)._replace(found=found)
+            pair = pending.pop(key)._replace(found=found)
             if pair.wanted and pair.difference:
-                left[key] = pair
+                pending[key] = pair
 
     async def _send(self, operations: Sequence[Put | Delete]) -> BatchResults:
         """Send the operations as a batch. Send a single operation as a plain write, which has no JSON overhead."""
         if len(operations) > 1:
-            return await self.store.batch(operations, self._terms)
+            return await self.store.batch(operations, self._options)
         try:
-            return [await self.store.write(operations[0], self._terms)]
+            return [await self.store.write(operations[0], self._options)]
         except KvstoreError as error:
             return [error]
 
-    async def _patiently(self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
-        deadline_s = monotonic() + self.patience_s
+    async def _retry(self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
+        deadline_s = monotonic() + self.timeout_s
         pause_s = BACKOFF.first_s
         while True:
             try:
                 return await attempt()
-            except MAY_PASS as error:
+            except TRANSIENT_ERRORS as error:
                 if monotonic() > deadline_s or error.code == "damaged" or isinstance(error, final):
                     raise
-                self._on_trouble(error)
+                self._on_retry(error)
             await asyncio.sleep(pause_s)
             pause_s = BACKOFF.next_delay_s(pause_s)
 
 
-def _next_batch(pairs: Iterable[Pair]) -> Iterator[Pair]:
+def _next_batch(pairs: Iterable[KeyPair]) -> Iterator[KeyPair]:
     expiring = 0
     for pair in pairs:
         expiring += pair.has_ttl
@@ -195,7 +195,7 @@ def _next_batch(pairs: Iterable[Pair]) -> Iterator[Pair]:
         yield pair
 
 
-def _is_no_key(result: object) -> bool:
+def _is_invalid_key(result: object) -> bool:
     """Of a read: the store can't have such a key."""
     return isinstance(result, errors.BadRequest) and not isinstance(result, errors.TooLarge)
 
@@ -206,12 +206,12 @@ def _shortest_ttl_s(result: object) -> float:
     return fields.get("limit", 0) if fields.get("feature") == "ttl" else 0
 
 
-def _item(held: Entry | Value) -> Item:
-    expires_s = inf if held.expires_in is None else monotonic() + held.expires_in
-    return Item(held.key, held.value or b"", held.content_type, expires_s, held.version)
+def _item(entry: Entry | Value) -> KeyState:
+    expires_s = inf if entry.expires_in is None else monotonic() + entry.expires_in
+    return KeyState(entry.key, entry.value or b"", entry.content_type, expires_s, entry.version)
 
 
-def _operation(pair: Pair, ttl_s_min: float) -> Put | Delete:
+def _operation(pair: KeyPair, ttl_s_min: float) -> Put | Delete:
     key, wanted, found = pair
     version = found.version if found else None
     if wanted is None:

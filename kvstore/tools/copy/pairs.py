@@ -19,7 +19,7 @@ CHUNK_BYTES = 2 << 20
 """Fits into a batch even where JSON makes six bytes of each."""
 
 
-class Item(Struct, frozen=True, gc=False):
+class KeyState(Struct, frozen=True, gc=False):
     """What one side holds at a key."""
 
     key: str
@@ -35,16 +35,16 @@ class Item(Struct, frozen=True, gc=False):
         return len(self.key) + len(self.value)
 
 
-Pages = AsyncIterator[list[Item]]
+Pages = AsyncIterator[list[KeyState]]
 """In the order of keys; none is empty."""
 
 
-class Pair(NamedTuple):
+class KeyPair(NamedTuple):
     """A key at the source and at the target."""
 
     key: str
-    wanted: Item | None
-    found: Item | None
+    wanted: KeyState | None
+    found: KeyState | None
 
     @property
     def difference(self) -> str | None:
@@ -68,13 +68,13 @@ class Pair(NamedTuple):
     @property
     def is_expiring(self) -> bool:
         """Whether it is about to be gone on both sides."""
-        return all(one.expires_s < monotonic() + EXPIRY_SLACK_S for one in (self.wanted, self.found) if one)
+        return all(item.expires_s < monotonic() + EXPIRY_SLACK_S for item in (self.wanted, self.found) if item)
 
 
-async def side_by_side(source: Pages, target: Pages) -> AsyncGenerator[list[Pair]]:
+async def merge_listings(source: Pages, target: Pages) -> AsyncGenerator[list[KeyPair]]:
     """Each key of either, in chunks that a batch can write. It holds one page of each."""
-    wanted = deque[Item]()
-    found = deque[Item]()
+    wanted = deque[KeyState]()
+    found = deque[KeyState]()
     while True:
         for items, pages in ((wanted, source), (found, target)):
             if not items:
@@ -85,19 +85,19 @@ async def side_by_side(source: Pages, target: Pages) -> AsyncGenerator[list[Pair
         await asyncio.sleep(0)  # backups are read without a wait, and Ctrl-C wants its turn
 
 
-def _chunk(wanted: deque[Item], found: deque[Item]) -> list[Pair]:
+def _chunk(wanted: deque[KeyState], found: deque[KeyState]) -> list[KeyPair]:
     """Ends where a page does. A side that comes empty has no more."""
-    going = [items for items in (wanted, found) if items]
+    active = [items for items in (wanted, found) if items]
     size = 0
-    chunk: list[Pair] = []
-    while all(going) and len(chunk) < OPERATIONS_MAX:
-        size += going[0][0].size
+    chunk: list[KeyPair] = []
+    while all(active) and len(chunk) < OPERATIONS_MAX:
+        size += active[0][0].size
         if chunk and size > CHUNK_BYTES:
             break
-        key = min(going[0][0].key, going[-1][0].key)
-        chunk.append(Pair(key, _taken(wanted, key), _taken(found, key)))
+        key = min(active[0][0].key, active[-1][0].key)
+        chunk.append(KeyPair(key, _pop_if_key(wanted, key), _pop_if_key(found, key)))
     return chunk
 
 
-def _taken(items: deque[Item], key: str) -> Item | None:
+def _pop_if_key(items: deque[KeyState], key: str) -> KeyState | None:
     return items.popleft() if items and items[0].key == key else None
