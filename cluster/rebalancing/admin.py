@@ -111,17 +111,17 @@ class MembershipAdmin:
 
         If `plan_id` is given, the change starts only if the current plan still has that id.
         """
-        topology, committed = await self._update_register()
-        if not committed.staged:
+        topology, current = await self._update_register()
+        if not current.staged:
             raise ChangeRefused("Nothing is staged. Stage a step first, for example with `kvstore cluster join NAME`")
         await poll_until(lambda: not self._down_members(topology), DOWN_GRACE_S)
-        plan, first = await self._plan(topology, committed.staged)
+        plan, first = await self._plan(topology, current.staged)
         if first is None or plan.refusals:
             raise ChangeRefused(f"Cannot commit the plan. Nothing was changed. {'. '.join(plan.refusals)}")
         if plan_id in (None, plan.id):
             with suppress(EpochEnded):
                 await self._register.update(
-                    topology, lambda value: RegisterValue(following=first) if value == committed else value
+                    topology, lambda value: RegisterValue(following=first) if value == current else value
                 )
             change = self._services.topology().last_change
             if change is not None and short_id(change.number - 1, change.steps, change.given_up) == plan.id:

@@ -23,7 +23,7 @@ log = structlog.get_logger()
 
 
 class GcParticipant:
-    """A member's side of tombstone GC: it raises and confirms barriers, and purges tombstones when told to.
+    """A member's side of tombstone GC: it raises and confirms barriers, and purges tombstones on request.
 
     A reply is sent only after all earlier writes are on disk, so that a power failure cannot undo the state that the
     replicas were compared in.

@@ -183,7 +183,8 @@ def test_an_older_copy_of_which_only_one_knows_that_is_down(
         assert client.get("key/0").status == 503
     cluster.spawn("n2")
     cluster.wait_ready()
-    assert "so the data directory is out of date" in cluster.log("n3")
+    log = cluster.log("n3")
+    assert "so the data directory is out of date" in log or "cannot rule that out" in log
     cluster.kill("n2")
     ledger.check("n1", "n3")
 

@@ -690,7 +690,7 @@ async def test_a_repair_says_why_there_is_none() -> None:
     cluster.network.treat(Fate.LOST, RepairPartition, target=first)
     assert "was lost" in str(await cluster.nodes[3].repair(without, 5))
     cluster.network.treat(Fate.SILENT, RepairPartition, target=first)
-    assert "in time" in str(await cluster.nodes[3].repair(without, 5))
+    assert "timeout while waiting" in str(await cluster.nodes[3].repair(without, 5))
     for node_id in cluster.topology.replica_ids[without]:
         cluster.network.cut_off(node_id)
     assert "no replica" in str(await cluster.nodes[3].repair(without, 5))
