@@ -138,7 +138,8 @@ class HttpLocks:
         now_s = asyncio.get_running_loop().time
         with suppress(RuntimeError):  # the client was closed
             while self._orphans:
-                name, token = orphan = next(iter(self._orphans))
+                orphan = next(iter(self._orphans))
+                name, token = orphan
                 expires_s = self._orphans.pop(orphan)
                 may_be_overtaken = token in self._maybe_in_flight
                 self._maybe_in_flight.discard(token)

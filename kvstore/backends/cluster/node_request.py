@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct
 
-from kvstore.backends.cluster.transport.connections import READ_METHODS, NodeResponse
+from kvstore.backends.cluster.transport.messages import READ_METHODS, NodeResponse
 from kvstore.errors import KvstoreError
 
 

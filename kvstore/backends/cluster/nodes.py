@@ -16,7 +16,7 @@ from kvstore.backends.cluster.node_request import AlreadyApplied, Request
 from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.retries.attempts import RELEASE_TIMEOUT_S, RequestAttempts
 from kvstore.backends.cluster.retries.retry_policy import rejects_idempotency_key
-from kvstore.backends.cluster.transport.connections import NodeResponse
+from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.errors import Overloaded, ReadTimedOut
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.backends.cluster.transport.connections import NodeResponse
+from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.errors import KvstoreError
 
 

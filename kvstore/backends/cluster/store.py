@@ -24,7 +24,7 @@ from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_o
 from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result, error_of_fields
 from kvstore.backends.cluster.locks import HttpLocks
 from kvstore.backends.cluster.nodes import Nodes, Request, rejects_idempotency_key
-from kvstore.backends.cluster.transport.connections import NodeResponse
+from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch
 from kvstore.backends.store import CALLER, TIMEOUT_S, BatchResults, CallOptions, PageCount

@@ -17,7 +17,7 @@ from kvstore.api.paths import EVENT_STREAM, WATCH
 from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.retries.retry_policy import BACKOFF
-from kvstore.backends.cluster.transport.connections import NodeResponse
+from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.events import Event, EventBatch
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable
 
@@ -98,7 +98,8 @@ class _EventStreamParser:
     """Of server-sent events as nodes write them."""
 
     def __init__(self, after: str) -> None:
-        self.id = self._first_id = after
+        self.id = after
+        self._first_id = after
         """A node repeats the first until it has told all that was missed."""
 
     def parse(self, blocks: bytes) -> EventBatch:

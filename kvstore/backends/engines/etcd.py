@@ -16,7 +16,8 @@ import msgspec
 from kvstore import errors
 from kvstore.api import addresses
 from kvstore.api.connection_problems import PROTOCOL, combined_problem_fields
-from kvstore.backends.cluster.transport.connections import IF_NO_TLS, Connections
+from kvstore.backends.cluster.transport.connection_errors import IF_NO_TLS
+from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.backends.engines.address import Address
 from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, Lease, Write
 from kvstore.backends.engines.etcd_gateway import (

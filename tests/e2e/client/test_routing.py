@@ -17,7 +17,8 @@ from hypothesis import strategies as st
 
 import kvstore
 from kvstore.backends.cluster.routing.route import Destination
-from kvstore.backends.cluster.routing.table import LEARN_AFTER, Router, RoutingTable, decode_overview
+from kvstore.backends.cluster.routing.router import LEARN_AFTER, Router
+from kvstore.backends.cluster.routing.table import RoutingTable, decode_overview
 from kvstore.client.async_client import AsyncClient
 from tests.integration.kvstore.client.test_routing import has_learnt
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until

@@ -52,7 +52,8 @@ def request_of(step: TxnStep, options: CallOptions, *, may_repeat: bool = False)
     for name, value in specific_fields(step).items():
         query[name.replace("_", "-")] = str(value).lower()
     if isinstance(step, WITH_VALUE):
-        headers["Content-Type"], body = step.content_type or DEFAULT_CONTENT_TYPE, to_bytes(step.value)
+        headers["Content-Type"] = step.content_type or DEFAULT_CONTENT_TYPE
+        body = to_bytes(step.value)
     # Over one version it is made once at most, however often it is sent: that version is gone for good then.
     may_repeat = may_repeat or (isinstance(step.if_match, str) and step.if_match != "*")
     ttl_s = None if isinstance(step, Delete) else step.ttl

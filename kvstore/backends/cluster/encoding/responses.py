@@ -15,7 +15,8 @@ import msgspec
 from kvstore import errors
 from kvstore.api.durations import parse_duration
 from kvstore.api.paths import UNKNOWN_PATH_DETAIL
-from kvstore.backends.cluster.transport.connections import NodeResponse, port_hint
+from kvstore.backends.cluster.transport.connection_errors import port_hint
+from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied, OutcomeUnknown, ReadFailed
 from kvstore.values import (

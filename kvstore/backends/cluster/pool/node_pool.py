@@ -18,14 +18,15 @@ from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
 from kvstore.backends.cluster.pool.request_ids import RequestIds
 from kvstore.backends.cluster.transport.blocking import BlockingPool
-from kvstore.backends.cluster.transport.connections import Connections, NodeResponse
+from kvstore.backends.cluster.transport.connections import Connections
+from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.pipeline import Pipeline
 from kvstore.backends.credentials import Credentials
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, ReadTimedOut
 
 if TYPE_CHECKING:  # Routing is slow to import, and a command that sends one request does not need it.
     from kvstore.backends.cluster.routing.route import Destination
-    from kvstore.backends.cluster.routing.table import Router
+    from kvstore.backends.cluster.routing.router import Router
 
 CONTENDED_S = 1.0
 """For this long after a lock was found held, requests for it wait from their first attempt on."""
@@ -68,17 +69,19 @@ class NodePool:
 
         Call it again on a new loop if the previous one has ended or belongs to a parent process.
         """
-        self.connections.open()
+        addresses = self.connections.addresses
+        credentials = self.connections.credentials
         self.loop = asyncio.get_running_loop()
         self.liveness = LivenessProbe(self._probe)
         self.ids = RequestIds()
-        self.pipeline = Pipeline(self.connections, self.ids.note_time)
+        self.pipeline = Pipeline(addresses, credentials, self.ids.note_time)
+        self.connections.open(self.pipeline)
         self.connections.add_close_callback(self.pipeline.close)
-        self.blocking = BlockingPool(self.connections, self.pipeline)
+        self.blocking = BlockingPool(addresses, credentials, self.pipeline)
         self.connections.add_close_callback(self.blocking.close)
         self._router = None
         if self._routing:
-            from kvstore.backends.cluster.routing.table import Router  # noqa: PLC0415
+            from kvstore.backends.cluster.routing.router import Router  # noqa: PLC0415
 
             self._router = Router(self.endpoints, self._fetch_overview)
 

@@ -30,7 +30,8 @@ class RequestIdSeries:
 
     def __init__(self) -> None:
         self.client = secrets.randbits(60)
-        self.next_number = self.created_ms = 0
+        self.next_number = 0
+        self.created_ms = 0
         self.unfinished: dict[int, None] = {}
         """The numbers of the writes that may still be retried, in ascending order."""
 
@@ -85,7 +86,8 @@ class RequestIds:
             return None
         series = self._series[is_on_loop]
         if now_ms < series.created_ms - STEP_MS_MAX:  # Times never decrease within a series.
-            series = self._series[is_on_loop] = RequestIdSeries()
+            series = RequestIdSeries()
+            self._series[is_on_loop] = series
         number = series.next_number
         series.next_number += 1
         series.created_ms = max(series.created_ms, now_ms)

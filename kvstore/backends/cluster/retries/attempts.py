@@ -30,8 +30,8 @@ from kvstore.backends.cluster.pool.request_ids import IssuedRequestId
 from kvstore.backends.cluster.retries.call_builder import build_call
 from kvstore.backends.cluster.retries.retry_policy import ATTEMPT_S_MIN, RetryPolicy, rejects_idempotency_key
 from kvstore.backends.cluster.transport.blocking import BlockingExchange
-from kvstore.backends.cluster.transport.connections import NodeResponse
-from kvstore.backends.cluster.transport.pipeline import Exchange, Pending
+from kvstore.backends.cluster.transport.messages import NodeResponse, Pending
+from kvstore.backends.cluster.transport.pipeline_connection import Exchange
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, NotApplied, OutcomeUnknown, ReadTimedOut
 
 QUEUED_S_MIN = 1.0
@@ -60,7 +60,8 @@ class RequestAttempts:
         self._request = request
         self._timeout_s = timeout_s
         self._now_s = pool.loop.time
-        self._policy = policy = RetryPolicy(pool, request, timeout_s)
+        policy = RetryPolicy(pool, request, timeout_s)
+        self._policy = policy
         self.deadline_s = policy.deadline_s
         self._authorization = pool.connections.credentials.headers() if policy.key else {}
         """Idempotency keys belong to a token. A retry with a token that was renewed meanwhile would apply again."""
@@ -68,7 +69,8 @@ class RequestAttempts:
         self._may_have_id = request.may_have_id and request.is_key_optional
         self._id: IssuedRequestId | None = None
         self._tokens = {} if request.lock_tokens is None else request.lock_tokens
-        self.starts_on_loop = self._is_on_loop = asyncio._get_running_loop() is pool.loop  # noqa: SLF001
+        self._is_on_loop = asyncio._get_running_loop() is pool.loop  # noqa: SLF001
+        self.starts_on_loop = self._is_on_loop
         """False if a synchronous caller runs this coroutine on its own thread, until the coroutine first suspends."""
         self._first_exchange: Exchange | BlockingExchange | None = None
         """The first attempt, if _try_quickly() has left it unfinished."""

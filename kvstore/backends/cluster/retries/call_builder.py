@@ -12,7 +12,7 @@ from kvstore.api.paths import BATCH, GENERATED_KEY_PREFIX, LISTING
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy
-from kvstore.backends.cluster.transport.connections import trace_headers
+from kvstore.backends.cluster.transport.messages import trace_headers
 
 MARGIN_SHARE = 0.1
 MARGIN_S_MAX = 0.5

@@ -59,7 +59,8 @@ class RetryPolicy:
         self._request = request
         self._timeout_s = timeout_s
         self._now_s = pool.loop.time
-        self.began_s = self.retry_window_start_s = self._now_s()
+        self.began_s = self._now_s()
+        self.retry_window_start_s = self.began_s
         self.deadline_s = self.began_s + request.wait_s + timeout_s
         self.not_before_s: dict[str, float] = {}
         """When each endpoint that failed may be tried again."""
@@ -68,7 +69,8 @@ class RetryPolicy:
         self.connection_errors: dict[str, KvstoreError] = {}
         """Why each endpoint gave no response."""
         self.error: KvstoreError | None = None
-        self.key = key = request.idempotency_key
+        key = request.idempotency_key
+        self.key = key
         """The idempotency key of the current attempt. After a lost response it does not change any more."""
         self.may_be_applied = key is not None and not request.is_key_optional and key.startswith(GENERATED_KEY_PREFIX)
         """Whether an attempt may have been applied. A random key from the caller comes from an OutcomeUnknown."""

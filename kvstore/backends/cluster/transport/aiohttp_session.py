@@ -18,15 +18,17 @@ import aiohttp
 from yarl import URL
 
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.transport.connections import (
+from kvstore.backends.cluster.transport.connection_errors import (
     CLOSED_BEFORE_REQUEST,
-    IDLE_TIMEOUT_S,
     NOT_HTTP,
-    TLS_ALERT_WAIT_S,
-    NodeResponse,
     connect_error,
-    is_unusable,
     lost_response_error,
+)
+from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.backends.cluster.transport.sockets import (
+    IDLE_TIMEOUT_S,
+    TLS_ALERT_WAIT_S,
+    is_unusable,
     new_keepalive_socket,
 )
 from kvstore.backends.credentials import Credentials

@@ -14,10 +14,18 @@ import time
 from urllib.parse import urlsplit
 
 from kvstore.api.shared_calls import Call
-from kvstore.backends.cluster.transport import connections
-from kvstore.backends.cluster.transport.connections import IDLE_TIMEOUT_S, Connections, NodeResponse
-from kvstore.backends.cluster.transport.pipeline import SLOW_S, ExchangeResult, Pending, Pipeline, encode_request
+from kvstore.backends.cluster.transport.connection_errors import CLOSED_BEFORE_REQUEST, NOT_HTTP, lost_response_error
+from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
+from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending, encode_request
+from kvstore.backends.cluster.transport.pipeline import SLOW_S, Pipeline
 from kvstore.backends.cluster.transport.response_parser import ResponseParser
+from kvstore.backends.cluster.transport.sockets import (
+    IDLE_TIMEOUT_S,
+    close_in_forked_child,
+    is_unusable,
+    new_keepalive_socket,
+)
+from kvstore.backends.credentials import Credentials
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 
 CONNECT_S = 0.1
@@ -48,9 +56,9 @@ class BlockingConnection:
 class BlockingPool:
     """Keeps at most one idle connection for each endpoint. A connection in use is owned by its exchange."""
 
-    def __init__(self, general: Connections, pipeline: Pipeline) -> None:
-        self._addresses = general.addresses
-        self.credentials = general.credentials
+    def __init__(self, addresses: KnownAddresses, credentials: Credentials, pipeline: Pipeline) -> None:
+        self._addresses = addresses
+        self.credentials = credentials
         self.pipeline = pipeline
         self._idle: dict[str, BlockingConnection] = {}
         self._not_before_s: dict[str, float] = {}
@@ -87,19 +95,20 @@ class BlockingPool:
 
     def _connect(self, endpoint: str, address: tuple[str, int]) -> socket.socket:
         family = socket.AF_INET6 if len(address) > 2 else socket.AF_INET
-        sock = connections.new_keepalive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
+        sock = new_keepalive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.settimeout(CONNECT_S)
             sock.connect(address)
             if (url := urlsplit(endpoint)).scheme == "https":
                 context = self.credentials.context()
-                sock = secured = context.wrap_socket(sock, server_hostname=url.hostname, do_handshake_on_connect=False)
-                connections.close_in_forked_child(secured)
+                secured = context.wrap_socket(sock, server_hostname=url.hostname, do_handshake_on_connect=False)
+                sock = secured
+                close_in_forked_child(secured)
                 secured.do_handshake()
             sock.setblocking(False)
-            if connections.is_unusable(sock.fileno(), is_new=True):
-                raise ConnectionResetError(connections.CLOSED_BEFORE_REQUEST)
+            if is_unusable(sock.fileno(), is_new=True):
+                raise ConnectionResetError(CLOSED_BEFORE_REQUEST)
         except BaseException:
             sock.close()
             raise
@@ -181,7 +190,7 @@ class BlockingExchange:
             self._handle_socket_error(error)
             return
         except (ValueError, IndexError):
-            self._fail(connections.NOT_HTTP)
+            self._fail(NOT_HTTP)
             return
         if parser.is_complete:
             now_s = time.monotonic()
@@ -200,7 +209,7 @@ class BlockingExchange:
         ):  # In TLS 1.3, a client certificate is refused after the request is written.
             self._finish(certificate_error(tls_reason), is_reusable=False)
         else:
-            self._finish(connections.lost_response_error(self.call.method, reason), is_reusable=False)
+            self._finish(lost_response_error(self.call.method, reason), is_reusable=False)
 
     def _finish(self, outcome: ExchangeResult, *, is_reusable: bool) -> None:
         self._outcome = outcome

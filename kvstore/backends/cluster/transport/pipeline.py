@@ -15,23 +15,26 @@ import asyncio
 import socket
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Mapping
 from contextlib import suppress
-from enum import Enum
 from ipaddress import ip_address
-from typing import Any, cast
+from typing import Any
 from urllib.parse import urlsplit
 
 import aiohappyeyeballs
-import msgspec
 
 from kvstore.api import shared_calls
-from kvstore.api.paths import CALLS
-from kvstore.api.shared_calls import Call, CallResponse
-from kvstore.backends.cluster.transport import connections
-from kvstore.backends.cluster.transport.connections import IDLE_TIMEOUT_S, Connections, NodeResponse
-from kvstore.backends.cluster.transport.response_parser import ResponseParser, parse_headers
-from kvstore.backends.tls_errors import certificate_error, certificate_failure
+from kvstore.api.shared_calls import Call
+from kvstore.backends.cluster.transport.connection_errors import connect_error
+from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
+from kvstore.backends.cluster.transport.messages import NodeResponse, Pending
+from kvstore.backends.cluster.transport.pipeline_connection import Exchange, OnResponse, PipelineConnection, resolve_all
+from kvstore.backends.cluster.transport.sockets import (
+    FAILOVER_CONNECT_TIMEOUT_S,
+    IDLE_TIMEOUT_S,
+    new_keepalive_socket,
+    port_of,
+)
+from kvstore.backends.credentials import Credentials
 from kvstore.errors import KvstoreError, NoNodeReachable
 
 SHARED_CALLS_MAX = 32
@@ -43,55 +46,14 @@ UNSHARED_S = 30.0
 NEXT_ADDRESS_S = 0.25
 """When a host name has several addresses, the next is tried in parallel after this time (RFC 8305)."""
 READ_BYTES = 256 << 10
-_JSON = {"Content-Type": "application/json"}
-_encode = msgspec.json.Encoder().encode
-_decode_lines = msgspec.json.Decoder(CallResponse).decode_lines
-
-
-class Pending(Enum):
-    """Why a request has no response."""
-
-    SLOW = "slow"
-    """The request is still in progress. Await `Exchange.result` again."""
-    NOT_SENT = "not sent"
-    """The request had no effect, and the caller should send it by other means."""
-
-
-ExchangeResult = NodeResponse | KvstoreError | Pending
-OnResponse = Callable[[str, Mapping[str, str], float], None]
-"""Called with the endpoint, the headers and the duration of each HTTP response to send() that was not streamed."""
-
-
-class Exchange:
-    """One request and its result."""
-
-    __slots__ = ("call", "connection", "endpoint", "result")
-
-    def __init__(self, endpoint: str, call: Call, result: asyncio.Future[ExchangeResult]) -> None:
-        self.endpoint = endpoint
-        self.call = call
-        self.result = result
-        self.connection: PipelineConnection | None = None
-        """Set once the request has been written."""
-
-    def resolve(self, result: ExchangeResult) -> None:
-        """Set the result, unless the caller has one or has left."""
-        if not self.result.done():
-            self.result.set_result(result)
-
-    def abandon(self) -> None:
-        """Stop waiting. The request is not sent if it is still queued, and a connection that nobody needs is closed."""
-        self.result.cancel()
-        if self.connection is not None:
-            self.connection.close_if_abandoned()
 
 
 class Pipeline:
     """The plain connections of one client. Use it on one event loop."""
 
-    def __init__(self, general: Connections, on_response: OnResponse) -> None:
-        self._addresses = general.addresses
-        self._credentials = general.credentials
+    def __init__(self, addresses: KnownAddresses, credentials: Credentials, on_response: OnResponse) -> None:
+        self._addresses = addresses
+        self._credentials = credentials
         self.on_response = on_response
         self.loop = asyncio.get_running_loop()
         self.read_buffer = memoryview(bytearray(READ_BYTES))
@@ -102,8 +64,10 @@ class Pipeline:
         self._connecting: dict[asyncio.Task[None], list[Exchange]] = {}
         self._unshared_until_s: dict[str, float] = {}
         self._sweep_timer: asyncio.TimerHandle | None = None
-        self._is_sweep_soon = self._was_shared = self.is_closed = False
-        general.send_through(self)
+        self._is_sweep_soon = False
+        self._was_shared = False
+        """Whether the last flush had several calls. If so, the next call waits for others too."""
+        self.is_closed = False
 
     def send(self, endpoint: str, call: Call) -> Exchange:
         """Send the request now, or with others at the end of this iteration of the event loop."""
@@ -217,7 +181,7 @@ class Pipeline:
 
     async def _connect(self, endpoint: str, exchanges: list[Exchange]) -> None:
         try:
-            async with asyncio.timeout(connections.FAILOVER_CONNECT_TIMEOUT_S / 2):
+            async with asyncio.timeout(FAILOVER_CONNECT_TIMEOUT_S / 2):
                 connection = await self._open(endpoint)
             if connection.is_usable():
                 self._write(connection, exchanges)
@@ -229,10 +193,10 @@ class Pipeline:
 
     async def _open(self, endpoint: str) -> PipelineConnection:
         if (address := self._addresses.fresh(endpoint)) is None:
-            connect_s = connections.FAILOVER_CONNECT_TIMEOUT_S
+            connect_s = FAILOVER_CONNECT_TIMEOUT_S
             return await self._connect_by_name(endpoint, self.loop.time() + connect_s, connect_s)
         family = socket.AF_INET6 if len(address) == 4 else socket.AF_INET
-        sock = connections.new_keepalive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
+        sock = new_keepalive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
         try:
             sock.setblocking(False)
             await self.loop.sock_connect(sock, address)
@@ -248,11 +212,11 @@ class Pipeline:
                 addresses = await _resolve_host(endpoint)
                 async with asyncio.timeout(connect_s):
                     sock = await aiohappyeyeballs.start_connection(
-                        addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=connections.new_keepalive_socket
+                        addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=new_keepalive_socket
                     )
                     connection = await self._connection_over(sock, endpoint)
         except (OSError, UnicodeError, RuntimeError) as error:  # RuntimeError: the interpreter is about to exit.
-            raise connections.connect_error(error, endpoint) from error
+            raise connect_error(error, endpoint) from error
         if self.is_closed:
             connection.close("the client was closed")
             raise RuntimeError("this client is closed")
@@ -316,170 +280,9 @@ class Pipeline:
 async def _resolve_host(endpoint: str) -> list[Any]:
     """Return what getaddrinfo does for the endpoint. An IP address needs no lookup, and thus no thread."""
     host = urlsplit(endpoint).hostname or ""
-    port = connections.port_of(endpoint)
+    port = port_of(endpoint)
     with suppress(ValueError):
         family = socket.AF_INET if ip_address(host).version == 4 else socket.AF_INET6
         return [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port))]
     flags = 0 if sys.platform == "win32" else socket.AI_ADDRCONFIG  # With it, an offline Windows finds no localhost.
     return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
-
-
-def encode_request(call: Call, host: str, credentials: Mapping[str, str]) -> bytes:
-    """Encode an HTTP/1.1 request. The caller has checked that its target and headers need no escaping."""
-    head = f"{call.method} {call.target} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: kvstore-python\r\n"
-    for name, value in ({**credentials, **call.headers} if credentials else call.headers).items():
-        head += f"{name}: {value}\r\n"
-    head += "\r\n" if call.method == "GET" else f"Content-Length: {len(call.body)}\r\n\r\n"
-    return head.encode() + call.body
-
-
-def resolve_all(exchanges: list[Exchange], result: ExchangeResult) -> None:
-    for exchange in exchanges:
-        exchange.resolve(result)
-
-
-class PipelineConnection(asyncio.BufferedProtocol):
-    """A connection that carries one HTTP request at a time, which may be a shared one."""
-
-    _transport: asyncio.Transport
-
-    def __init__(self, pipeline: Pipeline, endpoint: str, sock: socket.socket) -> None:
-        self._pipeline = pipeline
-        self.endpoint = endpoint
-        self._fd = sock.fileno()
-        self._host = urlsplit(endpoint).netloc
-        self._exchanges: list[Exchange] = []
-        self._parser = ResponseParser()
-        self._partial_line = b""
-        self._is_new = self._is_reported = True
-        self._tls_failure: asyncio.Future[str | None] = pipeline.loop.create_future()
-        """Completes when the connection is lost, with the reason if the other end refused the TLS handshake."""
-        self.last_used_s = pipeline.loop.time()
-        self.is_slow = False
-
-    def is_usable(self) -> bool:
-        """Return False if the other end has closed the connection, even if the event loop has not noticed that yet."""
-        is_fresh = self._pipeline.loop.time() - self.last_used_s < IDLE_TIMEOUT_S and not self._transport.is_closing()
-        return is_fresh and not connections.is_unusable(self._fd, self._is_new)
-
-    async def early_close_error(self) -> NoNodeReachable:
-        """Close a new connection that the other end has closed, and return the error. A TLS alert may say why."""
-        try:
-            await asyncio.wait([self._tls_failure], timeout=connections.TLS_ALERT_WAIT_S)
-        finally:
-            self.close(connections.CLOSED_BEFORE_REQUEST)
-        if self._tls_failure.done() and (reason := self._tls_failure.result()):
-            return certificate_error(reason)
-        return NoNodeReachable(connections.CLOSED_BEFORE_REQUEST, is_there=True)
-
-    def write(self, exchanges: list[Exchange], credentials: Mapping[str, str], *, is_reported: bool = True) -> None:
-        """Send one call as an ordinary request, or several as a shared one. is_reported: pass it to on_response."""
-        self._is_reported = is_reported
-        call = exchanges[0].call
-        if len(exchanges) > 1:
-            call = Call("POST", CALLS, _JSON, _encode([exchange.call for exchange in exchanges]))
-        self._exchanges, self._parser, self._partial_line = exchanges, ResponseParser(), b""
-        self.last_used_s = self._pipeline.loop.time()
-        self.is_slow = False
-        self._is_new = False
-        for exchange in exchanges:
-            exchange.connection = self
-        self._transport.write(encode_request(call, self._host, credentials))
-
-    def report_slow(self) -> None:
-        """Wake the callers that still wait, and give each a new future for its result."""
-        self.is_slow = True
-        for exchange in self._exchanges:
-            if not (woken := exchange.result).done():
-                exchange.result = self._pipeline.loop.create_future()
-                woken.set_result(Pending.SLOW)
-
-    def close_if_abandoned(self) -> None:
-        """Close the connection if no caller waits for its response. That also ends a wait for a lock at the node."""
-        if self._exchanges and all(exchange.result.done() for exchange in self._exchanges):
-            self.close("nobody waits for its response")
-
-    def close(self, reason: str) -> None:
-        """Close the connection. The calls without a response may or may not have been applied."""
-        exchanges = self._exchanges
-        self._exchanges = []
-        self._pipeline.release(self, is_reusable=False)
-        self._transport.abort()
-        for exchange in exchanges:
-            exchange.resolve(connections.lost_response_error(exchange.call.method, reason))
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Remember the transport."""
-        self._transport = cast(asyncio.Transport, transport)
-
-    def connection_lost(self, error: Exception | None) -> None:
-        """Fail the calls that have no response."""
-        self._tls_failure.set_result(reason := certificate_failure(error))
-        if reason:  # In TLS 1.3, the refusal of a client certificate arrives after the request has been written.
-            resolve_all(self._exchanges, certificate_error(reason))
-        if self._exchanges and error is None:
-            self._parser.feed_eof()
-            self._receive(b"")
-        self.close(str(error or "Server disconnected"))
-
-    def get_buffer(self, sizehint: int) -> memoryview:
-        """Return the buffer to read into. Without one, asyncio allocates 256 KiB for every read."""
-        return self._pipeline.read_buffer
-
-    def buffer_updated(self, nbytes: int) -> None:
-        """Parse the bytes that were read."""
-        self._receive(bytes(self._pipeline.read_buffer[:nbytes]))
-
-    def _receive(self, data: bytes) -> None:
-        """Parse the response, and resolve the calls whose results are complete."""
-        parser = self._parser
-        exchanges = self._exchanges
-        if not exchanges:
-            self.close("the node sent data without a request")
-            return
-        try:
-            parser.feed(data)
-            if len(exchanges) > 1 and parser.status == 200:
-                self._resolve_lines()
-        except (ValueError, IndexError, msgspec.DecodeError):
-            self.close(connections.NOT_HTTP)
-            return
-        if parser.is_complete:
-            self._complete()
-
-    def _resolve_lines(self) -> None:
-        lines, _, self._partial_line = b"".join((self._partial_line, *self._parser.body)).rpartition(b"\n")
-        self._parser.body.clear()
-        for response in _decode_lines(lines):
-            exchange = self._exchanges[response.index]
-            if response.status == shared_calls.SEND_ALONE:
-                exchange.resolve(Pending.NOT_SENT)
-            else:
-                headers = parse_headers(response.headers)
-                exchange.resolve(NodeResponse(response.status, headers, response.body, self.endpoint))
-
-    def _complete(self) -> None:
-        pipeline = self._pipeline
-        parser = self._parser
-        exchanges = self._exchanges
-        now_s = pipeline.loop.time()
-        is_shared = len(exchanges) > 1
-        if is_shared and parser.status == 200:
-            for exchange in exchanges:
-                if not exchange.result.done():
-                    exchange.resolve(
-                        connections.lost_response_error(exchange.call.method, "the shared response lacks this call")
-                    )
-        elif is_shared and parser.status < 500:  # No call has run. Alone, each gets its own response.
-            pipeline.stop_sharing(self.endpoint)
-            resolve_all(exchanges, Pending.NOT_SENT)
-        else:
-            resolve_all(exchanges, NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint))
-        if self._is_reported and not (is_shared and "Transfer-Encoding" in parser.headers):
-            pipeline.on_response(self.endpoint, parser.headers, now_s - self.last_used_s)
-        self._exchanges = []
-        self.last_used_s = now_s
-        if parser.is_reusable and not (pipeline.is_closed or self._transport.get_write_buffer_size()):
-            pipeline.release(self, is_reusable=True)
-        else:  # A response may arrive before a large request has been written completely.
-            self.close("the response ended the connection")

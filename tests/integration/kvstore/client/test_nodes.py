@@ -18,8 +18,8 @@ from kvstore.api.paths import LIVE, key_path
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
 from kvstore.backends.cluster.retries import attempts
-from kvstore.backends.cluster.transport import connections
-from kvstore.backends.cluster.transport.connections import NodeResponse
+from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.backends.cluster.transport.sockets import KEEP_ALIVE, new_keepalive_socket
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
 
 NOBODY = "http://127.0.0.1:1"
@@ -312,9 +312,9 @@ def test_durations_are_written_as_nodes_read_them(seconds: float, text: str) -> 
 
 def test_a_machine_that_vanished_is_noticed() -> None:
     address = socket.getaddrinfo("127.0.0.1", 1, type=socket.SOCK_STREAM)[0]
-    with connections.new_keepalive_socket(address) as made:
+    with new_keepalive_socket(address) as made:
         assert made.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-        assert made.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == connections.KEEP_ALIVE["TCP_KEEPIDLE"]
+        assert made.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == KEEP_ALIVE["TCP_KEEPIDLE"]
 
 
 async def test_a_client_that_is_closed_asks_no_node_for_a_sign_of_life() -> None:

@@ -11,7 +11,7 @@ import pytest
 
 import kvstore
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.backends.cluster.routing.table import LEARN_AFTER
+from kvstore.backends.cluster.routing.router import LEARN_AFTER
 from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.placement import replica_set

@@ -8,7 +8,7 @@ from random import Random
 import msgspec
 
 from kvstore.backends.cluster.routing.route import Destination
-from kvstore.backends.cluster.routing.table import (
+from kvstore.backends.cluster.routing.router import (
     LEARN_AFTER,
     REFRESH_INTERVAL_S,
     REFRESH_JITTER,

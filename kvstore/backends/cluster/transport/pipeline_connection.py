@@ -1,0 +1,223 @@
+"""x"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable, Mapping
+from typing import Protocol, cast
+from urllib.parse import urlsplit
+
+import msgspec
+
+from kvstore.api import shared_calls
+from kvstore.api.paths import CALLS
+from kvstore.api.shared_calls import Call, CallResponse
+from kvstore.backends.cluster.transport.connection_errors import CLOSED_BEFORE_REQUEST, NOT_HTTP, lost_response_error
+from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending, encode_request
+from kvstore.backends.cluster.transport.response_parser import ResponseParser, parse_headers
+from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, TLS_ALERT_WAIT_S, is_unusable
+from kvstore.backends.tls_errors import certificate_error, certificate_failure
+from kvstore.errors import NoNodeReachable
+
+_JSON = {"Content-Type": "application/json"}
+_encode = msgspec.json.Encoder().encode
+_decode_lines = msgspec.json.Decoder(CallResponse).decode_lines
+
+
+OnResponse = Callable[[str, Mapping[str, str], float], None]
+"""Called with the endpoint, the headers and the duration of each HTTP response to send() that was not streamed."""
+
+
+class ConnectionOwner(Protocol):
+    """The part of a Pipeline that its connections use."""
+
+    loop: asyncio.AbstractEventLoop
+    read_buffer: memoryview
+    on_response: OnResponse
+    is_closed: bool
+
+    def release(self, connection: PipelineConnection, *, is_reusable: bool) -> None:
+        """Take back a connection that has finished its request or has been closed."""
+        ...
+
+    def stop_sharing(self, endpoint: str) -> None:
+        """Stop combining calls to this endpoint into shared requests for a while."""
+        ...
+
+
+class Exchange:
+    """One request and its result."""
+
+    __slots__ = ("call", "connection", "endpoint", "result")
+
+    def __init__(self, endpoint: str, call: Call, result: asyncio.Future[ExchangeResult]) -> None:
+        self.endpoint = endpoint
+        self.call = call
+        self.result = result
+        self.connection: PipelineConnection | None = None
+        """Set once the request has been written."""
+
+    def resolve(self, result: ExchangeResult) -> None:
+        """Set the result, unless the caller has one or has left."""
+        if not self.result.done():
+            self.result.set_result(result)
+
+    def abandon(self) -> None:
+        """Stop waiting. The request is not sent if it is still queued, and a connection that nobody needs is closed."""
+        self.result.cancel()
+        if self.connection is not None:
+            self.connection.close_if_abandoned()
+
+
+def resolve_all(exchanges: list[Exchange], result: ExchangeResult) -> None:
+    for exchange in exchanges:
+        exchange.resolve(result)
+
+
+class PipelineConnection(asyncio.BufferedProtocol):
+    """A connection that carries one HTTP request at a time, which may be a shared one."""
+
+    _transport: asyncio.Transport
+
+    def __init__(self, pipeline: ConnectionOwner, endpoint: str, sock: socket.socket) -> None:
+        self._pipeline = pipeline
+        self.endpoint = endpoint
+        self._fd = sock.fileno()
+        self._host = urlsplit(endpoint).netloc
+        self._exchanges: list[Exchange] = []
+        self._parser = ResponseParser()
+        self._partial_line = b""
+        self._is_new = True
+        self._is_reported = True
+        self._tls_failure: asyncio.Future[str | None] = pipeline.loop.create_future()
+        """Completes when the connection is lost, with the reason if the other end refused the TLS handshake."""
+        self.last_used_s = pipeline.loop.time()
+        self.is_slow = False
+
+    def is_usable(self) -> bool:
+        """Return False if the other end has closed the connection, even if the event loop has not noticed that yet."""
+        is_fresh = self._pipeline.loop.time() - self.last_used_s < IDLE_TIMEOUT_S and not self._transport.is_closing()
+        return is_fresh and not is_unusable(self._fd, self._is_new)
+
+    async def early_close_error(self) -> NoNodeReachable:
+        """Close a new connection that the other end has closed, and return the error. A TLS alert may say why."""
+        try:
+            await asyncio.wait([self._tls_failure], timeout=TLS_ALERT_WAIT_S)
+        finally:
+            self.close(CLOSED_BEFORE_REQUEST)
+        if self._tls_failure.done() and (reason := self._tls_failure.result()):
+            return certificate_error(reason)
+        return NoNodeReachable(CLOSED_BEFORE_REQUEST, is_there=True)
+
+    def write(self, exchanges: list[Exchange], credentials: Mapping[str, str], *, is_reported: bool = True) -> None:
+        """Send one call as an ordinary request, or several as a shared one. is_reported: pass it to on_response."""
+        self._is_reported = is_reported
+        call = exchanges[0].call
+        if len(exchanges) > 1:
+            call = Call("POST", CALLS, _JSON, _encode([exchange.call for exchange in exchanges]))
+        self._exchanges = exchanges
+        self._parser = ResponseParser()
+        self._partial_line = b""
+        self.last_used_s = self._pipeline.loop.time()
+        self.is_slow = False
+        self._is_new = False
+        for exchange in exchanges:
+            exchange.connection = self
+        self._transport.write(encode_request(call, self._host, credentials))
+
+    def report_slow(self) -> None:
+        """Wake the callers that still wait, and give each a new future for its result."""
+        self.is_slow = True
+        for exchange in self._exchanges:
+            if not (woken := exchange.result).done():
+                exchange.result = self._pipeline.loop.create_future()
+                woken.set_result(Pending.SLOW)
+
+    def close_if_abandoned(self) -> None:
+        """Close the connection if no caller waits for its response. That also ends a wait for a lock at the node."""
+        if self._exchanges and all(exchange.result.done() for exchange in self._exchanges):
+            self.close("nobody waits for its response")
+
+    def close(self, reason: str) -> None:
+        """Close the connection. The calls without a response may or may not have been applied."""
+        exchanges = self._exchanges
+        self._exchanges = []
+        self._pipeline.release(self, is_reusable=False)
+        self._transport.abort()
+        for exchange in exchanges:
+            exchange.resolve(lost_response_error(exchange.call.method, reason))
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Remember the transport."""
+        self._transport = cast(asyncio.Transport, transport)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Fail the calls that have no response."""
+        self._tls_failure.set_result(reason := certificate_failure(error))
+        if reason:  # In TLS 1.3, the refusal of a client certificate arrives after the request has been written.
+            resolve_all(self._exchanges, certificate_error(reason))
+        if self._exchanges and error is None:
+            self._parser.feed_eof()
+            self._receive(b"")
+        self.close(str(error or "Server disconnected"))
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        """Return the buffer to read into. Without one, asyncio allocates 256 KiB for every read."""
+        return self._pipeline.read_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Parse the bytes that were read."""
+        self._receive(bytes(self._pipeline.read_buffer[:nbytes]))
+
+    def _receive(self, data: bytes) -> None:
+        """Parse the response, and resolve the calls whose results are complete."""
+        parser = self._parser
+        exchanges = self._exchanges
+        if not exchanges:
+            self.close("the node sent data without a request")
+            return
+        try:
+            parser.feed(data)
+            if len(exchanges) > 1 and parser.status == 200:
+                self._resolve_lines()
+        except (ValueError, IndexError, msgspec.DecodeError):
+            self.close(NOT_HTTP)
+            return
+        if parser.is_complete:
+            self._complete()
+
+    def _resolve_lines(self) -> None:
+        lines, _, self._partial_line = b"".join((self._partial_line, *self._parser.body)).rpartition(b"\n")
+        self._parser.body.clear()
+        for response in _decode_lines(lines):
+            exchange = self._exchanges[response.index]
+            if response.status == shared_calls.SEND_ALONE:
+                exchange.resolve(Pending.NOT_SENT)
+            else:
+                headers = parse_headers(response.headers)
+                exchange.resolve(NodeResponse(response.status, headers, response.body, self.endpoint))
+
+    def _complete(self) -> None:
+        pipeline = self._pipeline
+        parser = self._parser
+        exchanges = self._exchanges
+        now_s = pipeline.loop.time()
+        is_shared = len(exchanges) > 1
+        if is_shared and parser.status == 200:
+            for exchange in exchanges:
+                if not exchange.result.done():
+                    exchange.resolve(lost_response_error(exchange.call.method, "the shared response lacks this call"))
+        elif is_shared and parser.status < 500:  # No call has run. Alone, each gets its own response.
+            pipeline.stop_sharing(self.endpoint)
+            resolve_all(exchanges, Pending.NOT_SENT)
+        else:
+            resolve_all(exchanges, NodeResponse(parser.status, parser.headers, b"".join(parser.body), self.endpoint))
+        if self._is_reported and not (is_shared and "Transfer-Encoding" in parser.headers):
+            pipeline.on_response(self.endpoint, parser.headers, now_s - self.last_used_s)
+        self._exchanges = []
+        self.last_used_s = now_s
+        if parser.is_reusable and not (pipeline.is_closed or self._transport.get_write_buffer_size()):
+            pipeline.release(self, is_reusable=True)
+        else:  # A response may arrive before a large request has been written completely.
+            self.close("the response ended the connection")
