@@ -1,7 +1,8 @@
-"""Whom a client trusts, and how it shows who it is: the one place that makes its SSL context and its header.
+"""A client's credentials: its token, its TLS certificate and the CAs that it trusts.
 
-Files are read again when they change. While what is there is of no use, such as a new certificate beside the old key,
-what was read before stays in use.
+This module is the only place that builds the client's SSL context and Authorization header. Files are reloaded when
+they change. While the files are unusable, for example a new certificate beside the old key, the previous contents stay
+in use.
 """
 
 from __future__ import annotations
@@ -23,68 +24,86 @@ VARIABLES = {name: f"KVSTORE_{name.upper()}" for name in ("token", "token_file",
 
 
 def option_names(name: str) -> str:
-    """For advice: the flag, the variable and the argument."""
+    """Return the flag, the environment variable and the Python argument that set a credential, for use in error
+    messages.
+    """
     return f"--{name.replace('_', '-')}, {VARIABLES[name]} or {name}="
 
 
 @dataclass(frozen=True, repr=False)
 class Credentials:
-    """A token, and the names of files. Empty is what was not given."""
+    """A client's token and the paths of its credential files. An empty string means that a setting was not given."""
 
     token: str = ""
     token_file: str = ""
     ca: str = ""
-    """The authorities that nodes' certificates are of; the system's if empty."""
+    """The file of the CAs that sign the nodes' certificates. If empty, the system's CAs are trusted."""
     cert: str = ""
     key: str = ""
-    """Of `cert`, unless it stands in that file."""
+    """The file of the private key for `cert`. If empty, the key is read from the certificate file."""
 
     @classmethod
     def resolve(cls, environ: Mapping[str, str], **given: File | None) -> Credentials:
-        """What is given, and for what is None what the environment says. Raises ValueError, TypeError."""
+        """Build credentials from the given arguments, using the environment for those that are None or missing.
+
+        Raise ValueError for an invalid or conflicting token, and TypeError for an argument that is not a string or a
+        path.
+        """
         settings = {name: _unquoted(os.fsdecode(text)) for name, text in given.items() if text is not None}
         if "token" in settings or "token_file" in settings:
             settings = {"token": "", "token_file": ""} | settings
         settings = {name: _unquoted(environ.get(variable, "")) for name, variable in VARIABLES.items()} | settings
         token = settings.pop("token")
         if not re.fullmatch("[!-~]*", token):
-            raise ValueError("the token (KVSTORE_TOKEN or token=) must be one word of ASCII characters: give it alone")
+            raise ValueError("Invalid token (KVSTORE_TOKEN or token=): a token is one word of ASCII characters")
         files = {name: _absolute_path(text) for name, text in settings.items()}
         if file := files["token_file"]:
             file_token = _read_token(file)
             if token and token != file_token:
                 raise ValueError(
-                    "a token and the file of another are given (KVSTORE_TOKEN, KVSTORE_TOKEN_FILE): give one"
+                    "Conflicting tokens: the token (KVSTORE_TOKEN) differs from the one in the token file "
+                    "(KVSTORE_TOKEN_FILE). Set only one of them"
                 )
-            token, files["token_file"] = ("", file) if os.path.isfile(file) else (file_token, "")  # a pipe is read once
+            if os.path.isfile(file):
+                token = ""
+            else:  # A pipe can be read only once, so the token is kept instead of the path.
+                token = file_token
+                files["token_file"] = ""
         return cls(token, **files)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles without what was made of the files."""
+        """Pickle only the settings, without the cached token and SSL context."""
         return type(self), astuple(self)
 
     @property
     def scheme(self) -> str:
-        """Of addresses that name none."""
+        """Return the URL scheme for addresses that have none: https if a CA or a certificate is set, and otherwise
+        http.
+        """
         return "https" if self.ca or self.cert else "http"
 
     def as_environment(self) -> dict[str, str]:
-        """The same as an environment, for a process that is started."""
+        """Return the credentials as environment variables for a child process."""
         return {variable: getattr(self, name) for name, variable in VARIABLES.items() if getattr(self, name)}
 
     def check(self, endpoints: Iterable[str]) -> None:
-        """Raises ValueError where a file that these endpoints need is of no use."""
+        """Raise ValueError if a credentials file that these endpoints need is unusable."""
         self.headers()
         if any(endpoint.startswith("https:") for endpoint in endpoints):
             self.context()
 
     def headers(self) -> dict[str, str]:
-        """What says who asks. Raises ValueError, but never after it has once succeeded."""
+        """Return the Authorization header, or no headers if there is no token.
+
+        Raise ValueError if the token file is unusable and has never been read successfully.
+        """
         token = self._token.current() if self.token_file else self.token
         return {"Authorization": f"Bearer {token}"} if token else {}
 
     def context(self) -> ssl.SSLContext:
-        """For https. Raises likewise."""
+        """Return the SSL context for HTTPS. Raise ValueError if the files are unusable and have never been loaded
+        successfully.
+        """
         return self._context.current()
 
     @cached_property
@@ -96,14 +115,14 @@ class Credentials:
         return _ReloadedFromFiles(self._new_context, self.ca, self.cert, self.key)
 
     def _new_context(self) -> ssl.SSLContext:
-        from kvstore.tls import pem  # noqa: PLC0415 - only who speaks TLS pays for it
+        from kvstore.tls import pem  # noqa: PLC0415 - slow to import, and needed only for TLS
 
         with _naming_options_on_error("ca"):
             trusted = pem.certificates_pem(*pem.read_certificates(Path(self.ca))).decode() if self.ca else None
             context = ssl.create_default_context(cadata=trusted)
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an authority need not be a root
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An intermediate CA may be trusted directly.
         if self.ca:
-            # Python 3.13 turns strict checks on, and they reject an authority without keyUsage, such as one made by
+            # Python 3.13 turns strict checks on, and they reject a CA without keyUsage, such as one made by
             # plain `openssl req -x509`. Nodes, curl and older Pythons accept it, and the user has named it.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if self.cert:
@@ -112,7 +131,7 @@ class Credentials:
                 with pem.as_file(pem.key_pem(key) + pem.certificates_pem(*chain)) as pem_file:
                     context.load_cert_chain(pem_file)
         elif self.key:
-            raise ValueError(f"a private key is given without its certificate: name that with {option_names('cert')}")
+            raise ValueError(f"Missing client certificate: a private key was given, so also set {option_names('cert')}")
         return context
 
 
@@ -120,7 +139,7 @@ NO_CREDENTIALS = Credentials()
 
 
 class _ReloadedFromFiles(Generic[T]):
-    """What is made of some files."""
+    """A value that is loaded from some files, and is reloaded whenever one of the files changes."""
 
     def __init__(self, load: Callable[[], T], *files: str) -> None:
         self._load = load
@@ -149,7 +168,10 @@ def _unquoted(text: str) -> str:
 
 
 def _absolute_path(text: str) -> str:
-    """One that holds when the program changes its folder. What is not there stays as it is: it may be a secret."""
+    """Return an absolute path, which stays valid if the program changes its working directory.
+
+    Text that names no existing file is returned unchanged, because it may be a secret that was passed by mistake.
+    """
     path = os.path.expanduser(text)
     return str(Path(path).absolute()) if os.path.exists(path) else text
 
@@ -163,11 +185,11 @@ def _naming_options_on_error(*names: str) -> Iterator[None]:
 
 
 def _read_token(file: str) -> str:
-    from kvstore.api.text_files import read_token, redact_path  # noqa: PLC0415 - see _bare
+    from kvstore.api.text_files import read_token, redact_path  # noqa: PLC0415 - see _unquoted
 
     try:
         return read_token(Path(file))
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
-        advice = f"{option_names('token_file')} takes the name of a file, KVSTORE_TOKEN the token itself"
-        raise ValueError(f"no token can be read from {redact_path(file)} ({reason}): {advice}") from None
+        advice = f"{option_names('token_file')} must be a file path; to pass the token itself, use KVSTORE_TOKEN"
+        raise ValueError(f"Cannot read the token file {redact_path(file)} ({reason}): {advice}") from None

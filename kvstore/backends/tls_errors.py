@@ -1,4 +1,4 @@
-"""Why TLS with a node did not come about, in words that say what to do."""
+"""Turns a failed TLS handshake into an error message that says what is wrong and how to fix it."""
 
 from __future__ import annotations
 
@@ -9,42 +9,54 @@ from kvstore.backends.credentials import option_names
 from kvstore.errors import NoNodeReachable
 
 _SERVER_CERTIFICATE_ERRORS = {
-    9: "its certificate is not valid yet: look at the clocks of both machines",
-    10: "its certificate has expired, or that of its authority: renew it (kvstore certs), or set this machine's clock",
+    9: "the server's certificate is not valid yet; check the clocks of both machines",
+    10: (
+        "the server's certificate or its CA certificate has expired; renew it (kvstore certs), or correct this "
+        "machine's clock"
+    ),
     **dict.fromkeys(
-        (62, 64), "its certificate is for another name ({}): use a name that it has, or renew it with this one"
+        (62, 64),
+        "the server's certificate is for another host name ({}); connect with a name that the certificate lists, or "
+        "reissue the certificate with this name",
     ),
 }
-"""By OpenSSL's X509_V_ERR; {} are its own words."""
-_NOT_TRUSTED = (
-    "its certificate is not trusted, or of an unknown authority ({}): name the file of its authority with "
-    + option_names("ca")
-)
+"""The messages for a server certificate that the client rejects, by OpenSSL's X509_V_ERR code.
+
+The placeholder receives OpenSSL's own message.
+"""
+_NOT_TRUSTED = "the server's certificate is not trusted ({}); pass the certificate of its CA with " + option_names("ca")
 _CLIENT_CERTIFICATE_ADVICE = (
-    f"give one of the authority in its --tls-client-ca with {option_names('cert')}, and its key likewise"
+    f"pass a certificate signed by the CA in the server's --tls-client-ca with {option_names('cert')}, and also pass "
+    "its private key"
 )
 _CLIENT_CERTIFICATE_ERRORS = {
-    "CERTIFICATE_REQUIRED": f"it requires a client certificate: {_CLIENT_CERTIFICATE_ADVICE}",
-    "CERTIFICATE_EXPIRED": "it says that the client certificate has expired: renew it (kvstore certs --client NAME)",
+    "CERTIFICATE_REQUIRED": f"the server requires a client certificate; {_CLIENT_CERTIFICATE_ADVICE}",
+    "CERTIFICATE_EXPIRED": "the client certificate has expired; renew it (kvstore certs --client NAME)",
     **dict.fromkeys(
         ("UNKNOWN_CA", "DECRYPT_ERROR"),
-        f"it says that the client certificate is of an unknown authority: {_CLIENT_CERTIFICATE_ADVICE}",
+        f"the client certificate is signed by a CA that the server does not trust; {_CLIENT_CERTIFICATE_ADVICE}",
     ),
     **dict.fromkeys(
         ("BAD_CERTIFICATE", "UNSUPPORTED_CERTIFICATE", "CERTIFICATE_UNKNOWN", "CERTIFICATE_REVOKED"),
-        "it refuses the client certificate, which may be not valid yet, or not for clients: "
-        f"{_CLIENT_CERTIFICATE_ADVICE}",
+        "the server rejected the client certificate, which may not be valid yet or may not allow client "
+        f"authentication; {_CLIENT_CERTIFICATE_ADVICE}",
     ),
     "HANDSHAKE_FAILURE": (
-        f"it refuses the TLS handshake, maybe for want of a client certificate: {_CLIENT_CERTIFICATE_ADVICE}"
+        f"the server rejected the TLS handshake, and may require a client certificate; {_CLIENT_CERTIFICATE_ADVICE}"
     ),
 }
-"""By the alert that ends a handshake (RFC 8446, 6.2). In TLS 1.3 it comes after the request has left, unread."""
-NO_TLS = "it does not speak TLS: write http:// in place of https://, or start the node with --tls-cert"
+"""The messages for a client certificate that the server rejects, by the name of the TLS alert (RFC 8446, 6.2).
+
+In TLS 1.3 the alert arrives after the client has sent its request, but the server has not read that request.
+"""
+NO_TLS = "the server does not use TLS; use http:// instead of https://, or start the node with --tls-cert"
 
 
 def certificate_failure(error: BaseException | None) -> str | None:
-    """Of an error that a failed handshake has caused, so that nothing was applied. None of any other."""
+    """Return a message if a rejected certificate caused this error, and otherwise None.
+
+    A rejected certificate ends the TLS handshake, so the server has not processed any request.
+    """
     while error is not None and type(error) not in {ssl.SSLError, ssl.SSLCertVerificationError}:
         error = error.__cause__
     if isinstance(error, ssl.SSLCertVerificationError):
@@ -53,7 +65,7 @@ def certificate_failure(error: BaseException | None) -> str | None:
 
 
 def handshake_failure(error: BaseException | None) -> str:
-    """The same of any error of TLS that came before something was sent."""
+    """Return a message for any TLS error that occurred before a request was sent."""
     is_plain = getattr(error, "reason", "") in {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
     return certificate_failure(error) or (NO_TLS if is_plain else f"the TLS handshake failed ({error})")
 

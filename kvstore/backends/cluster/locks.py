@@ -1,10 +1,10 @@
-"""Acquire and release locks over HTTP.
+"""Acquires and releases locks over HTTP.
 
-A node holds one request for at most ten minutes, and ends it when it stops. A longer wait is therefore a series of
-requests. Each reports how long the caller has waited (`KV-Waited`), which restores the caller's place in the queue.
-Older nodes ignore that header and put the request at the end.
+A node keeps one request open for at most ten minutes, and ends the request when the node shuts down. A longer wait is
+therefore a series of requests. Each request reports how long the caller has waited (`KV-Waited`), which restores the
+caller's position in the queue. Older nodes ignore that header and put the request at the end of the queue.
 
-Each request names a new lock token. If the caller never sees the response, because the connection broke or the call
+Each request carries a new lock token. If the caller never sees the response, because the connection broke or the call
 was cancelled, the token may hold the lock without anyone using it. Such orphaned tokens are released in the background.
 """
 
@@ -30,26 +30,29 @@ from kvstore.errors import KvstoreError, LockHeld, LockLost
 from kvstore.values import LockLease
 
 RETRY_S = 0.2
-"""The pause after a request has failed on every node."""
+"""The pause before a lock request is sent again after it has failed on every node."""
 
 log = logging.getLogger("kvstore.client")
 
 
 class HttpLocks:
-    """The lock requests of one client. Use it on one event loop."""
+    """Sends the lock requests of one client and releases its orphaned lock tokens, on one event loop."""
 
     def __init__(self, nodes: Nodes, *, idempotent: bool) -> None:
         self._nodes = nodes
         self._idempotent = idempotent
         self._orphans: dict[tuple[str, str], float] = {}
-        """Maps a lock name and an orphaned token to the time at which its lease would expire anyway."""
+        """Maps a lock name and an orphaned token to the time at which the token's lease would expire anyway."""
         self._maybe_in_flight: set[str] = set()
-        """Orphaned tokens whose acquisition may still be on its way. They are released twice, because the first
-        release can overtake an acquisition that shares its connection with other calls and so cannot be cancelled."""
+        """The orphaned tokens whose acquire request may still be in flight.
+
+        These tokens are released twice. An acquire request that shares its connection with other calls cannot be
+        cancelled, so the first release may overtake it.
+        """
         self._releasing: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
-        """Give the release of orphaned tokens a moment to finish."""
+        """Wait briefly for orphaned lock tokens to be released, and then stop releasing them."""
         task = self._releasing
         if task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop():
             try:
@@ -61,10 +64,10 @@ class HttpLocks:
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float
     ) -> LockLease:
-        """Acquire the lock, and wait for up to `wait_s` seconds, which may be infinite.
+        """Acquire a lock, waiting for up to `wait_s` seconds, which may be infinite.
 
-        An outage does not end the wait, unless this client has never reached a node: then the address is probably
-        wrong, and the caller gets the error after `timeout_s`.
+        An outage does not end the wait, unless this client has never reached a node. In that case the address is
+        probably wrong, and the caller gets the error after `timeout_s`.
         """
         now_s = asyncio.get_running_loop().time
         fields: dict[str, Any] = {"owner": owner, "ttl": duration_text(ttl_s)}
@@ -96,7 +99,7 @@ class HttpLocks:
                 if deadline_s - now_s() <= RETRY_S or not self._nodes.was_reached:
                     raise
                 level = logging.INFO if has_warned else logging.WARNING
-                log.log(level, "the cluster is unavailable, and the wait for the lock %r goes on: %s", name, error)
+                log.log(level, "cluster unavailable; still waiting for the lock %r: %s", name, error)
                 has_warned = True
                 await asyncio.sleep(RETRY_S)
             left_s = max(deadline_s - now_s(), 0.001)
@@ -109,7 +112,9 @@ class HttpLocks:
             responses.decode_response(granted, lambda granted: convert(granted.json()["fence"], int), is_read=False)
 
     async def _send_acquire(self, name: str, ttl_s: float, request: Request, timeout_s: float) -> LockLease:
-        """Send one acquire request with its retries, and release every grant but the one that is returned."""
+        """Send one acquire request with its retries, and release every lease that they obtained except the returned
+        one.
+        """
         request = replace(request, lock_tokens={})
         tokens = request.lock_tokens
         known = {"name": name, "ttl": ttl_s}
@@ -128,7 +133,7 @@ class HttpLocks:
                 self._release_later(name, token, ttl_s)
 
     def _release_later(self, name: str, token: str, ttl_s: float) -> None:
-        with suppress(RuntimeError):  # no loop runs when the garbage collector closes an abandoned call
+        with suppress(RuntimeError):  # No loop is running if the garbage collector closes an abandoned call.
             loop = asyncio.get_running_loop()
             self._orphans[name, token] = loop.time() + ttl_s
             if self._releasing is None or self._releasing.done():
@@ -136,7 +141,7 @@ class HttpLocks:
 
     async def _release_orphans(self) -> None:
         now_s = asyncio.get_running_loop().time
-        with suppress(RuntimeError):  # the client was closed
+        with suppress(RuntimeError):  # The client was closed.
             while self._orphans:
                 orphan = next(iter(self._orphans))
                 name, token = orphan
@@ -150,7 +155,7 @@ class HttpLocks:
                     await asyncio.sleep(RETRY_S)
 
     async def _try_release(self, name: str, token: str, timeout_s: float) -> bool:
-        """Release a token that may hold nothing. Return False if it is worth trying again later."""
+        """Release a token that may or may not hold the lock. Return False if the release should be retried later."""
         try:
             await self.release(name, token, timeout_s)
         except KvstoreError as error:

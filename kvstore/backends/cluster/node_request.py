@@ -1,4 +1,4 @@
-"""Describes one request to a cluster: what to send, and what is safe if its response is lost."""
+"""Describes one request to a cluster: what to send, and whether a retry is safe if the response is lost."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvstore.errors import KvstoreError
 
 
 class Request(Struct, frozen=True):
-    """A request, which may take several attempts at several nodes."""
+    """One logical request to a cluster, which may take several attempts at several nodes."""
 
     method: str
     path: str
@@ -19,40 +19,58 @@ class Request(Struct, frozen=True):
     query: Mapping[str, str] = {}
     headers: Mapping[str, str] = {}
     body: bytes | Callable[[float], bytes] = b""
-    """A function is called for each attempt, with the seconds that are left to wait for a lock."""
+    """The body, or a function that builds the body for each attempt from the seconds that remain to wait for a lock."""
     may_repeat: bool = False
-    """Whether the write does no harm if it is applied twice."""
+    """Whether applying the write twice is harmless, so that it may be retried after a lost response."""
     wait_s: float = 0.0
     """How long the node may wait for a lock before it responds. This time is added to the timeout."""
     ttl_s: float | None = None
-    """How long the value lasts from now, however many attempts it takes to write it."""
+    """The TTL of the written value. It counts from the start of the request, unless there is an idempotency key."""
     only: str | None = None
     """If set, the request goes to this endpoint and no other."""
     is_timed: bool = True
-    """Whether the request has the `timeout` parameter. A few routes do not accept it."""
+    """Whether to send the `timeout` query parameter. A few routes do not accept that parameter."""
     done_if: type[KvstoreError] | None = None
-    """An error that, after a lost response, proves that the earlier attempt was applied. It becomes AlreadyApplied."""
+    """An error class that, after a lost response, proves that the earlier attempt was applied.
+
+    The caller gets AlreadyApplied instead of that error.
+    """
     unknown_if: type[KvstoreError] | None = None
-    """An error that, after a lost response, may have been caused by the earlier attempt. It becomes OutcomeUnknown."""
+    """An error class that, after a lost response, may have been caused by the earlier attempt itself.
+
+    The caller gets OutcomeUnknown instead of that error.
+    """
     idempotency_key: str | None = None
     is_key_optional: bool = False
-    """Whether the client chose the idempotency key itself. It is then left out for a node that cannot accept it."""
+    """Whether the client generated the idempotency key. A generated key is left out for a node that cannot accept it.
+    """
     may_have_id: bool = False
-    """Whether a request id may replace the optional key. That makes the write cheaper: see request_ids.py."""
+    """Whether a request id may replace the generated idempotency key, which is cheaper (see pool/request_ids.py)."""
     release_token: Callable[[str, float], Awaitable[bool]] | None = None
-    """Releases the lock token of an attempt whose response was lost, in the given seconds. Returns whether it did."""
+    """A function that releases the lock token of an attempt whose response was lost.
+
+    It takes the token and a timeout in seconds, and returns False if the release should be retried later.
+    """
     lock_tokens: dict[str, NodeResponse | None] | None = None
-    """If set, each attempt has a new lock token. Tokens that may hold the lock are left here, with their responses."""
+    """If set, each attempt uses a new lock token, and the tokens that may hold the lock are recorded in this
+    dictionary.
+
+    Each token maps to its response, or to None if no response arrived.
+    """
     waiting_since_s: float | None = None
-    """When the caller began to wait for the lock, by the event loop's clock. It decides the place in the queue."""
+    """The event loop time at which the caller began to wait for the lock. It determines the position in the lock's
+    queue.
+    """
     lowest_key: bytes | None = None
-    """Set for a transaction. It is sent to this key's primary, which also holds the register of its decision."""
+    """The lowest key of a transaction. The transaction goes to this key's primary, which also stores the transaction
+    record.
+    """
 
     @property
     def is_read(self) -> bool:
-        """Return True if the request's method never changes anything."""
+        """Return True if the request's HTTP method is GET or HEAD."""
         return self.method in READ_METHODS
 
 
 class AlreadyApplied(Exception):
-    """A response was lost, and the error of the next attempt proves that the earlier attempt was applied."""
+    """Raised when a response was lost, and the error of the retry proves that the earlier attempt was applied."""

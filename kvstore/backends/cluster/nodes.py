@@ -1,7 +1,6 @@
-"""Sends a request to a cluster, and returns its final response. This is the entry point of the HTTP client.
+"""Sends a request to a cluster and returns the final response. This module is the entry point of the HTTP client.
 
-node_pool.py chooses nodes, attempts.py sends the attempts, calls.py builds each HTTP request, and retry_policy.py
-decides what may follow a failure.
+The package `pool` chooses the nodes, and the package `retries` makes the attempts.
 """
 
 from __future__ import annotations
@@ -23,12 +22,16 @@ from kvstore.errors import Overloaded, ReadTimedOut
 __all__ = ["GET_JSON_TIMEOUT_S", "RELEASE_TIMEOUT_S", "AlreadyApplied", "Nodes", "Request", "rejects_idempotency_key"]
 
 REQUESTS_MAX = 128
-"""The requests that one client has in progress, apart from waits for locks. More would only queue in the nodes."""
+"""The most requests that one client has in progress, not counting waits for locks. More would only queue in the nodes.
+"""
 GET_JSON_TIMEOUT_S = 5.0
+"""The default timeout of Nodes.get_json()."""
 
 
 class Nodes(NodePool):
-    """Sends requests to the nodes at some addresses. Use it on one event loop, as an async context manager."""
+    """Sends requests to the nodes of a cluster, with failover and retries. Use it as an async context manager, on one
+    loop.
+    """
 
     def __init__(
         self,
@@ -39,10 +42,17 @@ class Nodes(NodePool):
         retry: bool = True,
         source: random.Random | None = None,
     ) -> None:
-        """With `routing`, a request starts at the node that does not have to forward it. With `is_patient`, a node
-        that failed is tried again while there is time. Otherwise each node is tried once.
+        """Create a client for the nodes at these endpoints. No connection is made yet.
 
-        Raises ValueError for an invalid endpoint or an unusable credentials file.
+        Args:
+            endpoints: The addresses of one or more nodes.
+            credentials: The token and the TLS files.
+            routing: Whether to send each request first to a node that can serve it without forwarding.
+            retry: Whether to try a failed node again until the deadline, instead of trying each node once.
+            source: The source of randomness for the pauses between retries.
+
+        Raises:
+            ValueError: An endpoint is invalid, or a credentials file is unusable.
         """
         super().__init__(endpoints, credentials, routing=routing, retry=retry, source=source)
         self.stream = self.connections.stream
@@ -55,12 +65,15 @@ class Nodes(NodePool):
         await self.close()
 
     def open(self) -> None:
-        """Prepare for requests on the running event loop. `async with` calls this."""
+        """Prepare for requests on the running event loop. `async with` calls this method."""
         super().open()
         self._concurrency_limit = asyncio.Semaphore(REQUESTS_MAX)
 
     async def send(self, request: Request, timeout_s: float) -> NodeResponse:
-        """Return a response with a status below 400. Raises KvstoreError, or AlreadyApplied (see Request.done_if)."""
+        """Send a request, with retries, and return a response whose status is below 400.
+
+        Raise KvstoreError if the request fails, or AlreadyApplied as described at Request.done_if.
+        """
         attempts = RequestAttempts(self, request, timeout_s)
         # A wait for a lock may last minutes, and must not block other requests. The semaphore is not thread-safe.
         if request.wait_s > 0 or not attempts.starts_on_loop:
@@ -73,7 +86,8 @@ class Nodes(NodePool):
                 await self._concurrency_limit.acquire()
         except TimeoutError:
             detail = (
-                f"{REQUESTS_MAX} calls of this client are under way already, and none ended in time; nothing was sent."
+                f"Timeout: this client already has {REQUESTS_MAX} requests in progress, and none of them finished in "
+                "time. Nothing was sent. Make fewer concurrent calls, or use a longer timeout."
             )
             raise ReadTimedOut(detail) if request.is_read else attempts.unsent_error(Overloaded(detail)) from None
         try:
@@ -89,6 +103,8 @@ class Nodes(NodePool):
         only: str | None = None,
         timeout_s: float = GET_JSON_TIMEOUT_S,
     ) -> Any:
-        """Return the JSON at this path, from any node or from the endpoint `only`. Raises KvstoreError."""
+        """GET a path from any node, or from the endpoint `only`, and return the decoded JSON. Raise KvstoreError on
+        failure.
+        """
         response = await self.send(Request("GET", path, query or {}, only=only, is_timed=False), timeout_s)
         return decode_response(response, NodeResponse.json, is_read=True)

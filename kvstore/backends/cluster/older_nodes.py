@@ -1,4 +1,4 @@
-"""During an upgrade some nodes don't know a path yet, which others serve."""
+"""Supports rolling upgrades, during which nodes of an older release do not serve a new HTTP path yet."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from kvstore.errors import KvstoreError
 
 
 async def send_skipping_older_nodes(nodes: Nodes, request: Request, timeout_s: float) -> NodeResponse:
-    """As Nodes.ask(), for a path that names no key; 404 only where the other nodes can't help either."""
+    """Send a request like Nodes.send(), but try the next node after a 404 response.
+
+    Use this function only for a path without a key, where 404 can only mean that the node does not know the path.
+    """
     for _ in nodes.endpoints[1:]:
         try:
             return await nodes.send(request, timeout_s)

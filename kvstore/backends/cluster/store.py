@@ -1,4 +1,6 @@
-"""HttpStore: a cluster as a Store. Each method says what its call is, and reads the answer."""
+"""HttpStore, the implementation of the Store interface for a cluster. Each method builds a request and decodes the
+response.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +33,15 @@ from kvstore.backends.store import CALLER, TIMEOUT_S, BatchResults, CallOptions,
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, ReadFailed, VersionMismatch
 
 LOCKS_PAGE_SIZE = "1000"
-"""The most that a node lists at once."""
+"""The number of locks to request per page, which is the most that a node returns."""
 
 
 class HttpStore:
-    """The nodes at these addresses. The methods are described in client/store.py."""
+    """A Store that keeps its data in a kvstore cluster. kvstore/backends/store.py documents the methods in full."""
 
     can_start_on_calling_thread = True
-    """Once the store is open, a call for keys may start outside the event loop: see client/calling_thread.py."""
+    """Once the store is open, a key operation may start outside the event loop (see kvstore/client/calling_thread.py).
+    """
 
     def __init__(
         self,
@@ -52,9 +55,21 @@ class HttpStore:
         may_repeat: bool = False,
         retry: bool = True,
     ) -> None:
-        """routing, idempotent: see connect(). may_repeat: whether a write of a key does no harm when applied twice.
+        """Create a store for the nodes at these endpoints. No connection is made yet.
 
-        is_patient: see Nodes. Raises what they do.
+        Args:
+            endpoints: The addresses of one or more nodes.
+            credentials: The token and the TLS files.
+            timeout_s: The default timeout of a call, including its retries.
+            source: The source of randomness for the pauses between retries.
+            routing: Whether to send each request to a node that can serve it without forwarding.
+            idempotent: Whether to generate an idempotency key for strong writes, which makes them safe to retry.
+            may_repeat: Whether the caller accepts that a write of a key may be applied twice. If so, writes are
+                retried without an idempotency key.
+            retry: Whether to try a failed node again until the deadline, instead of trying each node once.
+
+        Raises:
+            ValueError: An endpoint is invalid, or a credentials file is unusable.
         """
         self._endpoints = parse_endpoints(endpoints, credentials.scheme)
         self._credentials = credentials
@@ -64,10 +79,12 @@ class HttpStore:
         self._may_repeat = may_repeat
         self._idempotent = idempotent and not may_repeat
         self._queue_tickets: WeakKeyDictionary[object, tuple[str, int]] = WeakKeyDictionary()
-        """By caller: the key at which another wrote before him, and what he was told for his next try there."""
+        """For each caller, the key of its last failed compare-and-set and the queue ticket that the node issued for the
+        retry.
+        """
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles as what it was made of, for a process that is given it: connections are each process's own."""
+        """Pickle only the store's settings, because each process needs its own connections."""
         constructor = partial(
             HttpStore,
             timeout_s=self.timeout_s,
@@ -79,12 +96,12 @@ class HttpStore:
         return constructor, (self._endpoints, self._credentials)
 
     async def open(self) -> None:
-        """Nothing is sent before the first call."""
+        """Prepare the store for use on the running event loop. Nothing is sent before the first call."""
         self._nodes.open()
         self._locks = HttpLocks(self._nodes, idempotent=self._idempotent)
 
     async def close(self) -> None:
-        """Close the connections, after the clean-up of cancelled lock requests."""
+        """Close the connections, after releasing any locks that cancelled requests may have acquired."""
         try:
             await self._locks.close()
         finally:
@@ -93,7 +110,7 @@ class HttpStore:
     # -- keys and values -------------------------------------------------------------------------------------------
 
     async def read(self, operation: values.Get, options: CallOptions) -> values.Value | None:
-        """The value; None where there is none."""
+        """Return the value of a key, or None if the key does not exist."""
         return await _none_if_missing(
             self._send_in_session(
                 [operation.key], request_of(operation, options), options, partial(responses.value_of, operation.key)
@@ -101,7 +118,10 @@ class HttpStore:
         )
 
     async def exists(self, key: str, options: CallOptions) -> bool:
-        """By a GET that leaves the value out: the refusal of a HEAD would not say why."""
+        """Return True if the key exists.
+
+        The request is a conditional GET that omits the value. A HEAD request would get no details in an error response.
+        """
         request = replace(request_of(values.Get(key), options), headers={"If-None-Match": "*"})
         return bool(
             await _none_if_missing(
@@ -110,11 +130,11 @@ class HttpStore:
         )
 
     async def write(self, operation: values.Put | values.Delete, options: CallOptions) -> values.Written:
-        """Puts or deletes."""
+        """Put or delete one key."""
         return await self._send_write(operation, options, responses.written_of)
 
     async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
-        """One that depends on the value."""
+        """Apply an atomic operation, such as an increment or an append, to one key."""
         return await self._send_write(
             operation,
             options,
@@ -126,6 +146,9 @@ class HttpStore:
     async def _send_write(
         self, operation: values.TxnStep, options: CallOptions, decoder: ResponseDecoder[Result]
     ) -> Result:
+        """Send a write of one key. A compare-and-set carries the queue ticket from the caller's previous conflict on
+        that key.
+        """
         request = with_idempotency_key(
             request_of(operation, options, may_repeat=self._may_repeat), options, generate=self._idempotent
         )
@@ -143,7 +166,7 @@ class HttpStore:
     async def txn(
         self, compare: Sequence[values.Compare], steps: Sequence[values.TxnStep], options: CallOptions
     ) -> list[Any]:
-        """All or nothing."""
+        """Run a transaction, which applies all of its operations or none. Return one result per operation."""
         from kvstore.backends.cluster.encoding.operation_bodies import transaction_of  # noqa: PLC0415 - for a fast CLI start
 
         request = transaction_of(compare, steps, options)
@@ -154,16 +177,22 @@ class HttpStore:
             return await self._send_in_session(keys, request, options, partial(_txn_results, steps))
         except OutcomeUnknown as error:
             if only_reads:
-                raise ReadFailed("No node gave an answer to the transaction. Reading again is safe.") from error
+                raise ReadFailed(
+                    "Read failed: no response to the read-only transaction. It is safe to retry."
+                ) from error
             raise
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
-        """Counts a page."""
+        """Count one page of the keys with this prefix. Return the count and the key after which the next page starts."""
         request = Request("GET", COUNT, query_of(options, prefix=prefix or None, after=after, limit=LIST_LIMIT_MAX))
         return await self._send(request, options.timeout_s, partial(responses.page_count_of, "count"))
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
-        """Deletes a page. Only under a key is it sent again: a lost try could delete what is written after the call."""
+        """Delete one page of the keys with this prefix. Return the count and the key after which the next page starts.
+
+        The request is retried only if it has an idempotency key. Otherwise a delayed attempt could delete keys that
+        were written after the call returned.
+        """
         query = query_of(
             options, prefix=prefix or None, all=None if prefix else "true", after=after, limit=LIST_LIMIT_MAX
         )
@@ -174,26 +203,27 @@ class HttpStore:
     async def page(
         self, prefix: str, after: str | None, limit: int, options: CallOptions, *, with_values: bool
     ) -> values.ListPage:
-        """A part of the keys with this prefix."""
+        """Return one page of the keys with this prefix."""
         query = query_of(
             options, prefix=prefix or None, values="true" if with_values else None, after=after, limit=limit
         )
         return await self._send(Request("GET", LISTING, query), options.timeout_s, responses.page_of)
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
-        """From one node after the other."""
-        from kvstore.backends.cluster import watch  # noqa: PLC0415 - it needs aiohttp, which is slow to import
+        """Stream the changes of the keys with this prefix, and switch to another node if the stream breaks."""
+        from kvstore.backends.cluster import watch  # noqa: PLC0415 - watch.py needs aiohttp, which loads slowly
 
         return watch.changes(self._nodes, prefix, after, with_values, self.timeout_s)
 
     async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
-        """One result for each, in order."""
+        """Run a batch of independent operations, and return one result per operation, in the same order."""
         from kvstore.backends.cluster.encoding.operation_bodies import batch_body  # noqa: PLC0415 - for a fast CLI start
 
         reads = [isinstance(operation, values.Get) for operation in operations]
         body = batch_body(operations)
         request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads))
-        # No random key where it reads: up to 16 MiB of values would be kept with its answer.
+        # A batch with reads gets no generated idempotency key, because the node would have to store the response, with
+        # up to 16 MiB of values.
         return await self._send_non_atomic(
             request, options, partial(_batch_results, operations), generate_key=not any(reads)
         )
@@ -201,7 +231,11 @@ class HttpStore:
     async def _send_non_atomic(
         self, request: Request, options: CallOptions, decoder: ResponseDecoder[Result], generate_key: bool = True
     ) -> Result:
-        """Of what is not atomic. A node that does not vouch for the caller's key may still heed it: it gets it once."""
+        """Send a batch or a prefix delete.
+
+        If the node cannot guarantee idempotency for the caller's idempotency key, send the request once more with the
+        key but without automatic retries after a lost response. The node may still honour the key.
+        """
         send = partial(self._send, timeout_s=options.timeout_s, decoder=decoder, is_read=request.may_repeat)
         try:
             return await send(with_idempotency_key(request, options, generate=generate_key and self._idempotent))
@@ -215,31 +249,31 @@ class HttpStore:
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
     ) -> values.LockLease:
-        """Acquire the lock. If the call is cancelled or fails, a grant that it may have caused is released."""
+        """Acquire a lock. If the call is cancelled or fails, any lease that it may have obtained is released."""
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         return await self._locks.acquire(
             name, owner=owner, ttl_s=ttl_s, wait_s=wait_s, permits=permits, timeout_s=timeout_s
         )
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Begins the lease anew."""
+        """Renew the lease of a held lock for its full TTL."""
         body = orjson.dumps({"token": token})
         request = Request("PUT", _path("locks", name), {}, JSON, body, may_repeat=True)
         await self._send(request, timeout_s, lambda response: convert(response.json()["fence"], int))
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Release the lock."""
+        """Release the lock that is held with this lock token."""
         await self._locks.release(name, token, self.timeout_s if timeout_s is None else timeout_s)
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
-        """The lock as it stands; None where nobody holds it."""
+        """Return the current state of a lock, or None if the lock is not held."""
         request = Request("GET", _path("locks", name))
         return await _none_if_missing(
             self._send(request, timeout_s, lambda response: responses.lock_info_of(response.json()))
         )
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
-        """All locks with this prefix that somebody holds."""
+        """Return all held locks whose names start with this prefix."""
         found: list[values.LockInfo] = []
         after: str | None = None
         while True:
@@ -252,13 +286,15 @@ class HttpStore:
     # -- votes -----------------------------------------------------------------------------------------------------
 
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
-        """Decides the vote if nobody has. Proposing the same again after a lost answer does no harm."""
-        body = msgspec.json.encode({"candidate": candidate, "value": value})  # orjson has no numbers above 64 bits
+        """Propose a candidate for a vote, and return the vote's result. The first proposal wins, so a retry is
+        harmless.
+        """
+        body = msgspec.json.encode({"candidate": candidate, "value": value})  # orjson rejects very large integers
         request = Request("POST", _path("votes", name), {}, JSON, body, may_repeat=True)
         return await self._send(request, timeout_s, responses.decision_of)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
-        """What the vote decided; None while nothing is."""
+        """Return the result of a vote, or None if the vote is not decided yet."""
         return await _none_if_missing(
             self._send(Request("GET", _path("votes", name)), timeout_s, responses.decision_of)
         )
@@ -266,30 +302,32 @@ class HttpStore:
     async def _send(
         self, request: Request, timeout_s: float | None, decoder: ResponseDecoder[Result], is_read: bool = False
     ) -> Result:
-        """is_read: of a request that changes nothing although its method may."""
+        """Send a request and decode its response. Set `is_read` for a POST request that changes nothing."""
         response = await self._nodes.send(request, self.timeout_s if timeout_s is None else timeout_s)
         return responses.decode_response(response, decoder, is_read=is_read or request.is_read)
 
     async def _send_in_session(
         self, keys: Sequence[str], request: Request, options: CallOptions, decoder: ResponseDecoder[Result]
     ) -> Result:
-        """The same of what may belong to a session."""
+        """Send a request about these keys. If the options have a session, apply it and record the versions that are
+        seen.
+        """
         if (session := options.session) is None:
             return await self._send(request, options.timeout_s, decoder)
 
-        def noting(response: NodeResponse) -> Result:
+        def record_and_decode(response: NodeResponse) -> Result:
             sessions.note_response(session, keys, response)
             return decoder(response)
 
         try:
-            return await self._send(sessions.with_session(session, request, keys), options.timeout_s, noting)
+            return await self._send(sessions.with_session(session, request, keys), options.timeout_s, record_and_decode)
         except KvstoreError as error:
             sessions.note_error(session, keys, error)
             raise
 
 
 async def _none_if_missing(pending: Awaitable[Result]) -> Result | None:
-    """Of what may not be there; None then."""
+    """Await a result, and return None if the key or vote does not exist or the lock is not held."""
     try:
         return await pending
     except BadRequest as error:

@@ -1,4 +1,4 @@
-"""The events of a cluster: from one node for as long as it tells any, then from the next, where that one left off."""
+"""Streams change events from a cluster. If the stream from one node breaks, the watch resumes at the next node."""
 
 from __future__ import annotations
 
@@ -22,16 +22,20 @@ from kvstore.backends.events import Event, EventBatch
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable
 
 SILENCE_S = 4.0
-"""A node gives a sign of life every two seconds."""
+"""A stream that is silent for this long is considered broken. A node sends a heartbeat every two seconds."""
 START_TIMEOUT = "2s"
-"""So that a node which can't says why, before it is taken for silent."""
+"""The node's timeout for starting a watch. It is below SILENCE_S, so that a node that fails has time to report why."""
 log = logging.getLogger("kvstore.client")
 
 
 async def changes(
     nodes: Nodes, prefix: str, after: str | None, with_values: bool, timeout_s: float
 ) -> AsyncGenerator[EventBatch]:
-    """See Store.changes. Once it has begun, it retries for ever and reports each failed attempt."""
+    """Yield batches of events, as Store.changes describes.
+
+    Until the first batch arrives, failures are retried for `timeout_s`. After that, the watch retries forever, and
+    yields a batch with an error for each failed attempt.
+    """
     query = {"prefix": prefix, "values": str(with_values).lower(), "timeout": START_TIMEOUT}
     parser = _EventStreamParser(after or "")
     now_s = asyncio.get_running_loop().time
@@ -51,7 +55,7 @@ async def changes(
                 raise
             except KvstoreError as error:
                 errors[endpoint] = error
-                log.info("watching elsewhere than at %s: %s", endpoint, error)
+                log.info("watch failed at %s, trying the next endpoint: %s", endpoint, error)
                 if has_begun:
                     yield EventBatch((), id=parser.id, error=ReadFailed(f"{endpoint}: {error}"))
             nodes.deprioritize(endpoint)
@@ -62,7 +66,7 @@ async def changes(
         if not has_begun and (is_permanent or now_s() + pause_s > deadline_s):
             tried = "; ".join(f"{endpoint}: {error}" for endpoint, error in errors.items())
             node_errors = (error for error in errors.values() if error.status is not None)
-            detail = f"No node could be reached, so nothing is watched: {tried}."
+            detail = f"Cannot connect to any node ({tried}). The watch was not started."
             raise next(node_errors, NoNodeReachable(detail, **combined_problem_fields(errors.values())))
         await asyncio.sleep(BACKOFF.with_jitter(pause_s, nodes.random.uniform))
         pause_s = BACKOFF.next_delay_s(pause_s)
@@ -71,7 +75,7 @@ async def changes(
 async def _stream(
     nodes: Nodes, endpoint: str, query: dict[str, str], parser: _EventStreamParser
 ) -> AsyncGenerator[EventBatch]:
-    """What one node tells, until it raises KvstoreError."""
+    """Yield the event batches from one node. The stream always ends by raising KvstoreError."""
     headers = {"Accept": EVENT_STREAM} | ({"Last-Event-ID": quote(parser.id)} if parser.id else {})
     target = f"{WATCH}?{urlencode(query, quote_via=quote)}"
     pending = bytearray()
@@ -81,29 +85,29 @@ async def _stream(
                 failure = NodeResponse(response.status, response.headers, await response.read(), endpoint)
                 raise error_of_fields(failure.status, problem_fields_of(failure), failure.headers, True)
             if response.content_type != EVENT_STREAM:
-                raise ReadFailed("what listens there is no node", is_lasting=True)
+                raise ReadFailed("the server is not a kvstore node", is_lasting=True)
             async for data in response.content.iter_any():
                 pending += data
                 if (end := pending.rfind(b"\n\n", -len(data) - 1)) >= 0:
                     yield parser.parse(bytes(pending[:end]))
                     del pending[: end + 2]
     except TimeoutError as error:
-        raise ReadFailed(f"it was silent for {SILENCE_S:g} s") from error
+        raise ReadFailed(f"timeout: the node sent nothing for {SILENCE_S:g} s") from error
     except (aiohttp.ClientError, OSError, ValueError, KeyError) as error:
         raise ReadFailed(str(error) or type(error).__name__) from error
-    raise ReadFailed("it has ended the stream")
+    raise ReadFailed("the node closed the event stream")
 
 
 class _EventStreamParser:
-    """Of server-sent events as nodes write them."""
+    """Parses the server-sent events of a watch, and remembers the last event id so that the watch can resume."""
 
     def __init__(self, after: str) -> None:
         self.id = after
         self._first_id = after
-        """A node repeats the first until it has told all that was missed."""
+        """The event id at which the watch started. A node repeats this id until it has sent all the missed events."""
 
     def parse(self, blocks: bytes) -> EventBatch:
-        """Whole ones. Raises ValueError or KeyError."""
+        """Parse complete server-sent events into a batch. Raise ValueError or KeyError if an event is malformed."""
         events = []
         last_id = self.id
         is_reset = False
@@ -112,7 +116,7 @@ class _EventStreamParser:
             last_id = fields.get(b"id", b"").decode() or last_id
             if fields.get(b"event") == b"reset":
                 is_reset = True
-            elif b"data" in fields and not is_reset:  # behind a reset the listing tells of it
+            elif b"data" in fields and not is_reset:  # After a reset, the caller lists the keys again anyway.
                 data = orjson.loads(fields[b"data"])
                 events.append(Event(data["key"], data["kind"], data["version"], _event_value(data), last_id))
         self.id = last_id

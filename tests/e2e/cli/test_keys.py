@@ -216,7 +216,7 @@ def test_a_paused_node_holds_up_nothing_and_alone_leaves_a_write_unknown(cluster
         assert written.code == 0, written.err
         written = Cli(cluster3.endpoints[:1])("put", "paused", "alone", "--timeout", "1s")
         assert written.code == 6, written.err
-        assert "may be applied" in written.err
+        assert "may or may not have been applied" in written.err
     finally:
         cluster3.cont("n1")
     cluster3.wait_ready()

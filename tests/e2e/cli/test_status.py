@@ -66,7 +66,7 @@ def test_a_lost_majority_is_exit_code_5_and_a_silent_node_6(cluster: ClusterHarn
     cluster.stop("n1")  # it takes the connection and never answers
     silent = alone("put", "k", "never", "--timeout", "250ms")
     assert silent.code == 6
-    assert "may be applied" in silent.err
+    assert "may or may not have been applied" in silent.err
     assert alone("get", "k", "--timeout", "250ms").code == 8
     for name in cluster.names:
         cluster.cont(name)

@@ -42,9 +42,9 @@ def website() -> Iterator[str]:
 @pytest.mark.parametrize(
     ("command", "code", "told"),
     [
-        (["get", "k"], ExitCode.UNKNOWN, "not as a node does"),
-        (["get", "none"], ExitCode.UNREACHABLE, "not as a node does"),
-        (["put", "k", "v"], ExitCode.UNKNOWN, "not as a node does"),
+        (["get", "k"], ExitCode.UNKNOWN, "not a kvstore node"),
+        (["get", "none"], ExitCode.UNREACHABLE, "not a kvstore node"),
+        (["put", "k", "v"], ExitCode.UNKNOWN, "not a kvstore node"),
         (["--endpoints=https://{}", "status"], ExitCode.UNREACHABLE, "write http://"),
         (["--endpoints={}/v1/kv", "status"], ExitCode.USAGE, "without a path"),
     ],

@@ -28,7 +28,7 @@ async def test_standbys_outlast_an_outage_that_is_longer_than_their_timeout(clus
             elected.append(name)
 
     async def has_noticed():
-        return "the wait for the lock 'job' goes on" in caplog.text
+        return "still waiting for the lock 'job'" in caplog.text
 
     async with kvstore.connect_async(cluster3.endpoints, timeout=30) as client, asyncio.TaskGroup() as tasks:
         async with client.lock("job", ttl=600):

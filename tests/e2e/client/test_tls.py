@@ -62,10 +62,10 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Closed]:
 def test_what_is_wrong_with_tls_is_named_at_once_and_nothing_is_applied(node: Closed) -> None:
     foreign = node.stranger.client("app")
     wrong: dict[str, dict[str, Any]] = {
-        "its certificate is not trusted.*--ca": {"ca": node.stranger.cert},
-        "for another name": {"endpoints": node.url.replace("127.0.0.1", "[::ffff:127.0.0.1]")},
+        "server's certificate is not trusted.*--ca": {"ca": node.stranger.cert},
+        "for another host name": {"endpoints": node.url.replace("127.0.0.1", "[::ffff:127.0.0.1]")},
         "requires a client certificate.*--cert": {"cert": "", "key": ""},
-        "client certificate is of an unknown authority": {"cert": foreign.cert, "key": foreign.key},
+        "client certificate is signed by a CA that the server does not trust": {"cert": foreign.cert, "key": foreign.key},
         "https://": {"endpoints": node.url.replace("https", "http")},
     }
     for told, otherwise in wrong.items():

@@ -37,7 +37,7 @@ _encode = msgspec.json.Encoder(enc_hook=str.__str__).encode
 
 def transaction_of(compare: Sequence[Compare], steps: Sequence[TxnStep], options: CallOptions) -> Request:
     """Build the request for a transaction. A read-only transaction is marked as safe to retry. Raises TooLarge."""
-    from kvstore.api.size_limits import check_sent  # noqa: PLC0415 - it loads parts of the node, which a batch avoids
+    from kvstore.api.size_limits import check_sent  # noqa: PLC0415 - slow to import, and batches do not need it
 
     values = (getattr(part, "value", None) for part in (*compare, *steps))
     check_sent(sum(len(to_bytes(value)) for value in values if value is not None))
@@ -57,7 +57,7 @@ def batch_body(operations: Sequence[TxnStep]) -> bytes:
     body = _encode_batch(operations, _shortest_fields)
     if b'"value_base64"' not in body:
         return body
-    if len(body) > _OLDER_BODY_BYTES_MAX:  # the older encoding is never shorter
+    if len(body) > _OLDER_BODY_BYTES_MAX:  # The older encoding is never shorter.
         return body
     older = _encode_batch(operations, value_fields)
     return older if len(older) <= _OLDER_BODY_BYTES_MAX else body

@@ -1,4 +1,4 @@
-"""From operations on keys to what a node takes."""
+"""Builds the HTTP requests for operations on single keys."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _ROUTES = {
 
 
 def query_of(options: CallOptions, **extra: str | int | None) -> dict[str, str]:
-    """The parameters that were chosen."""
+    """Return the query parameters for the call options and for `extra`, leaving out those that are None."""
     has_versions = options.at_least is not None or options.newer_than is not None
     if not (extra or has_versions) and options.r is None and options.w is None:
         return {} if options.consistency is None else {"consistency": str(options.consistency)}
@@ -41,7 +41,7 @@ def query_of(options: CallOptions, **extra: str | int | None) -> dict[str, str]:
 
 
 def request_of(step: TxnStep, options: CallOptions, *, may_repeat: bool = False) -> Request:
-    """What reads or writes one key."""
+    """Build the request that reads or writes one key."""
     method, path_prefix = _ROUTES[type(step)]
     path = path_prefix + (step.key if _NEEDS_NO_QUOTING(step.key) else quote(step.key, safe="/"))
     query = query_of(options)
@@ -54,7 +54,7 @@ def request_of(step: TxnStep, options: CallOptions, *, may_repeat: bool = False)
     if isinstance(step, WITH_VALUE):
         headers["Content-Type"] = step.content_type or DEFAULT_CONTENT_TYPE
         body = to_bytes(step.value)
-    # Over one version it is made once at most, however often it is sent: that version is gone for good then.
+    # A write that is conditional on one version is safe to retry: once it is applied, that version never matches again.
     may_repeat = may_repeat or (isinstance(step.if_match, str) and step.if_match != "*")
     ttl_s = None if isinstance(step, Delete) else step.ttl
     return Request(
@@ -63,7 +63,10 @@ def request_of(step: TxnStep, options: CallOptions, *, may_repeat: bool = False)
 
 
 def with_idempotency_key(request: Request, options: CallOptions, *, generate: bool = True) -> Request:
-    """The write with the caller's idempotency key. by_itself: else with a random one, if it may be strong."""
+    """Return the write request with the caller's idempotency key.
+
+    If the caller gave no key and `generate` is set, use a random key, unless the write is explicitly weak or eventual.
+    """
     if options.idempotency_key is not None:
         return replace(request, idempotency_key=options.idempotency_key)
     if generate and options.consistency in (None, "strong"):
@@ -72,12 +75,12 @@ def with_idempotency_key(request: Request, options: CallOptions, *, generate: bo
 
 
 def fence_text(fence: Fence) -> str:
-    """As the header KV-Fence and a batch have it."""
+    """Format a fencing token as LOCK=NUMBER, the form used in the KV-Fence header and in batches."""
     return f"{quote(fence.lock, safe='')}={fence.fence}"
 
 
 def _condition_headers(operation: TxnStep) -> dict[str, str]:
-    """What it depends on, as headers."""
+    """Return the HTTP headers for an operation's version condition and fencing token."""
     headers = {}
     if not isinstance(operation, Get):
         if isinstance(operation.if_match, str):

@@ -1,4 +1,4 @@
-"""From a node's answers to values."""
+"""Converts the HTTP responses of nodes to the results and the errors of the Python API."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ from kvstore.values import (
 
 Result = TypeVar("Result")
 ResponseDecoder = Callable[[NodeResponse], Result]
-"""Makes of an answer what it says."""
+"""A function that converts a successful response to a result."""
 
 _RECEIPT_FIELD = re.compile(r'([a-z]+)=(?:"([^"]*)"|([^,\s]+))')
 
 
 def receipt_of(headers: Mapping[str, str]) -> Receipt | None:
-    """The KV-Receipt, where there is one."""
+    """Return the parsed KV-Receipt header, or None if the header is missing or invalid."""
     text = headers.get("KV-Receipt")
     return None if text is None else _parse_receipt(text)
 
@@ -51,13 +51,13 @@ def receipt_of(headers: Mapping[str, str]) -> Receipt | None:
 def _parse_receipt(text: str) -> Receipt | None:
     fields: dict[str, Any] = {name: quoted or plain for name, quoted, plain in _RECEIPT_FIELD.findall(text)}
     fields |= {"level": fields.get("consistency"), "replicas": fields.get("replicas", "").split()}
-    with suppress(msgspec.ValidationError):  # another program's header
+    with suppress(msgspec.ValidationError):  # The header was not written by a node.
         return msgspec.convert(fields, Receipt, strict=False)
     return None
 
 
 def receipt_text(receipt: Receipt) -> str:
-    """The KV-Receipt again."""
+    """Format a receipt as the value of a KV-Receipt header."""
     fields = {
         "consistency": receipt.level,
         "n": receipt.n,
@@ -73,9 +73,9 @@ def receipt_text(receipt: Receipt) -> str:
 
 
 def value_of(key: str, response: NodeResponse) -> Value | None:
-    """A key's value as GET answers it; None where the answer leaves it out, as it was asked to."""
+    """Decode the response to a GET of a key. Return None for status 304, where the node omitted the value on request."""
     headers = response.headers
-    if "KV-Receipt" not in headers:  # a web server may well have a page of that name, and an ETag for it
+    if "KV-Receipt" not in headers:  # Any web server might return a page with an ETag.
         raise KeyError("KV-Receipt")
     if response.status == 304:
         return None
@@ -90,38 +90,39 @@ def value_of(key: str, response: NodeResponse) -> Value | None:
 
 
 def written_of(response: NodeResponse) -> Written:
-    """A write's receipt."""
+    """Decode the response to a put or a delete."""
     body = response.json()
     return msgspec.convert({**body, "level": body["consistency"], "receipt": receipt_of(response.headers)}, Written)
 
 
 def decode_response(response: NodeResponse, decoder: ResponseDecoder[Result], *, is_read: bool) -> Result:
-    """What the answer says, by its reader. Raises OutcomeUnknown, of a read ReadFailed, where it is not the API's.
+    """Decode a successful response with `decoder`.
 
-    A proxy's page of its own, say, or a server of something else at this address: nobody knows what it did with the
-    request, and whether a node ever saw it.
+    A response that is not in the API's format may come from a proxy or from another program at this address, so it is
+    unknown whether a node ever saw the request. In that case, raise ReadFailed for a read and OutcomeUnknown for a
+    write.
     """
     try:
         return decoder(response)
     except (msgspec.MsgspecError, ValueError, LookupError, TypeError, AttributeError) as error:
-        reason = f"it lacks {error}" if isinstance(error, KeyError) else str(error)
+        reason = f"missing {error}" if isinstance(error, KeyError) else str(error)
         summary = f"{describe_foreign_response(response)} ({reason})"
         if is_read:
-            raise ReadFailed(f"{summary}. Nothing was read; reading again is safe.", status=response.status) from error
-        detail = f"{summary}. The write may be applied, or may never have reached a node: read before you repeat it."
+            raise ReadFailed(f"{summary}. Nothing was read. It is safe to retry.", status=response.status) from error
+        detail = f"{summary}. The write may or may not have been applied. Read the data before you retry."
         raise OutcomeUnknown(detail, status=response.status) from error
 
 
 def describe_foreign_response(response: NodeResponse) -> str:
-    """What an answer means that is not of this API."""
+    """Return the start of the error message for a response that is not in the format of the kvstore API."""
     return (
-        f"{response.endpoint} answered {response.status}, and not as a node does: another program listens there, or a "
-        "proxy that reaches none"
+        f"Unexpected response (HTTP {response.status}) from {response.endpoint}: the server is not a kvstore node, or "
+        "is a proxy that cannot reach one"
     )
 
 
 def batch_result_of(operation: Operation, result: Mapping[str, Any], receipt: Receipt | None) -> Value | Written:
-    """What became of an operation of a batch that succeeded. `receipt` is the whole batch's."""
+    """Decode the result of one successful operation of a batch. `receipt` is the receipt of the whole batch."""
     if isinstance(operation, Get):
         value = _value_bytes(result) or b""
         return Value(operation.key, value, result["version"], result["content_type"], result.get("expires_in"), receipt)
@@ -130,7 +131,7 @@ def batch_result_of(operation: Operation, result: Mapping[str, Any], receipt: Re
 
 
 def atomic_result_of(step: TxnStep, result: Mapping[str, Any], receipt: Receipt | None) -> Value | Written | int | None:
-    """What became of an edit, or of a step of a transaction."""
+    """Decode the result of an atomic operation, or of one operation of a transaction."""
     version = result["version"]
     match step:
         case Get():
@@ -146,7 +147,9 @@ def atomic_result_of(step: TxnStep, result: Mapping[str, Any], receipt: Receipt 
 
 
 def _value_from_json(key: str, found: Mapping[str, Any], receipt: Receipt | None) -> Value:
-    """Its expiry is told as a moment, so what is left of it goes by this machine's clock."""
+    """Decode a value from JSON. The node sends an absolute expiry time, so the remaining TTL depends on the local
+    clock.
+    """
     left_s = None
     if "expires_at" in found:
         left_ms = datetime.fromisoformat(found["expires_at"]).timestamp() * 1000 - SystemClock().wall_ms()
@@ -155,13 +158,13 @@ def _value_from_json(key: str, found: Mapping[str, Any], receipt: Receipt | None
 
 
 def page_count_of(field: str, response: NodeResponse) -> tuple[int, str | None]:
-    """How many keys were counted or deleted, by the member of this name, and where to go on."""
+    """Return the number of counted or deleted keys from the JSON field `field`, and the key after which to continue."""
     body = response.json()
     return msgspec.convert(body[field], int), body.get("next")
 
 
 def page_of(response: NodeResponse) -> ListPage:
-    """A part of a listing."""
+    """Decode one page of a key listing."""
     body = response.json()
     keys = [{**item, "value": _value_bytes(item)} for item in body["keys"]]
     return msgspec.convert(
@@ -170,27 +173,29 @@ def page_of(response: NodeResponse) -> ListPage:
 
 
 def _value_bytes(item: Mapping[str, Any]) -> bytes | None:
-    """The value in a listing or a batch: text as it is, other bytes as base64."""
+    """Return the value of a JSON item, which is either text (`value`) or base64 (`value_base64`), or None if it has
+    none.
+    """
     if "value" in item:
         return str(item["value"]).encode()
     return base64.b64decode(item["value_base64"]) if "value_base64" in item else None
 
 
 def lock_info_of(item: Mapping[str, Any]) -> LockInfo:
-    """A lock as a node shows it."""
+    """Decode the JSON description of a lock."""
     holders = [{**holder, "ttl": parse_duration(holder["lease"])} for holder in item.get("holders", ())]
     fields = {"expires_in": None, "waiters": 0, **item, "ttl": parse_duration(item["lease"]), "holders": holders}
     return msgspec.convert(fields, LockInfo)
 
 
 def lock_infos_of(response: NodeResponse) -> tuple[list[LockInfo], str | None]:
-    """A part of the locks that are held, and after which the next begins."""
+    """Decode one page of held locks. Return the locks and the name after which the next page starts."""
     body = response.json()
     return [lock_info_of(item) for item in body["locks"]], body.get("next")
 
 
 def decision_of(response: NodeResponse) -> Decision:
-    """A vote's decision; 201 says that this very proposal made it."""
+    """Decode the result of a vote. Status 201 means that this request's proposal decided the vote."""
     body = response.json()
     return Decision(body["name"], body["winner"], body.get("value"), response.status == 201, body.get("decided_at"))
 
@@ -205,29 +210,33 @@ _ERROR_CLASS_BY_STATUS: dict[int, type[KvstoreError]] = {
     503: errors.Unavailable,
     507: errors.DiskFull,
 }
-"""For answers without a code that we know, such as those of a proxy."""
+"""The error classes for responses without a known error code, such as the responses of a proxy."""
 _STANDARD_FIELDS = frozenset({"type", "title", "detail", "code", "status", "receipt"})
-"""What of a problem object has a place of its own in the error, or says nothing more."""
+"""The problem fields that are not copied to `error.fields`, because the error has attributes for them or they add
+nothing.
+"""
 
 
 def problem_fields_of(response: NodeResponse) -> Mapping[str, Any]:
-    """The members of a problem object; of another program's answer what it is likely to mean."""
+    """Return the JSON fields of an error response. If the response is not from a node, return only an explanatory
+    `detail`.
+    """
     with suppress(ValueError):
         fields = response.json()
-        if isinstance(fields, dict) and ("code" in fields or "reasons" in fields):  # /readyz gives reasons
+        if isinstance(fields, dict) and ("code" in fields or "reasons" in fields):  # /readyz has `reasons`.
             return fields
     return {"detail": f"{describe_foreign_response(response)}{port_hint(response.endpoint)}."}
 
 
 def error_of_fields(status: int, fields: Mapping[str, Any], headers: Mapping[str, str], is_read: bool) -> KvstoreError:
-    """The error that a problem object becomes: of an answer, or of one operation of a batch."""
+    """Convert the problem fields of an error response, or of one failed operation of a batch, to an exception."""
     code = str(fields.get("code") or f"status-{status}")
-    detail = str(fields.get("detail") or fields.get("title") or f"The node answered {status} and gave no reason.")
-    if "lost_version" in fields:  # a node may send it as `quorum-unavailable`, which older clients know
+    detail = str(fields.get("detail") or fields.get("title") or f"Request failed: HTTP {status} without details.")
+    if "lost_version" in fields:  # A node may use the code `quorum-unavailable` for the sake of older clients.
         code = errors.VersionLost.code
     extra = {name: value for name, value in fields.items() if name not in _STANDARD_FIELDS}
     retry_after = headers.get("Retry-After", "")
-    if retry_after.isascii() and retry_after.isdigit():  # else it is a date
+    if retry_after.isascii() and retry_after.isdigit():  # The other form of Retry-After, a date, is ignored.
         extra["retry_after"] = float(retry_after)
     if code == "not-found" and detail == UNKNOWN_PATH_DETAIL:
         extra["is_unknown_path"] = True

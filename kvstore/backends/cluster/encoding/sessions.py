@@ -1,5 +1,8 @@
-"""A request within a session says what it must not fall behind, and its answer is noted. See
-kvstore/api/sessions.py."""
+"""Applies session guarantees to requests, and records the versions that responses show.
+
+A request in a session tells the node the oldest version that it may return. kvstore/api/sessions.py defines the
+session.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,12 @@ from kvstore.storage.ballot import parse_version, version_text
 
 
 def with_session(session: SessionVersions, request: Request, keys: Sequence[str]) -> Request:
-    """With the version of its key. With the whole session where the node has more to do: to note the keys of an edit
-    or a transaction, or to make a request strong for whose key there is no room."""
+    """Return the request with the session's requirements added.
+
+    A plain get, put or delete carries only the minimum version of its key. The whole session is sent if the node has
+    more to do: record the keys of an atomic operation or a transaction, or make the request strong because the session
+    has no space to track its key.
+    """
     versions = [session.reserve(key.encode()) for key in keys]
     if not request.path.startswith(KEYS) or versions[0] is None:
         return replace(request, headers={**request.headers, HEADER: str(session)})
@@ -26,15 +33,18 @@ def with_session(session: SessionVersions, request: Request, keys: Sequence[str]
 
 
 def note_response(session: SessionVersions, keys: Sequence[str], response: NodeResponse) -> None:
-    """Raises what a reader does."""
+    """Record the versions from a successful response in the session.
+
+    A malformed response raises the same errors as a response decoder (see responses.decode_response).
+    """
     if HEADER in response.headers:
         session.merge(SessionVersions(response.headers[HEADER]))
     else:
-        version = response.headers.get("ETag") or response.json()["version"]  # a deletion has no ETag
+        version = response.headers.get("ETag") or response.json()["version"]  # A delete has no ETag.
         session.record(keys[0].encode(), parse_version(version.strip('"')))
 
 
 def note_error(session: SessionVersions, keys: Sequence[str], error: KvstoreError) -> None:
-    """A failed condition shows a version, and so does a key that was found deleted."""
+    """Record in the session the version that an error reveals: that of a failed condition, or that of a deleted key."""
     if (isinstance(error, ConditionFailed) or error.code == "not-found") and (version := error.fields.get("version")):
         session.record(error.fields.get("key", keys[0]).encode(), parse_version(version))

@@ -1,8 +1,8 @@
-"""Whether a node is there at all: any answer says so, and where none has come for a moment, it is asked.
+"""Detects unresponsive nodes. Any response proves that a node is alive, and a node that has been quiet is probed.
 
-A node that is paused, cut off or away keeps its connections and says nothing, and so does one that is at work on
-something that takes its time. A short question tells them apart, so that no time is lost on the one, nor is the other
-given up on.
+A node that is paused, partitioned or powered off leaves its connections open and sends nothing. So does a healthy node
+that is working on a slow request. A short probe request tells the two apart, so that the client neither wastes time on
+a dead node nor gives up on a busy one.
 """
 
 from __future__ import annotations
@@ -15,37 +15,53 @@ from dataclasses import dataclass
 from functools import partial
 
 QUIET_S = 0.2
-"""For so long an answer counts as a sign of life."""
+"""A node that has responded within this time counts as alive without a probe."""
 PROBE_TIMEOUT_S = 0.6
-"""So long it may take a node to say that it is there; with QUIET_S, it is well within the second that a caller has."""
+"""The initial timeout of a probe. Together with QUIET_S, it lets a request fail over in less than a second."""
 PROBE_TIMEOUT_S_MAX = 5.0
-"""Twice as long each time that it did not, up to this: the network may be slow."""
+"""The probe timeout doubles after each failed probe, up to this value, because the network may just be slow."""
 LOOP_LAG_S = 0.1
-"""An event loop that comes so much too late is busy with something else."""
+"""If a timer fires this much too late, the client's own event loop was busy, and the delay is not blamed on the node.
+"""
 SUSPECT_S = 0.25
-"""A node that takes so long to say it may not be there: where that does no harm, another is asked beside it."""
+"""A node is suspected to be down if a probe takes longer than this.
+
+A request that may safely run twice is then sent to another node as well.
+"""
 SUSPECT_S_MAX = 0.4
-"""On a loaded machine all take long: as long again as the last time is no reason for doubt, up to this."""
+"""The upper limit of the time after which a node is suspected to be down.
+
+On a loaded machine all probes are slow, so a probe may take twice as long as the previous one, up to this limit.
+"""
 PROBE_INTERVAL_S = 0.35
-"""While somebody waits for a lock, say. With SUSPECT_S, it leaves a good third of a second to whoever is asked then."""
+"""The time between probes of a node while a request, such as a wait for a lock, is pending there.
+
+Together with SUSPECT_S, this leaves over a third of a second for another node to take over within one second.
+"""
 LOCK_WAIT_SILENCE_S_MAX = 5.0
-"""So long a node may be silent that has a client in the line for a lock: elsewhere that one stands at its end."""
+"""How long a node may be unresponsive before the client abandons a wait for a lock at that node.
+
+The limit is generous, because the client may lose its position in the lock's queue at another node.
+"""
 
 SendProbe = Callable[[str, float], Awaitable[str | None]]
-"""(endpoint, seconds) -> None when it has answered anything in time, else why not."""
+"""A function that probes an endpoint with a timeout. It returns None if the node responded, and else an error message.
+"""
 
 
 @dataclass(slots=True)
 class _NodeLiveness:
+    """The probe state of one node."""
+
     last_response_s: float = float("-inf")
     probe_timeout_s: float = PROBE_TIMEOUT_S
     last_probe_duration_s: float = 0.0
-    """To say that it is there, the last time."""
+    """How long the last successful probe took."""
     probe_task: asyncio.Task[str | None] | None = None
 
 
 class LivenessProbe:
-    """Of the nodes of one client. Use it on one event loop."""
+    """Tracks which of a client's nodes are responsive. Use an instance on one event loop."""
 
     def __init__(self, send_probe: SendProbe) -> None:
         self._nodes: defaultdict[str, _NodeLiveness] = defaultdict(_NodeLiveness)
@@ -54,7 +70,7 @@ class LivenessProbe:
         self._is_closed = False
 
     async def close(self) -> None:
-        """Asks nothing more, whoever still wants to know."""
+        """Cancel the probes in progress and start no new ones, even if requests are waiting for them."""
         self._is_closed = True
         if tasks := [node.probe_task for node in self._nodes.values() if node.probe_task is not None]:
             for task in tasks:
@@ -62,19 +78,20 @@ class LivenessProbe:
             await asyncio.wait(tasks)
 
     def note_response(self, endpoint: str) -> None:
-        """It has answered."""
+        """Record that the node at this endpoint has just responded."""
         node = self._nodes[endpoint]
         node.last_response_s = self._now_s()
         node.probe_timeout_s = PROBE_TIMEOUT_S
 
     def responded_recently(self, endpoint: str) -> bool:
-        """Return True if the node has answered so recently that it need not be probed."""
+        """Return True if the node has responded so recently that it need not be probed."""
         return self._now_s() - self._nodes[endpoint].last_response_s < QUIET_S
 
     async def check(self, endpoint: str, on_suspect: Callable[[], None] | None = None) -> str | None:
-        """None when there is a sign of life of it, from just now. on_doubt: called if that takes longer than usual.
+        """Return None if the node is alive, and otherwise an error message. Probe the node unless it has just
+        responded.
 
-        Raises RuntimeError once the client is closed.
+        `on_suspect` is called if the probe takes longer than usual. Raise RuntimeError if the client is closed.
         """
         node = self._nodes[endpoint]
         now_s = asyncio.get_running_loop().time
@@ -85,14 +102,17 @@ class LivenessProbe:
             suspect_s = min(max(SUSPECT_S, 2 * node.last_probe_duration_s), SUSPECT_S_MAX)
             late_s = now_s() + suspect_s + LOOP_LAG_S
             await asyncio.wait([probe_task], timeout=suspect_s)
-            if not probe_task.done() and now_s() < late_s:  # else it was this program that had no time to listen
+            if not probe_task.done() and now_s() < late_s:  # After late_s, the client's own loop was too busy.
                 on_suspect()
                 break
-        await asyncio.wait([probe_task])  # neither ends the other: who is not cancelled must not be told that it was
+        # Unlike a plain await, wait() does not propagate cancellation between the shared probe and this caller.
+        await asyncio.wait([probe_task])
         return "the client was closed" if probe_task.cancelled() else probe_task.result()
 
     async def probe(self, endpoint: str, timeout_s: float) -> None:
-        """Send a probe, and wait until it ends or the timeout passes. Raises RuntimeError if the client is closed."""
+        """Probe a node, and wait until the probe ends or the timeout passes. Raise RuntimeError if the client is
+        closed.
+        """
         await asyncio.wait([self._shared_probe(endpoint)], timeout=timeout_s)
 
     def _shared_probe(self, endpoint: str) -> asyncio.Task[str | None]:
@@ -101,14 +121,16 @@ class LivenessProbe:
             raise RuntimeError("this client is closed")
         node = self._nodes[endpoint]
         if node.probe_task is None:
-            node.probe_task = asyncio.create_task(self._run_probe(endpoint, node))  # noqa: TID251 - held here until it ends
+            node.probe_task = asyncio.create_task(self._run_probe(endpoint, node))  # noqa: TID251 - the task is kept
         return node.probe_task
 
     @asynccontextmanager
     async def monitoring(self, endpoint: str, on_suspect: Callable[[], None] | None = None) -> AsyncIterator[None]:
-        """Raises TimeoutError in the body once the node gives no sign of life any more.
+        """Probe a node while the `async with` block runs, and end the block with TimeoutError if the node is
+        unresponsive.
 
-        on_doubt: called as soon as that may be so; the body then goes on for as long as there is hope.
+        If `on_suspect` is given, it is called as soon as the node may be down, and the block continues until the node
+        has been silent for LOCK_WAIT_SILENCE_S_MAX.
         """
         loop = asyncio.get_running_loop()
         monitors = list[asyncio.Task[None]]()
@@ -138,7 +160,7 @@ class LivenessProbe:
         late_s = began_s + node.probe_timeout_s + LOOP_LAG_S
         try:
             reason = await self._send_probe(endpoint, node.probe_timeout_s)
-            if reason is not None and now_s() > late_s:  # it was this program that had no time to listen
+            if reason is not None and now_s() > late_s:  # The client's own loop was too busy, so probe again.
                 reason = await self._send_probe(endpoint, node.probe_timeout_s)
             if reason is None:
                 self.note_response(endpoint)

@@ -1,9 +1,10 @@
-"""Holds a client's connections and what it knows about each node, and decides in which order nodes are tried.
+"""Holds a client's connections and its knowledge of each node, and decides in which order nodes are tried.
 
-Any node can serve any key. Routing (kvstore/routing) only chooses the node that is tried first.
+Any node can serve any key. Routing only chooses the node that is tried first.
 
-The first attempt of a synchronous call may run outside the event loop (kvstore/client/calling_thread.py). It uses
-route_of(), first(), answered() and pass_over(), so these must stay safe without a lock and must not create tasks.
+The first attempt of a synchronous call may run outside the event loop (kvstore/client/calling_thread.py). That attempt
+uses route_of(), first_endpoint(), note_response() and deprioritize(), so these methods must stay safe without a lock
+and must not create tasks.
 """
 
 from __future__ import annotations
@@ -29,16 +30,17 @@ if TYPE_CHECKING:  # Routing is slow to import, and a command that sends one req
     from kvstore.backends.cluster.routing.router import Router
 
 CONTENDED_S = 1.0
-"""For this long after a lock was found held, requests for it wait from their first attempt on."""
+"""For this long after a lock was found held, acquire requests skip the initial attempt that does not wait."""
 CONTENDED_LOCKS_MAX = 1_000
+"""The number of contended locks that a client remembers. The limit only bounds memory use."""
 MISDIRECTED = 421
-"""The status with which a node's peer port refuses a client. The request had no effect (RFC 9110, 15.5.20)."""
+"""The status with which a node's peer port rejects a client. The request had no effect (RFC 9110, 15.5.20)."""
 _PREFER_ANOTHER_NODE = frozenset({503, 504, 507})
-"""These statuses may mean that only this node is cut off or full, and not the cluster."""
+"""The statuses that may mean that only the responding node is partitioned or out of disk space, and not the cluster."""
 
 
 class NodePool:
-    """The nodes at a client's endpoints."""
+    """The connections to a client's endpoints, and what the client has learned about the node at each endpoint."""
 
     def __init__(
         self,
@@ -57,17 +59,21 @@ class NodePool:
         self._router: Router | None = None
         self._preferred = 0
         self.was_reached = False
-        """Whether a node was ever found at these addresses. From then on, a failure means an outage and not a typo."""
+        """Whether a node was ever found at these endpoints. If so, a failure means an outage and not a mistyped
+        address.
+        """
         self.stopping: set[str] = set()
         """The endpoints whose last response said that the node is shutting down."""
         self._contended_until_s: dict[str, float] = {}
         self.keyless_until_s: dict[tuple[object, ...], float] = {}
-        """Until when writes go without an optional idempotency key, by endpoint and kind of write."""
+        """The time until which writes are sent without a generated idempotency key, for each endpoint and kind of
+        write.
+        """
 
     def open(self) -> None:
         """Prepare for requests on the running event loop.
 
-        Call it again on a new loop if the previous one has ended or belongs to a parent process.
+        Call this method again on a new loop if the previous loop has ended or belongs to a parent process.
         """
         addresses = self.connections.addresses
         credentials = self.connections.credentials
@@ -94,21 +100,23 @@ class NodePool:
         await self.connections.close()
 
     def endpoint_at(self, address: str) -> str:
-        """Return the endpoint for a HOST:PORT that a node reported. It uses TLS if any configured endpoint does."""
+        """Return the URL for a HOST:PORT that a node advertised. The URL uses TLS if any configured endpoint does."""
         return f"{'https' if any(endpoint.startswith('https:') for endpoint in self.endpoints) else 'http'}://{address}"
 
     def is_contended(self, lock_path: str) -> bool:
-        """Return True if this lock was held by others a moment ago, so that a try without a wait would be wasted."""
+        """Return True if another client held this lock a moment ago, so that an attempt that does not wait would be
+        wasted.
+        """
         return lock_path in self._contended_until_s and self.loop.time() < self._contended_until_s[lock_path]
 
     def note_contended(self, lock_path: str) -> None:
-        """Record that others hold this lock."""
+        """Record that another client holds this lock."""
         if len(self._contended_until_s) >= CONTENDED_LOCKS_MAX:
             self._contended_until_s.clear()
         self._contended_until_s[lock_path] = self.loop.time() + CONTENDED_S
 
     def route_of(self, request: Request, *, may_wait: bool = True) -> Destination | None:
-        """Return the request's destination (kvstore/routing), or None if this client does not route it."""
+        """Return the request's routing destination, or None if this client does not route the request."""
         if self._router is None:
             return None
         if request.lowest_key is not None:
@@ -117,7 +125,7 @@ class NodePool:
         return self._router.route_of(request.method, request.path, request.query, request.headers, waits=waits)
 
     def first_endpoint(self, route: Destination | None) -> str:
-        """Return the endpoint to try first: the one that routing chooses, or else the one that worked last."""
+        """Return the endpoint to try first: the one that routing chooses, or else the one that has been working so far."""
         routed = self._router.first_endpoint(route) if self._router is not None and route is not None else None
         return routed or self.endpoints[self._preferred]
 
@@ -130,7 +138,7 @@ class NodePool:
                 yield endpoint
 
     def note_response(self, response: NodeResponse) -> None:
-        """Record what a response shows about its node."""
+        """Update a node's state from its response: its liveness, its routing entry, and whether it is stopping."""
         self.liveness.note_response(response.endpoint)
         self.was_reached = self.was_reached or response.status != MISDIRECTED
         if self._router is not None:
@@ -140,7 +148,7 @@ class NodePool:
         self._note_stopping(response)
 
     def deprioritize(self, endpoint: str) -> None:
-        """Make later requests start at the node after this one, unless another request has done so already."""
+        """Make later requests start at the endpoint after this one, unless they already start elsewhere."""
         if self.endpoints[self._preferred] == endpoint:
             self._preferred = (self._preferred + 1) % len(self.endpoints)
         if self._router is not None:
@@ -154,9 +162,10 @@ class NodePool:
             self.stopping.discard(response.endpoint)
 
     async def _probe(self, endpoint: str, timeout_s: float) -> str | None:
-        """Return None if the node responds or closes the connection in time, and otherwise the reason why it did not.
+        """Probe a node. Return None if the node responds or closes the connection in time, and otherwise an error
+        message.
 
-        The probe has no token, because a node delays its response to a wrong one.
+        The probe carries no token, because a node delays its response to an invalid token.
         """
         try:
             sent_s = self.loop.time()
@@ -165,12 +174,14 @@ class NodePool:
             self._note_stopping(response)
         except ReadFailed as error:
             return str(error) if isinstance(error, ReadTimedOut) else None
-        except NoNodeReachable as error:  # A full node closes the connection. The request reports a wrong address.
+        except NoNodeReachable as error:
+            # A node at its connection limit closes new connections, but is alive. A permanent error, such as a wrong
+            # address, is left for the real request to report.
             return None if {"is_there", "is_lasting"} & set(error.fields) else str(error)
         return None
 
     async def _fetch_overview(self, endpoint: str, timeout_s: float) -> bytes | None:
-        """Return the node's view of its cluster, or None if the request fails."""
+        """Return the body of the node's response to GET /v1/cluster, or None if the request fails."""
         try:
             response = await self.connections.send(endpoint, "GET", CLUSTER, timeout_s)
         except KvstoreError:

@@ -1,4 +1,8 @@
-"""Makes the ids with which a write of one key is safe to retry, at no extra cost for its first attempt."""
+"""Issues request ids, which make a write of one key safe to retry at no extra cost for the first attempt.
+
+A request id contains the cluster's time, so this module also tracks the clock of each node. kvstore/api/request_ids.py
+defines the format.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +15,15 @@ from kvstore.api import request_ids
 from kvstore.cluster.runtime.clock import SystemClock
 
 SAMPLE_S_MAX = 1.0
-"""The time in a slower response is too inexact to use."""
+"""The node's time in a response that took longer than this is too inexact to use."""
 VALID_S = 3_600.0
-"""How long the client's own clock is trusted to keep pace with a node's."""
+"""How long a sample of a node's clock is used. After that, the client's clock may have drifted too far."""
 STEP_MS_MAX = 1_000
+"""A clock that jumps by more than this is treated as reset, for example after the machine was suspended."""
 
 
 class _ClockSample(Struct, frozen=True, gc=False):
-    """A node's clock, and both clocks of this machine at that moment."""
+    """A reading of a node's clock, with this machine's wall clock and monotonic clock at the same moment."""
 
     node_ms: int
     wall_ms: int
@@ -26,7 +31,7 @@ class _ClockSample(Struct, frozen=True, gc=False):
 
 
 class RequestIdSeries:
-    """The writes under one random client id."""
+    """A sequence of numbered writes that share one random client id."""
 
     def __init__(self) -> None:
         self.client = secrets.randbits(60)
@@ -37,7 +42,7 @@ class RequestIdSeries:
 
 
 class IssuedRequestId(Struct, frozen=True, gc=False):
-    """An id that was handed out."""
+    """The request id of one write, as an idempotency key, with the series and the number that it was made from."""
 
     key: str
     series: RequestIdSeries
@@ -45,18 +50,22 @@ class IssuedRequestId(Struct, frozen=True, gc=False):
 
 
 class RequestIds:
-    """The ids of one client in one process."""
+    """Issues the request ids of one client in one process."""
 
     def __init__(self) -> None:
         self._clock = SystemClock()
         self._samples: dict[str, _ClockSample] = {}
         self._without_ids: set[str] = set()
-        """The endpoints whose last response had no time, because they do not support request ids."""
+        """The endpoints whose last response did not have the cluster's time, which means that they do not support
+        request ids.
+        """
         self._series = {True: RequestIdSeries(), False: RequestIdSeries()}
         """One series for writes that start on the event loop, and one for those that start on the calling thread."""
 
     def note_time(self, endpoint: str, headers: Mapping[str, str], took_s: float) -> None:
-        """Remember the node's clock from a response. Ids carry the cluster's time, so the client's may be wrong."""
+        """Record the node's clock from a response. Request ids use the cluster's time, because the client's may be
+        wrong.
+        """
         text = headers.get(request_ids.CLUSTER_TIME, "")
         if not (len(text) == 13 and text.isascii() and text.isdigit()):
             self._samples.pop(endpoint, None)
@@ -66,7 +75,7 @@ class RequestIds:
             self._samples[endpoint] = _ClockSample(int(text), self._clock.wall_ms(), self._clock.monotonic_s())
 
     def supports_request_ids(self, endpoint: str) -> bool:
-        """Return True if the last response from there came from a node of a cluster that supports request ids."""
+        """Return True if this endpoint's last response came from a node whose cluster supports request ids."""
         return endpoint in self._samples
 
     def needs_time(self, endpoint: str) -> bool:
@@ -81,7 +90,7 @@ class RequestIds:
         return None if passed_s > VALID_S or has_slept else sample.node_ms + int(passed_s * 1000)
 
     def issue(self, endpoint: str, *, is_on_loop: bool = True) -> IssuedRequestId | None:
-        """Return a new id, or None if that node has not yet shown its clock and its support for ids."""
+        """Return a new request id, or None if the node's clock or its support for request ids is not known yet."""
         if (now_ms := self._node_ms(endpoint)) is None:
             return None
         series = self._series[is_on_loop]
@@ -100,7 +109,10 @@ class RequestIds:
         )
 
     def finish(self, issued: IssuedRequestId, *, is_known: bool) -> None:
-        """End a write. If its outcome is unknown, its series ends too, so that nodes keep its result for a retry."""
+        """Record that a write has ended.
+
+        If the write's outcome is unknown, start a new series, so that nodes keep the write's result for a retry.
+        """
         if is_known:
             issued.series.unfinished.pop(issued.number, None)
             return

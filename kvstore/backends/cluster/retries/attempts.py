@@ -1,14 +1,14 @@
 """Sends the attempts of one request, until a response is final or the deadline has passed.
 
-retry_policy.py decides what may follow a failure. This module handles nodes that are silent:
+retry_policy.py decides what may follow a failure. This module handles nodes that do not respond:
 
-- A read goes to the next node too after a moment, and the first response counts.
-- A wait for a lock does the same once its node may be down. Each attempt has its own lock token, and a token whose
-  response was lost is released.
-- Any other write waits for as long as its node responds to probes (signs_of_life.py). If there are several nodes, it is
-  only sent to one that has just responded and is not shutting down.
+- A read is also sent to the next node after a short delay (a hedged request), and the first response wins.
+- A wait for a lock is also sent to the next node once its node is suspected to be down. Each attempt has its own lock
+  token, and a token whose response was lost is released.
+- Any other write waits for as long as its node responds to probes (pool/liveness_probe.py). If there are several nodes,
+  the write is only sent to a node that has just responded and is not shutting down.
 
-If a node cannot accept an idempotency key that the client chose itself, the write goes to that node without one.
+If a node cannot accept an idempotency key that the client generated, the write goes to that node without a key.
 """
 
 from __future__ import annotations
@@ -35,17 +35,25 @@ from kvstore.backends.cluster.transport.pipeline_connection import Exchange
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, NotApplied, OutcomeUnknown, ReadTimedOut
 
 QUEUED_S_MIN = 1.0
-"""If a wait for a lock breaks off sooner than this, it does not prove that a node had queued it."""
+"""A wait for a lock that lasted at least this long before it broke is assumed to have been queued by a node."""
 RELEASE_TIMEOUT_S = 2.0
-"""The timeout for releasing a lock that a lost attempt may have acquired. If that fails, its lease expires anyway."""
+"""The timeout for releasing a lock that a lost attempt may have acquired. If the release fails, the lease expires
+anyway.
+"""
 KEYLESS_S = 2.0
-"""For this long, a node that refused an optional idempotency key gets none with that kind of write."""
+"""After a node rejects a generated idempotency key, writes of the same kind go to that node without a key for this
+long.
+"""
 PAGE_HEDGE_DELAY_S = 2.0
-"""For this long, a page with a long timeout is requested from one node only, so that busy nodes do not repeat work."""
+"""The delay before a listing or a count with a long timeout is also sent to a second node.
+
+These requests are expensive, and a shorter delay would make busy nodes repeat each other's work.
+"""
 FAST_PATH_TIMEOUT_S_MIN = 0.5
-"""A pipelined request has no timer of its own at first, so it needs this much time."""
+"""The shortest timeout with which a request may take the fast path, where the request has no timer of its own at first.
+"""
 CLOCK_PROBE_SHARE = 0.25
-"""The share of its remaining time for which a write waits to learn the cluster's clock."""
+"""The fraction of its remaining time that a write may spend on a probe to learn the cluster's clock."""
 NEW_TOKEN = "KV-New-Token"
 _SHORT_REQUESTS = (KEYS, INCR, APPEND, TOUCH, GETSET, TXN, LOCKS)
 
@@ -53,7 +61,7 @@ log = logging.getLogger("kvstore.client")
 
 
 class RequestAttempts:
-    """The attempts of one request."""
+    """Sends one request to one node after another, as its retry policy allows."""
 
     def __init__(self, pool: NodePool, request: Request, timeout_s: float) -> None:
         self._pool = pool
@@ -64,7 +72,11 @@ class RequestAttempts:
         self._policy = policy
         self.deadline_s = policy.deadline_s
         self._authorization = pool.connections.credentials.headers() if policy.key else {}
-        """Idempotency keys belong to a token. A retry with a token that was renewed meanwhile would apply again."""
+        """The Authorization header for all attempts with an idempotency key.
+
+        Idempotency keys are scoped to a token, so a retry with a token that was rotated meanwhile would be applied
+        again.
+        """
         self._route = pool.route_of(request)
         self._may_have_id = request.may_have_id and request.is_key_optional
         self._id: IssuedRequestId | None = None
@@ -73,14 +85,16 @@ class RequestAttempts:
         self.starts_on_loop = self._is_on_loop
         """False if a synchronous caller runs this coroutine on its own thread, until the coroutine first suspends."""
         self._first_exchange: Exchange | BlockingExchange | None = None
-        """The first attempt, if _try_quickly() has left it unfinished."""
+        """The first attempt, if _try_fast_path() has left it unfinished."""
 
     def unsent_error(self, error: NotApplied) -> KvstoreError:
         """Return the error to raise if this request cannot be started."""
         return self._policy.unsent_error(error)
 
     async def run(self) -> NodeResponse:
-        """Try until there is a final response, or no time is left."""
+        """Make attempts until a node sends a successful response, and return it. Raise KvstoreError if the request
+        fails.
+        """
         is_known = True
         try:
             if (response := await self._try_fast_path()) is not None:
@@ -101,8 +115,9 @@ class RequestAttempts:
     async def _try_fast_path(self) -> NodeResponse | None:
         """Make the first attempt without a task or a timer, if its node is known to be healthy.
 
-        Return None if _run() has to go on: with another attempt, or with this one because it is slow. For a lock, this
-        attempt does not wait, so it can go to the lock's primary and share a request with other calls.
+        Return None if _run_with_retries() has to continue, either with a new attempt or with this attempt because it is
+        slow. For a lock, this attempt does not wait, so it can go to the lock's primary and share an HTTP request with
+        other calls.
         """
         request = self._request
         pool = self._pool
@@ -187,11 +202,14 @@ class RequestAttempts:
     async def _pause(self, pause_s: float) -> None:
         if pause_s + ATTEMPT_S_MIN > self._policy.remaining_s():
             raise self._policy.final_error()
-        log.info("trying again: %s", self._policy.error)
+        log.info("retrying the request after an error: %s", self._policy.error)
         await asyncio.sleep(pause_s)
 
     async def _attempt_in_parallel(self, endpoints: Sequence[str]) -> NodeResponse | None:
-        """Add an attempt at the next endpoint whenever the last is silent. Return the first final response, or None."""
+        """Start an attempt at each endpoint in turn, whenever the previous attempt is slow or fails.
+
+        Return the first successful response, or None if all attempts failed and may be retried.
+        """
         tasks: list[asyncio.Task[NodeResponse | None]] = []
         pending: set[asyncio.Future[NodeResponse | None]] = set()
         is_bulk = self._request.path in (LISTING, COUNT) and self._timeout_s >= 10 * PAGE_HEDGE_DELAY_S
@@ -202,7 +220,7 @@ class RequestAttempts:
             while newest is not None or pending:
                 silence: asyncio.Future[NodeResponse | None] = asyncio.get_running_loop().create_future()
                 if newest is not None:
-                    tasks.append(asyncio.create_task(self._attempt(newest, silence)))  # noqa: TID251 - `begun` holds it
+                    tasks.append(asyncio.create_task(self._attempt(newest, silence)))  # noqa: TID251 - kept in `tasks`
                     pending.add(tasks[-1])
                 following = next(untried, None)
                 wait_s = hedge_delay_s if self._request.is_read and following is not None else None
@@ -224,9 +242,10 @@ class RequestAttempts:
     async def _attempt(
         self, endpoint: str, silence: asyncio.Future[NodeResponse | None] | None = None
     ) -> NodeResponse | None:
-        """Return the final response, or None if another attempt may follow. Raises the error that ends the request.
+        """Make one attempt. Return the successful response, or None if a retry may follow. Raise an error that is
+        final.
 
-        `silence` is resolved when a wait for a lock should start at another node too.
+        The future `silence` is resolved when a wait for a lock should also start at another node.
         """
         request = self._request
         policy = self._policy
@@ -256,7 +275,8 @@ class RequestAttempts:
             if not policy.may_be_applied:
                 raise
             raise OutcomeUnknown(
-                "The client was closed before it heard what became of this; it may be applied.",
+                "Outcome unknown: the client was closed before a node confirmed the write, so the write may or may not "
+                "have been applied.",
                 idempotency_key=policy.key,
             ) from closed
         waited_s = self._now_s() - began_s
@@ -275,7 +295,9 @@ class RequestAttempts:
         return None
 
     def _write_kind(self, endpoint: str) -> tuple[object, ...]:
-        """Return what decides whether a node accepts an optional idempotency key."""
+        """Return the properties of this request that determine whether a node accepts a generated idempotency key for
+        it.
+        """
         request = self._request
         return endpoint, request.method, request.query.get("consistency"), request.path in (BATCH, LISTING)
 
@@ -295,7 +317,8 @@ class RequestAttempts:
     def _note_failure(self, endpoint: str, error: KvstoreError, response: NodeResponse | None) -> None:
         """Prepare the next attempt, or raise the error that ends the request.
 
-        If the node refused an optional key, a request id falls back to a random key, and a random key to none.
+        If the node rejected a generated idempotency key, a request id falls back to a random key, and a random key to
+        no key.
         """
         policy = self._policy
         if not (
@@ -311,7 +334,9 @@ class RequestAttempts:
             self._pool.keyless_until_s[self._write_kind(endpoint)] = self._now_s() + KEYLESS_S
 
     def _note_failed_acquire(self, token: str, error: KvstoreError, waited_s: float) -> None:
-        """Forget a token that was certainly not granted, and notice a node that died while it held the request."""
+        """Forget a lock token that was certainly not granted. Also record if the failure proves that a node was
+        reached.
+        """
         if isinstance(error, OutcomeUnknown):
             self._pool.was_reached |= waited_s > QUEUED_S_MIN
             return
@@ -333,19 +358,19 @@ class RequestAttempts:
         if self._first_exchange is None and (reason := await liveness.check(endpoint)) is not None:
             raise NoNodeReachable(reason)
         if self._first_exchange is None and endpoint in self._pool.stopping:
-            raise NoNodeReachable("it is stopping")
+            raise NoNodeReachable("the node is shutting down")
         try:
             async with liveness.monitoring(endpoint, None if silence is None else lambda: _signal_silence(silence)):
                 return await self._send(endpoint, token, deadline_s)
         except TimeoutError as error:
-            raise OutcomeUnknown("it gave no sign of life any more") from error
+            raise OutcomeUnknown("the node stopped responding") from error
 
     async def _send(self, endpoint: str, token: str, deadline_s: float) -> NodeResponse:
-        """Send one attempt, or go on with the one that _try_quickly() began."""
+        """Send one attempt, or continue the attempt that _try_fast_path() started."""
         exchange = self._first_exchange
         self._first_exchange = None
         if exchange is None and deadline_s <= self._now_s():
-            raise NoNodeReachable("no time was left to ask it")
+            raise NoNodeReachable("timeout before the request was sent")
         call = self._prepare_call(endpoint, token, deadline_s) if exchange is None else exchange.call
         if exchange is None and self._may_pipeline(endpoint):
             exchange = self._pool.pipeline.send(endpoint, call)
@@ -353,7 +378,7 @@ class RequestAttempts:
             return response
         sent_s = self._now_s()
         if deadline_s <= sent_s:
-            raise NoNodeReachable("no time was left to ask it")
+            raise NoNodeReachable("timeout before the request was sent")
         response = await self._pool.connections.send(
             endpoint, call.method, call.target, deadline_s - sent_s, headers=call.headers, body=call.body
         )
@@ -366,19 +391,22 @@ class RequestAttempts:
         is_known = self._pool.ids.supports_request_ids(endpoint) and endpoint in connections.addresses
         if not (is_known and request.path.startswith(_SHORT_REQUESTS) and connections.uses_token(endpoint)):
             return False
-        values = "".join(request.headers.values())  # The pipeline writes them as they are.
+        values = "".join(request.headers.values())  # The pipeline does not escape header values.
         return values.isascii() and values.isprintable()
 
     async def _result_of(self, exchange: Exchange | BlockingExchange, deadline_s: float) -> NodeResponse | None:
-        """Wait for a pipelined request. Return None if it was not sent. Raises the same errors as Connections.ask()."""
+        """Wait for the response to a pipelined request, or return None if the request was not sent.
+
+        Raise the errors that transport/connection_errors.py describes.
+        """
         try:
             async with asyncio.timeout_at(deadline_s):
                 while (result := await exchange.result) is Pending.SLOW:
                     pass
         except TimeoutError:
             if exchange.connection is None:
-                raise NoNodeReachable("not connected in time") from None
-            reason = f"no answer within {deadline_s - self._policy.began_s:.2g} s"
+                raise NoNodeReachable("connection timeout") from None
+            reason = f"no response within {deadline_s - self._policy.began_s:.2g} s"
             raise (ReadTimedOut if self._request.is_read else OutcomeUnknown)(reason) from None
         finally:
             exchange.abandon()

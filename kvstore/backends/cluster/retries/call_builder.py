@@ -1,4 +1,4 @@
-"""Builds the HTTP request for one attempt. Its timeout, its TTL and its lock wait shrink as time passes."""
+"""Builds the HTTP request for one attempt. The timeout, the TTL and the lock wait shrink from attempt to attempt."""
 
 from __future__ import annotations
 
@@ -15,16 +15,19 @@ from kvstore.backends.cluster.retries.retry_policy import RetryPolicy
 from kvstore.backends.cluster.transport.messages import trace_headers
 
 MARGIN_SHARE = 0.1
+"""The timeout sent to a node is shorter than the client's by this fraction, so that the response arrives in time."""
 MARGIN_S_MAX = 0.5
-"""A node's timeout is shorter than the client's by this margin, so that its response still arrives in time."""
+"""The upper limit of the margin between the client's timeout and the timeout that is sent to a node."""
 NODE_TIMEOUT_S_MAX = 60.0
 """The longest timeout that a node accepts."""
 WAITED_S_MIN = 0.05
-"""A shorter wait is reported as 0: the request is new, and joins the end of the lock's queue."""
+"""A shorter wait for a lock is reported as 0, so that a new request joins the end of the lock's queue."""
 
 
 def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: float, deadline_s: float) -> Call:
-    """Return the HTTP request for an attempt that ends at `end_s`. `timeout_s` is that of the whole request."""
+    """Return the HTTP request for an attempt that ends at `deadline_s`. `timeout_s` is the timeout of the whole
+    request.
+    """
     query = dict(request.query)
     headers = {**request.headers, **trace_headers()}
     remaining_s = deadline_s - now_s
@@ -56,7 +59,7 @@ def _query_text(parameters: tuple[tuple[str, str], ...]) -> str:
 
 
 def _kind_of_key(key: str) -> str:
-    """Return the `idempotency` parameter for this key."""
+    """Return the value of the `idempotency` query parameter for this idempotency key."""
     if key.startswith(request_ids.PREFIX):
         return request_ids.LOGGED
     return "auto" if key.startswith(GENERATED_KEY_PREFIX) else "required"
@@ -64,7 +67,7 @@ def _kind_of_key(key: str) -> str:
 
 @lru_cache(256)
 def _node_timeout(remaining_ms: int) -> str:
-    """Return the `timeout` parameter. It changes in coarse steps, because nodes cache the queries that they parse."""
+    """Return the `timeout` query parameter, rounded to coarse steps because nodes cache parsed queries."""
     remaining_s = remaining_ms / 1000
     node_timeout_s = min(remaining_s - min(remaining_s * MARGIN_SHARE, MARGIN_S_MAX), NODE_TIMEOUT_S_MAX)
     step_s = 0.1 if node_timeout_s >= 1 else 0.01 if node_timeout_s >= 0.1 else 0.001

@@ -1,11 +1,11 @@
-"""Decides whether and when a failed request is retried, and which error its caller gets. It does no I/O.
+"""Decides whether and when a failed request is retried, and which error its caller gets. The module does no I/O.
 
-    the node was not reached, or      The request was not applied. It goes to another node, or to the same node after
-    responded 429, 503 or 507         its Retry-After or after a growing pause.
-    the response was lost, or was     A read is retried. So is a write that does no harm if it is applied twice: a lock
-    504 or 500                        request, a vote, or a write over one specific version. Any other write without an
-                                      idempotency key ends with OutcomeUnknown, and is never sent again.
-    any other error                   The caller gets that error.
+- If the node was not reached, or responded with 429, 503 or 507, the request was not applied. The request goes to
+  another node, or to the same node after its Retry-After or a back-off delay.
+- If the response was lost, or was 500 or 504, a read is retried. So is a write that is harmless if it is applied twice:
+  a lock request, a vote, or a write that is conditional on one version. Any other write without an idempotency key ends
+  with OutcomeUnknown, and is never sent again.
+- Any other error is passed to the caller.
 
 A write with an idempotency key is applied once however often it is sent, so it is retried too. Once an attempt may have
 been applied, only a success or a failed condition makes the outcome known again.
@@ -38,21 +38,24 @@ from kvstore.errors import (
 BACKOFF = BackoffSchedule(first_s=0.05, max_s=1.0, jitter=(0.5, 1.0))
 """The pauses before a node that failed is tried again. A cluster routes around a lost node in about a second."""
 ATTEMPT_S_MIN = 0.005
-"""No attempt starts with less time than this, because its response could not arrive in time."""
+"""No attempt starts with less time remaining than this, because its response could not arrive in time."""
 KEYED_ATTEMPT_S_MIN = 1.0
 """An attempt with an idempotency key gets at least this long, because cutting it short makes its outcome unknown."""
 
 _MESSAGES: dict[type[KvstoreError], str] = {
-    NoNodeReachable: "No node could be reached, so nothing was applied: {}.",
-    ReadFailed: "No node gave an answer: {}. Reading again is safe.",
-    ReadTimedOut: "No node gave an answer in time: {}. Reading again is safe.",
-    OutcomeUnknown: "It was sent and its answer never came, so it may be applied: {}. Read before you repeat it.",
+    NoNodeReachable: "Cannot connect to any node ({}). Nothing was applied.",
+    ReadFailed: "Read failed: no node responded ({}). It is safe to retry.",
+    ReadTimedOut: "Timeout: no node responded to the read in time ({}). It is safe to retry.",
+    OutcomeUnknown: (
+        "Outcome unknown: the write was sent but no response arrived ({}). The write may or may not have been applied. "
+        "Read the data before you retry."
+    ),
 }
-"""The messages for errors without a response. The placeholder lists each endpoint and why it failed."""
+"""The messages for requests that got no response. The placeholder lists each endpoint and why it failed."""
 
 
 class RetryPolicy:
-    """The deadline and the failures of one request."""
+    """Tracks the deadline and the failures of one request, and decides whether and when the request is retried."""
 
     def __init__(self, pool: NodePool, request: Request, timeout_s: float) -> None:
         self._pool = pool
@@ -61,36 +64,46 @@ class RetryPolicy:
         self._now_s = pool.loop.time
         self.began_s = self._now_s()
         self.retry_window_start_s = self.began_s
+        """The time from which the timeout for retries counts. Time spent waiting in a lock's queue moves it forward."""
         self.deadline_s = self.began_s + request.wait_s + timeout_s
         self.not_before_s: dict[str, float] = {}
-        """When each endpoint that failed may be tried again."""
+        """The earliest time at which each endpoint that failed may be tried again."""
         self._delays_s: dict[str, float] = {}
         """The current back-off delay of each endpoint that failed, before jitter."""
         self.connection_errors: dict[str, KvstoreError] = {}
-        """Why each endpoint gave no response."""
+        """The last error of each endpoint that gave no response."""
         self.error: KvstoreError | None = None
         key = request.idempotency_key
+        """The idempotency key of the current attempt. After a lost response, the key no longer changes."""
         self.key = key
         """The idempotency key of the current attempt. After a lost response it does not change any more."""
         self.may_be_applied = key is not None and not request.is_key_optional and key.startswith(GENERATED_KEY_PREFIX)
-        """Whether an attempt may have been applied. A random key from the caller comes from an OutcomeUnknown."""
+        """Whether an earlier attempt may have been applied.
+
+        This is true from the start if the caller passes a generated key, because such a key comes from an
+        OutcomeUnknown error.
+        """
 
     def remaining_s(self) -> float:
-        """Return for how much longer attempts may start.
+        """Return the number of seconds during which further attempts may start.
 
-        A lock request that no node has queued gets only the ordinary timeout, and not its whole wait.
+        A lock request that no node has queued gets only the ordinary timeout, and not its whole wait time.
         """
         window_s = max(self._timeout_s, TIMEOUT_S) if self.may_be_applied else self._timeout_s
         return min(self.deadline_s, self.retry_window_start_s + window_s) - self._now_s()
 
     def has_time_for_attempt(self) -> bool:
-        """Return False if another attempt would probably end at the deadline, and so with an unknown outcome."""
+        """Return False if another attempt would probably be cut off by the deadline, which would make its outcome
+        unknown.
+        """
         is_known_to_have_failed = self.key is not None and self.error is not None and not self.may_be_applied
         needed_s = min(KEYED_ATTEMPT_S_MIN, self._timeout_s / 10) if is_known_to_have_failed else ATTEMPT_S_MIN
         return self.remaining_s() >= needed_s
 
     def attempt_deadline_s(self) -> float:
-        """Return the deadline of the next attempt. If a retry is safe, half of the time is kept for it."""
+        """Return the deadline of the next attempt. If a retry is safe, half of the remaining time is reserved for the
+        retry.
+        """
         half_s = (self.deadline_s - self._now_s()) / 2
         is_split = half_s >= KEYED_ATTEMPT_S_MIN if self.key else self._request.may_repeat and not self._request.wait_s
         return self.deadline_s - half_s if is_split else self.deadline_s
@@ -119,7 +132,10 @@ class RetryPolicy:
             if self.may_be_applied and request.done_if is not None and isinstance(error, request.done_if):
                 raise AlreadyApplied from error
             if self.may_be_applied and isinstance(error, (NotAllowed, request.unknown_if or ())):
-                detail = f"An answer was lost, and what it was to may be applied: asked again, a node said: {error}"
+                detail = (
+                    "Outcome unknown: a response was lost, so the write may or may not have been applied. "
+                    f"The retry failed with: {error}"
+                )
                 raise OutcomeUnknown(detail, **error.fields) from error
             raise self._with_endpoint_details(error)
         # A node's response tells the caller more than a failure to reach another node.
@@ -132,21 +148,25 @@ class RetryPolicy:
         self.not_before_s[endpoint] = math.inf if skip_endpoint else self._now_s() + pause_s
 
     def final_error(self) -> KvstoreError:
-        """Return the error for a request that has no time or no node left."""
+        """Return the error for a request that has run out of time or of nodes to try."""
         if self.error is None:
-            return self.unsent_error(NotApplied(f"No time was left to ask a node; {self._timeout_s:g} s is too short."))
+            detail = f"Timeout: {self._timeout_s:g} s is too short to contact a node. Nothing was sent."
+            return self.unsent_error(NotApplied(detail))
         if self._is_in_doubt:
             return self._unknown_outcome_error(self.error)
         error = self._with_endpoint_details(self.error)
         if not self.may_be_applied or isinstance(error, OutcomeUnknown):
             return error
         return OutcomeUnknown(
-            f"An answer was lost, and no node gave another within {self._timeout_s:g} s: it may be applied. "
-            f"The last was: {error}"
+            f"Outcome unknown: a response was lost and no retry succeeded within {self._timeout_s:g} s, so the write "
+            f"may or may not have been applied. The last retry failed with: {error}"
         )
 
     def unsent_error(self, error: NotApplied) -> KvstoreError:
-        """Return the error for a request that was never sent. If it repeats an unknown write, that stays unknown."""
+        """Return the error for a request that was never sent.
+
+        If the request retries an earlier write whose outcome is unknown, the error is OutcomeUnknown.
+        """
         if not self._is_in_doubt:
             return error
         detail = f"{error} The earlier write with the idempotency key {self.key} may still have been applied."
@@ -154,23 +174,25 @@ class RetryPolicy:
 
     @property
     def _is_in_doubt(self) -> bool:
-        """Return True if the write may have been applied, and a retry can find out."""
+        """Return True if the write may have been applied, and a retry with its idempotency key can find out."""
         return self.may_be_applied and self.key is not None
 
     def _unknown_outcome_error(self, last: KvstoreError) -> OutcomeUnknown:
-        reason = self._describe_endpoints() if last.status is None else f"the last answer was {last.status} {last.code}"
+        reason = self._describe_endpoints() if last.status is None else f"last response: {last.status} {last.code}"
         is_request_id = (self.key or "").startswith(request_ids.PREFIX)
-        when = "at once (later writes of the key can erase the result)" if is_request_id else "within ten minutes"
+        when = "immediately (later writes to the key can erase its result)" if is_request_id else "within ten minutes"
         detail = (
-            f"It was sent and no node said what became of it, so it may be applied: {reason}. To find out, send the "
-            f"same again {when}, with the idempotency key {self.key}"
+            f"Outcome unknown: the write was sent but no node confirmed it ({reason}). The write may or may not have "
+            f"been applied. To find out, repeat the same request {when} with the idempotency key {self.key}"
         )
         fields = {**last.fields, "outcome": "unknown", "idempotency_key": self.key}
         status = last.status if isinstance(last, OutcomeUnknown) else None
         return OutcomeUnknown(detail, status=status, receipt=last.receipt, **fields)
 
     def _with_endpoint_details(self, error: KvstoreError) -> KvstoreError:
-        """Return a node's error as it is. For any other error, list the endpoints that were tried."""
+        """Return a node's error unchanged. Replace a connection error with one that lists all endpoints that were
+        tried.
+        """
         if error.status is not None:
             return error
         tried = {endpoint: failure.detail for endpoint, failure in self.connection_errors.items()}
@@ -182,11 +204,15 @@ class RetryPolicy:
 
 
 def rejects_idempotency_key(error: KvstoreError) -> bool:
-    """Return True if the node does not accept an idempotency key with this request, or not at present."""
+    """Return True if the error says that the node does not accept an idempotency key for this request at present."""
     return error.code == "bad-parameter" and error.fields.get("parameter") == "idempotency"
 
 
 def _may_mistake_retry(request: Request, error: KvstoreError) -> bool:
-    """Return whether an older node may have reported a reused key only because its settings differ from another's."""
+    """Return True if an `idempotency-key-reused` error may be false.
+
+    Nodes of older releases include their own settings in the fingerprint of some requests. Such a node can mistake a
+    retry for a different request if the first attempt went to a node with other settings.
+    """
     depends_on_settings = request.path in (TXN, BATCH, LISTING) or request.path.startswith(APPEND)
     return depends_on_settings and error.code == "idempotency-key-reused" and "fingerprint_version" not in error.fields

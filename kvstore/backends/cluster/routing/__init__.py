@@ -1,8 +1,8 @@
-"""Which of a client's endpoints a request is best sent to: a guide, never a part of safety.
+"""Chooses the endpoint that can serve a request without forwarding it to another node.
 
-    route.py     what a request is about, and whom it is for: its key's primary, or any replica of it
-    table.py     what the nodes told: who stands behind which endpoint, who holds what, who is fit; and the router,
-                 which learns that in the background, and doubts it when an answer or a failure says otherwise
+Routing is only an optimization. Any node can serve any key, so a wrong choice costs one extra hop between nodes and
+never affects correctness.
 
-Any node answers for any key, so a wrong guess costs what not guessing costs: a hop between nodes.
+Start with route.py, which finds the key of a request. table.py maps a key to an endpoint, and router.py keeps that
+table up to date in the background.
 """

@@ -1,16 +1,16 @@
-"""What a request is about, and which node spares the others work. Pure.
+"""Determines the key that a request concerns, and whether the request should go to that key's primary or any replica.
 
-    strong put or delete, a read under a fence,      the key's primary, which proposes all changes of the key: any
-    an edit, a vote, a step of a lock                other node hands it on, at some sixth more work for all of them
-    weak or eventual put or delete, any other read   a replica, where not every node is one: any other node holds
-                                                     nothing of the key, and has to ask
-    acquiring a lock with a wait                     nobody in particular: the line is kept by the primary, and who
-                                                     waits at another node keeps the place when that one dies
-    listing, batch                                   nobody in particular: a listing asks all nodes anyway, and what a
-                                                     batch hands on travels together: splitting it gains nothing
+- Strong puts and deletes, fenced reads, atomic operations, vote proposals and lock changes go to the primary, which
+  proposes all changes of the key. Any other node would forward them, which costs the cluster about a sixth more work.
+- Weak or eventual writes and all other reads go to any replica, because a node that is not a replica has no copy of the
+  key.
+- A request that waits for a lock is not routed. The primary keeps the lock's queue, and a client that waits at another
+  node keeps its position if the primary fails.
+- Listings and batches are not routed. A listing involves all nodes anyway. A node forwards the operations of a batch
+  together, so splitting the batch in the client would gain nothing.
 
-All of this is read from the path and the headers. A transaction has its keys in its body, so the client names the
-lowest of them itself, and sends the transaction to that key's primary.
+The destination is derived from the method, path, query and headers. The keys of a transaction are in its body, so the
+caller supplies the lowest key (Request.lowest_key), and the transaction goes to that key's primary.
 """
 
 from __future__ import annotations
@@ -30,20 +30,21 @@ _ATOMIC_OPERATIONS = (INCR, APPEND, TOUCH, GETSET)
 
 
 class Destination(NamedTuple):
-    """Where a request wants to go."""
+    """The key that a request concerns, and the kind of node that should receive the request."""
 
     key: bytes
-    """The register that it is about: a key of applications, or that of a lock or vote."""
+    """An application's key, or the internal key under which a lock or a vote is stored."""
     to_primary: bool
-    """Else any replica is as good."""
+    """True if the request should go to the key's primary, and False if any replica of the key will do."""
 
 
 def route_of(
     method: str, path: str, query: Mapping[str, str], headers: Mapping[str, str], *, waits: bool = False
 ) -> Destination | None:
-    """The route of a request; None where all nodes are alike. waits: for a lock that others hold.
+    """Return the destination of a request, or None if all nodes can serve the request equally well.
 
-    path: percent-encoded. A level that the request does not name is taken to be strong.
+    `path` is percent-encoded. `waits` is True if the request may wait for a lock. A request without a consistency level
+    is assumed to be strong.
     """
     if waits:
         return None

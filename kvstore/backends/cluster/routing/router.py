@@ -1,4 +1,16 @@
-"""x"""
+"""Keeps a client's routing table up to date in the background, and chooses the first endpoint for each request.
+
+- The table is first loaded when the client has sent enough requests for routing to pay off. A command that sends one
+  request therefore makes no extra requests. To load the table, the router requests GET /v1/cluster from each endpoint.
+- The table is refreshed periodically. It is refreshed sooner if an endpoint fails, stops responding, is unavailable or
+  shutting down, or responds with an unexpected epoch or node name.
+- An endpoint that fails is removed from the table until the next refresh. An endpoint that responds as several nodes,
+  as a load balancer does, is removed permanently.
+- A table with an old epoch stays in use until the next refresh, because a membership change takes five epochs and most
+  of them move no primary.
+
+Routing decides only which endpoint is tried first. It changes neither the request nor the order of the other endpoints.
+"""
 
 from __future__ import annotations
 
@@ -13,25 +25,34 @@ from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable, decode_overview
 
 LEARN_AFTER = 10
-"""Requests for which all of that may help. A look is as dear as a few of them, and opens connections to all nodes."""
+"""The routing table is first loaded after this many routable requests.
+
+Loading the table costs as much as a few requests, and opens connections to all nodes.
+"""
 REFRESH_INTERVAL_S = 30.0
-"""While all is well: a node that has become unfit, or fit again, is a hop more until then."""
+"""The time between refreshes of a complete routing table.
+
+If a node's health changes, some requests take an extra hop for up to this long.
+"""
 REFRESH_RETRY_S = 1.0
-"""The delay before a routing table that seems stale is refreshed."""
+"""The delay before a routing table that seems stale is refreshed.
+
+The delay doubles, up to REFRESH_INTERVAL_S, while any endpoint is unreachable, has an old epoch or is not a member.
+"""
 REFRESH_TIMEOUT_S = 1.0
-"""A node that does not say who it is within this time is not asked first."""
+"""A node that does not return its cluster overview within this time is left out of the routing table."""
 REFRESH_JITTER = 0.25
-"""Looks of many clients shall not keep step."""
+"""Refresh delays vary randomly by this fraction, so that many clients do not all refresh at the same moment."""
 
 FetchOverview = Callable[[str, float], Awaitable[bytes | None]]
-"""(endpoint, seconds) -> its GET /v1/cluster; None where that could not be had in time. Raises nothing."""
+"""A function that takes an endpoint and a timeout, and returns the body of GET /v1/cluster, or None on any failure."""
 
 
 class Router:
-    """Routes the requests of one client. Create it on an event loop.
+    """Routes the requests of one client. A Router must be created on an event loop.
 
-    first(), answered() and failed() may also be called from another thread. A race can only make routing worse until
-    the next look.
+    first_endpoint(), note_response() and note_failure() may also be called from another thread. A race between threads
+    can only cause a worse choice of endpoint until the next refresh.
     """
 
     route_of = staticmethod(route_of)
@@ -43,7 +64,7 @@ class Router:
         self._loop = asyncio.get_running_loop()
         self._is_closed = False
         self._load_balancers: set[str] = set()
-        """Behind which there are several nodes."""
+        """The endpoints that have responded as several different nodes."""
         self._fetch_overview = fetch_overview
         self._random = source or random.Random()
         self._replica_offset = self._random.randrange(1 << 16)
@@ -56,11 +77,11 @@ class Router:
 
     @staticmethod
     def route_to_primary(key: bytes) -> Destination:
-        """Return the route to this key's primary."""
+        """Return the destination for a request that should go to this key's primary."""
         return Destination(key, to_primary=True)
 
     async def close(self) -> None:
-        """Learns nothing more."""
+        """Stop refreshing the routing table, and cancel a refresh that is in progress."""
         self._next_refresh_s = float("inf")
         self._is_closed = True
         if self._refresh_task is not None:
@@ -68,7 +89,10 @@ class Router:
             await asyncio.wait([self._refresh_task])
 
     def first_endpoint(self, route: Destination) -> str | None:
-        """Whom to ask first; None where that makes no difference, or nothing is known."""
+        """Return the endpoint to try first, or None if the choice makes no difference or there is no routing table yet.
+
+        Also start a refresh of the table if one is due.
+        """
         table = self._table
         if table is not None and table.all_are_replicas and not route.to_primary and not self._is_stale:
             return None
@@ -82,12 +106,12 @@ class Router:
                 self._loop.call_soon_threadsafe(self._start_refresh)
         return None if table is None else table.endpoint_for(route)
 
-    # -- what becomes of requests ----------------------------------------------------------------------------------
+    # -- results of requests ----- ----------------------------------------------------------------------------------
 
     def note_response(self, endpoint: str, headers: Mapping[str, str]) -> None:
-        """It has answered, so."""
+        """Check a response's headers against the routing table, and schedule an early refresh if they disagree."""
         table = self._table
-        if headers.get("Connection") == "close":  # it is about to stop
+        if headers.get("Connection") == "close":  # The node is shutting down.
             self.note_failure(endpoint)
         signature = table.signatures.get(endpoint) if table is not None else None
         receipt = headers.get("KV-Receipt")
@@ -97,12 +121,13 @@ class Router:
         if node in receipt:
             self._mark_stale()
             return
-        if epoch in receipt + ",":  # under another epoch, it may have replaced the one that was there
+        # Another node responded. In the same epoch that means a load balancer; in a new epoch it may be a replacement.
+        if epoch in receipt + ",":
             self._load_balancers.add(endpoint)
         self.note_failure(endpoint)
 
     def note_failure(self, endpoint: str) -> None:
-        """Nothing came of a request there, or it is not who it was taken for: others are asked first until a look."""
+        """Remove a failed or misidentified endpoint from the routing table until the next refresh."""
         if (table := self._table) is not None and endpoint in table.signatures:
             self._table = table.without(endpoint)
             self._mark_stale()
@@ -113,14 +138,14 @@ class Router:
             self._is_stale = True
             self._next_refresh_s = min(self._next_refresh_s, self._jittered_deadline_s(REFRESH_RETRY_S))
 
-    # -- looking ---------------------------------------------------------------------------------------------------
+    # -- refreshing ------------------------------------------------------------------------------------------------
 
     def _start_refresh(self) -> None:
         if self._is_closed or self._refresh_task is not None or self._loop.time() < self._next_refresh_s:
             return
         self._is_stale = False
         self._next_refresh_s = float("inf")
-        self._refresh_task = asyncio.create_task(self._refresh())  # noqa: TID251 - held here until it ends
+        self._refresh_task = asyncio.create_task(self._refresh())  # noqa: TID251 - the task is kept
 
     async def _refresh(self) -> None:
         try:
@@ -137,7 +162,7 @@ class Router:
             return None
         try:
             return decode_overview(body)
-        except msgspec.MsgspecError:  # no node, or one of another age
+        except msgspec.MsgspecError:  # The server is not a node, or runs an incompatible release.
             return None
 
     def _update_table(self, overviews: Mapping[str, RoutingOverview]) -> None:

@@ -1,20 +1,8 @@
-"""What nodes told of their cluster, and what follows from it for one client: which endpoint to ask about a key.
+"""The routing table, which maps a key to the endpoint to try first. It is built from the nodes' views of their cluster.
 
-Only endpoints that the client was given are ever named: addresses that nodes tell may not be reached from where the
-client is (containers, port mappings, loopback). Who stands behind an endpoint is what answered there.
-
-The router learns that in the background, and doubts it when something says otherwise.
-
-    learnt     once a client has sent so many requests that a better place would have saved more than learning costs:
-               who sends one, as most commands do, asks nothing more. Each endpoint is asked once who it is, and how it
-               sees the cluster
-    looked at  again after a while, or soon after an endpoint failed, fell silent, said that it can't now or is about to
-               stop, or answered under another topology or as another node than it was taken for
-    dropped    at once, until the next look, is an endpoint that failed; for good is one that answers as several nodes,
-               as a load balancer does
-    kept       until the next look is the table of an older epoch: a change takes five, and most move no primary
-
-What is sent is never changed by it, nor who is asked after the first: only who that is.
+The table contains only endpoints that the client was configured with. The addresses that nodes advertise may be
+unreachable for the client, because of containers, port mappings or loopback addresses. The client learns which node is
+behind an endpoint from that endpoint's own response.
 """
 
 from __future__ import annotations
@@ -35,7 +23,7 @@ _HEALTHY_STATES = frozenset({"self", "alive"})
 
 
 class RoutingMember(msgspec.Struct, frozen=True):
-    """A member, as a node sees it."""
+    """A cluster member as one node reports it, with the fields that routing needs."""
 
     name: str
     zone: str
@@ -45,12 +33,12 @@ class RoutingMember(msgspec.Struct, frozen=True):
 
     @property
     def is_healthy(self) -> bool:
-        """Whether that node would let it be a primary."""
+        """Return True if the reporting node considers this member healthy enough to be a primary."""
         return self.state in _HEALTHY_STATES and not self.unfit
 
 
 class RoutingOverview(msgspec.Struct, frozen=True):
-    """GET /v1/cluster, as far as placement goes."""
+    """The fields of a response to GET /v1/cluster that determine where keys are placed."""
 
     cluster_id: str
     node: str
@@ -59,32 +47,38 @@ class RoutingOverview(msgspec.Struct, frozen=True):
     partitions: Annotated[int, msgspec.Meta(ge=1, le=PARTITIONS_MAX)]
     members: Annotated[tuple[RoutingMember, ...], msgspec.Meta(min_length=1, max_length=NODE_IDS_MAX)]
     placement: tuple[tuple[int, ...], ...] = ()
-    """The slots that hold each partition; empty where it is that of rendezvous hashing."""
+    """The node ids of the replicas of each partition. Empty if rendezvous hashing determines the placement."""
 
     def __post_init__(self) -> None:
         if len(self.placement) not in (0, self.partitions):
-            raise ValueError("the placement is not that of these partitions")
+            raise ValueError("Invalid cluster overview: the placement does not have one entry for each partition")
 
     @property
     def is_from_member(self) -> bool:
-        """Whether who tells it is a member: one that neither waits for its first topology nor has left."""
+        """Return True if the reporting node is a cluster member, as opposed to a node that has not joined yet or has
+        left.
+        """
         return self.epoch > 0 and any(member.name == self.node for member in self.members)
 
 
 decode_overview = msgspec.json.Decoder(RoutingOverview).decode
-"""Raises msgspec.MsgspecError for what no node would say."""
+"""Decodes a response to GET /v1/cluster. Raises msgspec.MsgspecError if the body is not a valid overview."""
 
 
 class RoutingTable:
-    """Of one moment. `without()` makes the next."""
+    """Maps keys to endpoints, according to the topology and the node health at one moment. A table is immutable."""
 
     def __init__(
         self, overview: RoutingOverview, endpoints: Mapping[str, str], healthy: Collection[str], replica_offset: int
     ) -> None:
-        """overview: of the newest topology; endpoints: by the name of the node; fit: the names of who may be asked.
+        """Create a routing table.
 
-        turn: any number. Which of its replicas a client asks about a key is always the same, and clients of different
-        turns share the replicas among them.
+        Args:
+            overview: An overview with the newest topology.
+            endpoints: The endpoint of each node, by node name.
+            healthy: The names of the nodes that may be chosen.
+            replica_offset: Any number. A client always chooses the same replica for a key, and clients with
+                different offsets spread their requests over the replicas.
         """
         self._overview = overview
         self._endpoints = endpoints
@@ -96,14 +90,18 @@ class RoutingTable:
         self.signatures = {
             endpoint: f'coordinator="{name}", epoch={overview.epoch},' for name, endpoint in endpoints.items()
         }
-        """By endpoint: what a receipt has in it as long as this table is right."""
+        """For each endpoint, the text (node name and epoch) that its KV-Receipt header contains while this table is
+        correct.
+        """
 
     @staticmethod
     def from_overviews(overviews: Mapping[str, RoutingOverview], replica_offset: int) -> RoutingTable | None:
-        """The table that follows from what was told, by endpoint; None where there is nothing to choose.
+        """Build a table from the overview of each endpoint. Return None if there are fewer than two nodes to choose
+        from.
 
-        Of several topologies the newest counts, of several clusters that of the first member. A member is fit when
-        more than half of those who speak of it say so: one that is cut off calls itself fit, and all the others not.
+        Only overviews with the newest epoch count, and only those from the cluster of the first member that responded.
+        A member is healthy if more than half of these overviews say so, because a partitioned node reports itself as
+        healthy and all other nodes as unhealthy.
         """
         overviews = {endpoint: overview for endpoint, overview in overviews.items() if overview.is_from_member}
         first = next(iter(overviews.values()), None)
@@ -129,11 +127,11 @@ class RoutingTable:
 
     @property
     def all_are_replicas(self) -> bool:
-        """Whether every node holds every key."""
+        """Return True if every node stores every key."""
         return self._overview.n >= len(self._zones)
 
     def endpoint_for(self, route: Destination) -> str | None:
-        """Whom to ask first; None where that makes no difference, or nobody is known."""
+        """Return the endpoint to try first, or None if the choice makes no difference or no suitable node is known."""
         if self.all_are_replicas and not route.to_primary:
             return None
         choice = (partition_of(route.key, self._overview.partitions), route.to_primary)
@@ -142,12 +140,12 @@ class RoutingTable:
         return self._chosen[choice]
 
     def without(self, endpoint: str) -> RoutingTable:
-        """The same, but that this endpoint is not asked first any more."""
+        """Return a copy of this table that never chooses the given endpoint."""
         remaining = {name: other for name, other in self._endpoints.items() if other != endpoint}
         return RoutingTable(self._overview, remaining, self._healthy, self._replica_offset)
 
     def _choose(self, partition: int, to_primary: bool) -> str | None:
-        """By the cluster's own rule of placement. The primary is the first that is fit, for the cluster as for us."""
+        """Choose the endpoint for a partition. As in the cluster, the primary is the first healthy replica."""
         if placement := self._overview.placement:
             names = tuple(self._names[node_id] for node_id in placement[partition] if node_id in self._names)
         else:

@@ -1,7 +1,7 @@
-"""Sends the requests that the plain connections in pipeline.py cannot send.
+"""Uses aiohttp to send the requests that the small HTTP client in pipeline.py cannot send.
 
-These are streams, requests to etcd, requests to a proxy that asks for a user name and a password, and requests with
-header values that are not printable ASCII. The errors are those that connections.py describes.
+Those are streams, requests to etcd, requests to a proxy that requires a user name and a password, and requests with
+header values that are not printable ASCII. connection_errors.py describes the errors.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from aiohttp.tracing import Trace
 
 _close_futures: weakref.WeakKeyDictionary[ClientRequest, asyncio.Future[None]] = weakref.WeakKeyDictionary()
-"""The futures that complete when a TLS connection closes, by the first request on that connection."""
+"""Maps the first request on a TLS connection to a future that completes when that connection closes."""
 
 
 class AiohttpSession:
@@ -57,12 +57,15 @@ class AiohttpSession:
         )
 
     async def send(self, endpoint: str, url: str, call: Call, timeout_s: float, connect_s: float) -> NodeResponse:
-        """Send one request. url is the endpoint with its user name and password. Raises TimeoutError, KvstoreError."""
+        """Send one request, and return the response. Raise TimeoutError or KvstoreError if no response arrives.
+
+        `url` is the endpoint together with its user name and password, if it has any.
+        """
         limits = aiohttp.ClientTimeout(total=timeout_s, sock_connect=connect_s)
         try:
             async with self.request(call.method, url + call.target, limits, call.headers, call.body) as response:
                 return NodeResponse(response.status, response.headers, await response.read(), endpoint)
-        except TimeoutError:  # Some of these are ClientErrors too.
+        except TimeoutError:  # Some timeout errors are also ClientErrors, and must not be caught below.
             raise
         except aiohttp.ClientError as error:
             raise lost_response_error(call.method, str(error) or type(error).__name__) from error
@@ -70,7 +73,7 @@ class AiohttpSession:
     def request(
         self, method: str, url: str, limits: aiohttp.ClientTimeout, headers: Mapping[str, str], body: bytes | BytesIO
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        """Send one request, and leave reading the response to the caller. This also raises aiohttp's errors."""
+        """Send one request, and let the caller read the response. Raise KvstoreError or an aiohttp error."""
         return self._session.request(
             method,
             URL(url, encoded=True),
@@ -93,7 +96,10 @@ class AiohttpSession:
 
 
 async def _send_once(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """Keeps aiohttp from sending a PUT or DELETE a second time when a kept-alive connection breaks under it."""
+    """Convert aiohttp's connection errors to KvstoreError, as an aiohttp middleware.
+
+    The conversion also stops aiohttp from sending a PUT or DELETE a second time when a reused connection breaks.
+    """
     try:
         return await handler(request)
     except aiohttp.ClientSSLError as error:
@@ -102,7 +108,7 @@ async def _send_once(request: aiohttp.ClientRequest, handler: aiohttp.ClientHand
         raise connect_error(error.os_error, _endpoint_of(request.url)) from error
     except aiohttp.ConnectionTimeoutError as error:
         raise connect_error(error, _endpoint_of(request.url)) from error
-    except TimeoutError:  # an OSError too, but ask() knows the time that was given
+    except TimeoutError:  # This is an OSError too, but Connections.send() reports it together with the timeout.
         raise
     except aiohttp.ClientResponseError as error:
         raise lost_response_error(request.method, NOT_HTTP) from error
@@ -118,7 +124,9 @@ def _endpoint_of(url: URL) -> str:
 
 
 async def _tls_alert_of(request: ClientRequest) -> str | None:
-    """Why TLS was refused, where all that aiohttp tells is that a body could not be written."""
+    """Return the reason why the server rejected the TLS handshake, when aiohttp only reports that writing the body
+    failed.
+    """
     if (closed := _close_futures.get(request)) is None:
         return None
     await asyncio.wait([closed], timeout=TLS_ALERT_WAIT_S)
@@ -126,19 +134,21 @@ async def _tls_alert_of(request: ClientRequest) -> str | None:
 
 
 class _Connector(aiohttp.TCPConnector):
-    """Makes connections, and keeps them for a while."""
+    """An aiohttp connection pool that checks each connection before it is used."""
 
     def __init__(self) -> None:
         super().__init__(limit=0, keepalive_timeout=IDLE_TIMEOUT_S, socket_factory=self._new_socket)
         self._unused: set[int] = set()
-        """Sockets, by their numbers, that nothing was sent on yet."""
+        """The file descriptors of the sockets on which nothing has been sent yet."""
 
     async def connect(self, req: ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout) -> Connection:
-        """A connection whose other end is there, as far as this end can know. Raises NoNodeReachable."""
+        """Return a connection that the server has not closed, as far as the client can tell. Raise NoNodeReachable on
+        failure.
+        """
         while True:
             try:
                 connection = await super().connect(req, traces, timeout)
-            except RuntimeError as error:  # the interpreter is about to end, and looks up no names any more
+            except RuntimeError as error:  # The interpreter is exiting, and can no longer resolve host names.
                 raise NoNodeReachable(str(error)) from error
             if connection.transport is None or connection.transport.is_closing():
                 raise await _early_close_error(connection)
@@ -153,7 +163,7 @@ class _Connector(aiohttp.TCPConnector):
                     and connection.protocol is not None
                     and (closed := connection.protocol.closed)
                 ):
-                    closed.add_done_callback(lambda done: done.cancelled() or done.exception())  # or asyncio logs it
+                    closed.add_done_callback(lambda done: done.cancelled() or done.exception())  # Avoids a log entry.
                     _close_futures[req] = closed
                 return connection
             if is_new:
@@ -167,7 +177,7 @@ class _Connector(aiohttp.TCPConnector):
 
 
 async def _early_close_error(connection: Connection) -> NoNodeReachable:
-    """Explain why the peer closed a new connection. Its last bytes may be a TLS alert with the reason."""
+    """Return the error for a new connection that the server has closed. A TLS alert may give the reason."""
     assert connection.protocol is not None
     try:
         async with asyncio.timeout(TLS_ALERT_WAIT_S):

@@ -1,7 +1,7 @@
 """Sends one short request from the calling thread, which saves a synchronous call two thread switches.
 
-The thread waits only for a moment. If the response takes longer, the event loop watches the same socket from then on,
-so the request is not sent again. kvstore/client/calling_thread.py decides which calls come here.
+The thread blocks only briefly. If the response takes longer, the event loop takes over the same socket, so the request
+is not sent again. kvstore/client/calling_thread.py decides which calls are sent this way.
 """
 
 from __future__ import annotations
@@ -29,11 +29,14 @@ from kvstore.backends.credentials import Credentials
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 
 CONNECT_S = 0.1
-"""The timeout of the TCP handshake, and of the TLS handshake. A slower node is left to the event loop."""
+"""The timeout of the TCP handshake, and of the TLS handshake. A slower node is contacted from the event loop instead.
+"""
 RECONNECT_S = 5.0
 """After a failed handshake, calls to that endpoint use the event loop for this long."""
 _READ_BYTES = 64 << 10
-"""This is more than a TLS record, so that no decrypted bytes stay in a buffer where poll() cannot see them."""
+"""The size of a socket read. It exceeds a TLS record, so that no decrypted bytes stay buffered where poll() misses
+them.
+"""
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -54,7 +57,9 @@ class BlockingConnection:
 
 
 class BlockingPool:
-    """Keeps at most one idle connection for each endpoint. A connection in use is owned by its exchange."""
+    """The connections for calling threads: at most one idle connection per endpoint. An exchange owns a connection in
+    use.
+    """
 
     def __init__(self, addresses: KnownAddresses, credentials: Credentials, pipeline: Pipeline) -> None:
         self._addresses = addresses
@@ -82,12 +87,12 @@ class BlockingPool:
             return None
 
     def put_back(self, connection: BlockingConnection) -> None:
-        """Keep a connection for the next request."""
+        """Keep a connection for the next request, or close it if the endpoint already has an idle connection."""
         if self._idle.setdefault(connection.endpoint, connection) is not connection or self._is_closed:
             connection.socket.close()
 
     def close(self) -> None:
-        """Close the idle connections. One that is in use is closed when its exchange ends."""
+        """Close the idle connections. A connection that is in use is closed when its exchange ends."""
         self._is_closed = True
         for endpoint in list(self._idle):
             if (connection := self._idle.pop(endpoint, None)) is not None:
@@ -116,7 +121,7 @@ class BlockingPool:
 
 
 class BlockingExchange:
-    """One request that starts on the calling thread. On the event loop it behaves like pipeline.Exchange."""
+    """One request that starts on the calling thread. On the event loop, it behaves like the pipeline's Exchange."""
 
     def __init__(self, pool: BlockingPool, connection: BlockingConnection, call: Call) -> None:
         self._pool = pool
@@ -159,10 +164,10 @@ class BlockingExchange:
 
     def abandon(self) -> None:
         """Stop waiting, and close the connection if the response is still missing."""
-        self._fail("nobody waits for its response")
+        self._fail("the request was cancelled")
 
     def _handle_socket_error(self, error: OSError) -> None:
-        if type(error) is TimeoutError and error.errno is None:  # A signal handler has raised it, not the socket.
+        if type(error) is TimeoutError and error.errno is None:  # The error came from a signal handler.
             raise error
         self._fail(str(error), error)
 

@@ -1,4 +1,11 @@
-"""x"""
+"""Builds the errors for a request that got no response. The error class tells the caller what may have happened:
+
+    NoNodeReachable             The connection or the TLS handshake failed, so no node processed the request.
+    OutcomeUnknown              A write was sent, and may or may not have been applied.
+    ReadFailed, ReadTimedOut    A read was sent, and its response broke off or did not arrive in time.
+
+The messages are lower-case fragments, because the caller combines those of several endpoints into one message.
+"""
 
 from __future__ import annotations
 
@@ -38,11 +45,11 @@ def connect_error(error: BaseException, endpoint: str) -> NoNodeReachable:
             handshake_failure(error) + port_hint(endpoint), is_lasting=True, connection_problem=problem
         )
     if isinstance(error, TimeoutError):
-        reason = f"not connected in time; {IF_NO_TLS}" if url.scheme == "https" else "not connected in time"
+        reason = f"connection timeout; {IF_NO_TLS}" if url.scheme == "https" else "connection timeout"
     elif url.scheme == "https" and isinstance(error, ConnectionResetError):
-        reason = f"it hung up in the TLS handshake; {IF_NO_TLS}"
+        reason = f"connection reset during the TLS handshake; {IF_NO_TLS}"
     elif isinstance(error, socket.gaierror | UnicodeError):  # UnicodeError: a part of the name is empty or too long.
-        reason = f"no address is known for the name {url.hostname!r}"
+        reason = f"cannot resolve the host name {url.hostname!r}"
     elif isinstance(error, OSError) and getattr(error, "winerror", None):  # os.strerror lacks Windows's socket errors.
         reason = str(error.strerror)
     else:
@@ -53,10 +60,8 @@ def connect_error(error: BaseException, endpoint: str) -> NoNodeReachable:
 
 
 def port_hint(endpoint: str) -> str:
-    """What may be wrong with an address at which no node was found."""
+    """Return advice to append to a connection error if the endpoint has no port, and otherwise an empty string."""
     if urlsplit(endpoint).port is None:
         port = port_of(endpoint)
-        return (
-            f"; no port was given, so {port} was asked, and a node's is {DEFAULT_NODE_PORT} unless it was told another"
-        )
+        return f"; the endpoint has no port, so port {port} was used, but a node's default port is {DEFAULT_NODE_PORT}"
     return ""

@@ -1,15 +1,11 @@
-"""A client's connections: one request to one node, and what is known where no answer came.
+"""Sends one HTTP request to one endpoint, over a pooled connection. connection_errors.py describes the errors.
 
-    NoNodeReachable                 nothing was sent, or read: no connection came about, or TLS was refused
-    OutcomeUnknown                  a write was sent, and may be applied
-    ReadFailed, ReadTimedOut        a read was sent, and its answer broke off, or did not come in time
+Each process has its own connections. An idle connection is checked before it is reused, because a server or a proxy
+closes idle connections after a few seconds and when it restarts. The event loop would notice that only in its next
+iteration, and a write sent before then would have an unknown outcome.
 
-Connections are kept for the next request, looked at before they are used again, and each process's own: a server, or a
-proxy in between, closes what is idle, after some seconds and when it restarts. The event loop learns of that in its
-next turn, and a request that is sent before it is lost without anybody knowing what became of it.
-
-Requests to nodes use the plain connections in pipeline.py. aiohttp takes longer to import than a command takes to run,
-so it is loaded only for what those cannot send: see aiohttp_session.py.
+Requests to nodes use the small HTTP client in pipeline.py. Importing aiohttp takes longer than running a command, so
+aiohttp is loaded only for requests that the pipeline cannot send (see aiohttp_session.py).
 """
 
 from __future__ import annotations
@@ -43,12 +39,15 @@ _NO_COMPRESSION = {"Accept-Encoding": "identity"}
 
 
 class Connections:
-    """To the nodes at some addresses. Use them on one event loop."""
+    """A client's HTTP connections to a set of endpoints. Use an instance on one event loop."""
 
     def __init__(self, endpoints: str | Iterable[str], credentials: Credentials = NO_CREDENTIALS) -> None:
-        """Raises what parse_endpoints does, and ValueError for a file that is of no use."""
+        """Check the endpoints and credentials. Raise ValueError for an invalid endpoint or an unusable credentials
+        file.
+        """
         self._urls = {without_user(url): url for url in parse_endpoints(endpoints, credentials.scheme)}
-        """With user and password, for a proxy that asks for them: they take the place of the token."""
+        """The full URL of each endpoint. A URL may have a user name and password for a proxy, which replace the token.
+        """
         self.endpoints = tuple(self._urls)
         credentials.check(self.endpoints)
         self.credentials = credentials
@@ -56,23 +55,30 @@ class Connections:
         self._release: Callable[[], object] = lambda: None
 
     def open(self, pipeline: Pipeline | None = None) -> None:
-        """On the loop that requests will run on. Anew for another, where that before has ended or is a parent's."""
+        """Prepare for requests on the running event loop. Without a pipeline, all requests are sent with aiohttp.
+
+        Call this method again on a new loop if the previous loop has ended or belongs to a parent process.
+        """
         self._release()
         self._loop = asyncio.get_running_loop()
         self._pools = _Pools(pipeline)
         self._release = weakref.finalize(self, _release_pools, self._pools, self._loop, os.getpid())
 
     def add_close_callback(self, close: Callable[[], None]) -> None:
-        """Tie other connections to these: `close` is called with them, and kept alive in a forked child as they are."""
+        """Register a function that closes further connections when these connections are closed.
+
+        In a forked child, the function is never called and is kept alive, so that the parent's connections are not
+        disturbed.
+        """
         self._pools.close_callbacks.append(close)
 
     @property
     def belong_to_running_loop(self) -> bool:
-        """Whether they were opened on the loop that runs."""
+        """Return True if the connections were opened on the event loop that is running now."""
         return self._loop is asyncio.get_running_loop()
 
     async def close(self) -> None:
-        """Closes them; requests under way fail."""
+        """Close the connections. Requests in progress fail."""
         if self.belong_to_running_loop:
             self._pools.is_closed = True
             for close in self._pools.close_callbacks:
@@ -83,7 +89,7 @@ class Connections:
             self._release()
 
     def uses_token(self, endpoint: str) -> bool:
-        """Else its address has a user and a password."""
+        """Return True if requests to this endpoint carry the token, and False if its URL has a password."""
         return self._urls.get(endpoint, endpoint) == endpoint
 
     async def send(
@@ -97,8 +103,11 @@ class Connections:
         body: bytes = b"",
         with_token: bool = True,
     ) -> NodeResponse:
-        """Sends one request, once. target: path and query, percent-encoded. Raises what stands above."""
-        # Half, so that a connection which does not come about is never taken for an answer that does not.
+        """Send one request once, and return the response. `target` is the percent-encoded path and query.
+
+        Raise the errors that connection_errors.py describes.
+        """
+        # Connecting gets at most half of the time, so that a connection timeout is never mistaken for a lost response.
         connect_s = CONNECT_TIMEOUT_S if len(self.endpoints) == 1 else FAILOVER_CONNECT_TIMEOUT_S
         connect_s = min(connect_s, timeout_s / 2)
         call = Call(method, target, self._headers(endpoint, headers, with_token), body)
@@ -108,13 +117,13 @@ class Connections:
                 return await pipeline.send_alone(endpoint, call, timeout_s, connect_s)
             return await self._session().send(endpoint, self._urls.get(endpoint, endpoint), call, timeout_s, connect_s)
         except TimeoutError as error:
-            reason = f"no answer within {timeout_s:.2g} s"
+            reason = f"no response within {timeout_s:.2g} s"
             raise ReadTimedOut(reason) if method in READ_METHODS else OutcomeUnknown(reason) from error
 
     def stream(
         self, endpoint: str, target: str, headers: Mapping[str, str], silence_s: float
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        """A GET whose answer has no end. Raises what aiohttp does, too."""
+        """Send a GET request whose response is an endless stream. Raise KvstoreError or an aiohttp error."""
         import aiohttp  # noqa: PLC0415 - slow to import
 
         timeout = aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S, sock_read=silence_s)
@@ -130,7 +139,7 @@ class Connections:
         body: bytes | BytesIO,
         with_token: bool,
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        """Any request, once, whose answer the caller reads. Raises what aiohttp does, too."""
+        """Send one request with aiohttp, and let the caller read the response. aiohttp's errors may be raised too."""
         url = self._urls.get(endpoint, endpoint) + target
         return self._session().request(method, url, timeout, self._headers(endpoint, headers, with_token), body)
 
@@ -156,7 +165,7 @@ class _Pools:
         self.pipeline = pipeline
         self.session: AiohttpSession | None = None
         self.close_callbacks: list[Callable[[], None]] = []
-        """The functions that close the adopted connections."""
+        """The functions that were registered with Connections.add_close_callback()."""
         self.is_closed = False
 
 
@@ -167,9 +176,12 @@ def _is_plain(call: Call) -> bool:
 
 
 def _release_pools(pools: _Pools, loop: asyncio.AbstractEventLoop, pid: int) -> None:
-    """Release pools that nobody closed, or whose event loop has ended. pid is the process that created them."""
+    """Release connection pools that were never closed, or whose event loop has ended. `pid` is the process that made
+    them.
+    """
     if pid != os.getpid():
-        # What they would do at their end, they would do to the parent's event loop, which shares its epoll with us.
+        # A forked child leaks the pools on purpose. Their finalizers would unregister sockets from the epoll instance
+        # that the child shares with the parent's event loop.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(pools))
     elif not pools.is_closed and not loop.is_running():
         pools.is_closed = True

@@ -12,7 +12,7 @@ DNS_CACHE_S = 10.0
 
 
 class KnownAddresses:
-    """The address at which each endpoint was last reached. Any thread may read it."""
+    """Caches the socket address at which each endpoint was last reached. Any thread may read the cache."""
 
     def __init__(self) -> None:
         self._known: dict[str, tuple[Any, float]] = {}

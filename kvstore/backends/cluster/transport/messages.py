@@ -1,4 +1,4 @@
-"""x"""
+"""The HTTP messages that all transports share: the encoding of a request, and the types of a response."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ READ_METHODS = frozenset({"GET", "HEAD"})
 
 
 class NodeResponse(msgspec.Struct, frozen=True):
-    """What a node answered."""
+    """A complete HTTP response from a node."""
 
     status: int
     headers: Mapping[str, str]
-    """Case-insensitive."""
+    """The response headers. Their names are case-insensitive."""
     body: bytes
     endpoint: str
-    """The node that answered."""
+    """The endpoint that sent the response."""
 
     def json(self) -> Any:
-        """The body as JSON. Raises ValueError when it is none."""
+        """Decode the body as JSON. Raise ValueError if the body is not valid JSON."""
         try:
             return msgspec.json.decode(self.body)  # orjson would round a counter beyond 64 bits
         except (msgspec.DecodeError, RecursionError) as error:
@@ -34,12 +34,12 @@ class NodeResponse(msgspec.Struct, frozen=True):
 
 
 class Pending(Enum):
-    """Why a request has no response."""
+    """The reason why a pipelined request has neither a response nor an error yet."""
 
     SLOW = "slow"
     """The request is still in progress. Await `Exchange.result` again."""
     NOT_SENT = "not sent"
-    """The request had no effect, and the caller should send it by other means."""
+    """The request had no effect, and the caller should send it with Connections.send() instead."""
 
 
 ExchangeResult = NodeResponse | KvstoreError | Pending
@@ -48,15 +48,18 @@ ExchangeResult = NodeResponse | KvstoreError | Pending
 
 def encode_request(call: Call, host: str, credentials: Mapping[str, str]) -> bytes:
     """Encode an HTTP/1.1 request. The caller has checked that its target and headers need no escaping."""
-    head = f"{call.method} {call.target} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: kvstore-python\r\n"
+    header_section = f"{call.method} {call.target} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: kvstore-python\r\n"
     for name, value in ({**credentials, **call.headers} if credentials else call.headers).items():
-        head += f"{name}: {value}\r\n"
-    head += "\r\n" if call.method == "GET" else f"Content-Length: {len(call.body)}\r\n\r\n"
-    return head.encode() + call.body
+        header_section += f"{name}: {value}\r\n"
+    header_section += "\r\n" if call.method == "GET" else f"Content-Length: {len(call.body)}\r\n\r\n"
+    return header_section.encode() + call.body
 
 
 def trace_headers() -> dict[str, str]:
-    """`traceparent` and `tracestate` of the caller's span. An application without OpenTelemetry does not import it."""
+    """Return the `traceparent` and `tracestate` headers for the caller's OpenTelemetry span.
+
+    If the application has not imported OpenTelemetry, return no headers and do not import it.
+    """
     headers: dict[str, str] = {}
     if "opentelemetry.trace" in sys.modules:
         from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator  # noqa: PLC0415

@@ -1,12 +1,12 @@
-"""Sends short requests cheaply, and lets those that wait at the same moment share one HTTP request.
+"""A small HTTP client that sends short requests cheaply, and combines concurrent calls into one HTTP request.
 
-A general HTTP client costs more processor time per request than a node does, and is slow to import. So requests use the
-plain connections here. Once an endpoint has answered as a node, short requests to it use send(), which needs no task
-and no timer per request. All others use ask(), as does a request for which send() got no connection: ask() resolves
-the host name again and explains connection errors.
+A general HTTP client uses more processor time per request than a node does, and is slow to import. Once an endpoint has
+responded as a node, short requests to it use send(), which needs no task and no timer per request. All other requests
+use send_alone(). So does a request for which send() got no connection, because send_alone() resolves the host name
+again and explains connection errors.
 
-A lone request is written at once. Others are collected until the end of the event loop's iteration, and sent together
-as POST /v1/calls (kvstore/api/shared_calls.py).
+If nothing else is in progress, a call is written at once. Otherwise calls are collected until the end of the event loop
+iteration, and are sent together as one shared request: POST /v1/calls (kvstore/api/shared_calls.py).
 """
 
 from __future__ import annotations
@@ -38,18 +38,23 @@ from kvstore.backends.credentials import Credentials
 from kvstore.errors import KvstoreError, NoNodeReachable
 
 SHARED_CALLS_MAX = 32
-"""The calls in one request. With more, the client and the node would take turns instead of working at the same time."""
+"""The most calls in one shared request. With more, the client and the node would alternate instead of working in
+parallel.
+"""
 SLOW_S = 0.05
-"""After this time the caller is woken, so that it can watch the deadline and ask other nodes."""
+"""If a response takes longer than this, the caller is woken so that it can enforce its deadline and try other nodes."""
 UNSHARED_S = 30.0
-"""How long calls go alone to an endpoint that refused a shared request, as a proxy in front of a node may."""
+"""How long calls are sent individually to an endpoint that rejected a shared request, as a proxy may do."""
 NEXT_ADDRESS_S = 0.25
 """When a host name has several addresses, the next is tried in parallel after this time (RFC 8305)."""
 READ_BYTES = 256 << 10
+"""The size of the read buffer that all connections of a pipeline share."""
 
 
 class Pipeline:
-    """The plain connections of one client. Use it on one event loop."""
+    """Pools one client's connections, and sends calls over them individually or combined. Use an instance on one event
+    loop.
+    """
 
     def __init__(self, addresses: KnownAddresses, credentials: Credentials, on_response: OnResponse) -> None:
         self._addresses = addresses
@@ -70,7 +75,7 @@ class Pipeline:
         self.is_closed = False
 
     def send(self, endpoint: str, call: Call) -> Exchange:
-        """Send the request now, or with others at the end of this iteration of the event loop."""
+        """Send a call now, or together with other calls at the end of this event loop iteration."""
         exchange = Exchange(endpoint, call, self.loop.create_future())
         is_alone = not (self._busy or self._queued or self._connecting or self._was_shared)
         if is_alone or not self._may_share(endpoint, call):
@@ -84,10 +89,10 @@ class Pipeline:
         return exchange
 
     async def send_alone(self, endpoint: str, call: Call, timeout_s: float, connect_s: float) -> NodeResponse:
-        """Send one request by itself, with exactly the call's headers, and wait for the response.
+        """Send one call as its own HTTP request, with exactly the call's headers, and wait for the response.
 
-        Raises TimeoutError if the request was sent and no response came in time, RuntimeError if the pipeline is
-        closed, and the errors that connections.py describes.
+        Raise TimeoutError if the request was sent and no response arrived in time, RuntimeError if the pipeline is
+        closed, and the errors that connection_errors.py describes.
         """
         if self.is_closed:
             raise RuntimeError("this client is closed")
@@ -130,7 +135,7 @@ class Pipeline:
             self.loop.call_soon_threadsafe(connect)
 
     def release(self, connection: PipelineConnection, *, is_reusable: bool) -> None:
-        """Take back a connection that has no request any more."""
+        """Take back a connection that has finished its request or has been closed."""
         self._busy.discard(connection)
         idle = self._idle[connection.endpoint]
         if is_reusable:
@@ -139,7 +144,7 @@ class Pipeline:
             idle.remove(connection)
 
     def stop_sharing(self, endpoint: str) -> None:
-        """Send calls to this endpoint alone for a while."""
+        """Stop combining calls to this endpoint into shared requests for UNSHARED_S seconds."""
         self._unshared_until_s[endpoint] = self.loop.time() + UNSHARED_S
 
     def _may_share(self, endpoint: str, call: Call) -> bool:
@@ -162,7 +167,7 @@ class Pipeline:
             connection = idle.pop()
             if connection.is_usable():
                 return connection
-            connection.close("it was idle for too long")
+            connection.close("the connection was idle for too long")
         return None
 
     def _start(self, endpoint: str, exchanges: list[Exchange]) -> None:
@@ -186,7 +191,7 @@ class Pipeline:
             if connection.is_usable():
                 self._write(connection, exchanges)
                 return
-            connection.close("the node closed it at once")
+            connection.close("the node closed the new connection")
         except (NoNodeReachable, OSError, RuntimeError, ValueError):  # TimeoutError and SSLError are OSErrors.
             pass
         resolve_all(exchanges, Pending.NOT_SENT)
@@ -243,7 +248,7 @@ class Pipeline:
         exchanges = [exchange for exchange in exchanges if not exchange.result.cancelled()]
         try:
             credentials = self._credentials.headers()
-        except (KvstoreError, OSError, ValueError):  # The general path raises this to the caller.
+        except (KvstoreError, OSError, ValueError):  # Connections.send() will raise the error to the caller.
             credentials = {}
             resolve_all(exchanges, Pending.NOT_SENT)
             exchanges = []
@@ -270,7 +275,7 @@ class Pipeline:
         idle = [connection for pooled in self._idle.values() for connection in pooled]
         for connection in idle:
             if now_s - connection.last_used_s >= IDLE_TIMEOUT_S:
-                connection.close("it was idle for too long")
+                connection.close("the connection was idle for too long")
         if unwatched or self._connecting or self._queued:
             self._sweep_in(SLOW_S / 2)
         elif idle or self._busy:
@@ -278,11 +283,12 @@ class Pipeline:
 
 
 async def _resolve_host(endpoint: str) -> list[Any]:
-    """Return what getaddrinfo does for the endpoint. An IP address needs no lookup, and thus no thread."""
+    """Return the getaddrinfo() results for the endpoint. An IP address needs no lookup, and therefore no thread."""
     host = urlsplit(endpoint).hostname or ""
     port = port_of(endpoint)
     with suppress(ValueError):
         family = socket.AF_INET if ip_address(host).version == 4 else socket.AF_INET6
         return [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port))]
-    flags = 0 if sys.platform == "win32" else socket.AI_ADDRCONFIG  # With it, an offline Windows finds no localhost.
+    # With AI_ADDRCONFIG, a Windows machine that is offline cannot resolve localhost.
+    flags = 0 if sys.platform == "win32" else socket.AI_ADDRCONFIG
     return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)

@@ -1,4 +1,4 @@
-"""x"""
+"""One connection of the pipeline, which writes an HTTP request and hands each call in it the matching response."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _decode_lines = msgspec.json.Decoder(CallResponse).decode_lines
 
 
 OnResponse = Callable[[str, Mapping[str, str], float], None]
-"""Called with the endpoint, the headers and the duration of each HTTP response to send() that was not streamed."""
+"""A callback that receives the endpoint, headers and duration of each unstreamed HTTP response to Pipeline.send()."""
 
 
 class ConnectionOwner(Protocol):
@@ -47,7 +47,7 @@ class ConnectionOwner(Protocol):
 
 
 class Exchange:
-    """One request and its result."""
+    """One call that was passed to the pipeline, and the future for its result."""
 
     __slots__ = ("call", "connection", "endpoint", "result")
 
@@ -56,27 +56,30 @@ class Exchange:
         self.call = call
         self.result = result
         self.connection: PipelineConnection | None = None
-        """Set once the request has been written."""
+        """The connection to which the call was written, or None if the call has not been written yet."""
 
     def resolve(self, result: ExchangeResult) -> None:
-        """Set the result, unless the caller has one or has left."""
+        """Set the result, unless there is one already or the caller has stopped waiting."""
         if not self.result.done():
             self.result.set_result(result)
 
     def abandon(self) -> None:
-        """Stop waiting. The request is not sent if it is still queued, and a connection that nobody needs is closed."""
+        """Stop waiting for the result. A call that is still queued is not sent, and a connection that no call needs is
+        closed.
+        """
         self.result.cancel()
         if self.connection is not None:
             self.connection.close_if_abandoned()
 
 
 def resolve_all(exchanges: list[Exchange], result: ExchangeResult) -> None:
+    """Give the same result to all these exchanges."""
     for exchange in exchanges:
         exchange.resolve(result)
 
 
 class PipelineConnection(asyncio.BufferedProtocol):
-    """A connection that carries one HTTP request at a time, which may be a shared one."""
+    """A connection that carries one HTTP request at a time. The request may be a shared request with several calls."""
 
     _transport: asyncio.Transport
 
@@ -91,17 +94,23 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self._is_new = True
         self._is_reported = True
         self._tls_failure: asyncio.Future[str | None] = pipeline.loop.create_future()
-        """Completes when the connection is lost, with the reason if the other end refused the TLS handshake."""
+        """A future that completes when the connection is lost, with an error message if the server rejected the TLS
+        handshake.
+        """
         self.last_used_s = pipeline.loop.time()
         self.is_slow = False
 
     def is_usable(self) -> bool:
-        """Return False if the other end has closed the connection, even if the event loop has not noticed that yet."""
+        """Return False if the connection has been idle too long or the server has closed it, even if asyncio has not
+        noticed.
+        """
         is_fresh = self._pipeline.loop.time() - self.last_used_s < IDLE_TIMEOUT_S and not self._transport.is_closing()
         return is_fresh and not is_unusable(self._fd, self._is_new)
 
     async def early_close_error(self) -> NoNodeReachable:
-        """Close a new connection that the other end has closed, and return the error. A TLS alert may say why."""
+        """Close a new connection that the server has already closed, and return the error, using a TLS alert if there
+        is one.
+        """
         try:
             await asyncio.wait([self._tls_failure], timeout=TLS_ALERT_WAIT_S)
         finally:
@@ -111,7 +120,10 @@ class PipelineConnection(asyncio.BufferedProtocol):
         return NoNodeReachable(CLOSED_BEFORE_REQUEST, is_there=True)
 
     def write(self, exchanges: list[Exchange], credentials: Mapping[str, str], *, is_reported: bool = True) -> None:
-        """Send one call as an ordinary request, or several as a shared one. is_reported: pass it to on_response."""
+        """Send one call as an ordinary request, or several calls as a shared request.
+
+        If `is_reported` is set, the response is also passed to the pipeline's `on_response` callback.
+        """
         self._is_reported = is_reported
         call = exchanges[0].call
         if len(exchanges) > 1:
@@ -127,7 +139,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self._transport.write(encode_request(call, self._host, credentials))
 
     def report_slow(self) -> None:
-        """Wake the callers that still wait, and give each a new future for its result."""
+        """Wake the waiting callers with Pending.SLOW, and give each caller a new future for its result."""
         self.is_slow = True
         for exchange in self._exchanges:
             if not (woken := exchange.result).done():
@@ -135,9 +147,9 @@ class PipelineConnection(asyncio.BufferedProtocol):
                 woken.set_result(Pending.SLOW)
 
     def close_if_abandoned(self) -> None:
-        """Close the connection if no caller waits for its response. That also ends a wait for a lock at the node."""
+        """Close the connection if no caller waits for its response. Closing also cancels a lock wait at the node."""
         if self._exchanges and all(exchange.result.done() for exchange in self._exchanges):
-            self.close("nobody waits for its response")
+            self.close("the request was cancelled")
 
     def close(self, reason: str) -> None:
         """Close the connection. The calls without a response may or may not have been applied."""
@@ -149,11 +161,11 @@ class PipelineConnection(asyncio.BufferedProtocol):
             exchange.resolve(lost_response_error(exchange.call.method, reason))
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Remember the transport."""
+        """Store the transport when asyncio has established the connection."""
         self._transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Fail the calls that have no response."""
+        """Fail the calls that have no response yet when the connection closes."""
         self._tls_failure.set_result(reason := certificate_failure(error))
         if reason:  # In TLS 1.3, the refusal of a client certificate arrives after the request has been written.
             resolve_all(self._exchanges, certificate_error(reason))
@@ -163,11 +175,11 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self.close(str(error or "Server disconnected"))
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return the buffer to read into. Without one, asyncio allocates 256 KiB for every read."""
+        """Return the shared read buffer. Without a buffer of its own, asyncio would allocate 256 KiB for every read."""
         return self._pipeline.read_buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Parse the bytes that were read."""
+        """Parse the bytes that asyncio has just read into the shared buffer."""
         self._receive(bytes(self._pipeline.read_buffer[:nbytes]))
 
     def _receive(self, data: bytes) -> None:
@@ -207,8 +219,12 @@ class PipelineConnection(asyncio.BufferedProtocol):
         if is_shared and parser.status == 200:
             for exchange in exchanges:
                 if not exchange.result.done():
-                    exchange.resolve(lost_response_error(exchange.call.method, "the shared response lacks this call"))
-        elif is_shared and parser.status < 500:  # No call has run. Alone, each gets its own response.
+                    exchange.resolve(
+                        lost_response_error(
+                            exchange.call.method, "the response to the combined request has no result for this call"
+                        )
+                    )
+        elif is_shared and parser.status < 500:  # The shared request was rejected, so no call has run.
             pipeline.stop_sharing(self.endpoint)
             resolve_all(exchanges, Pending.NOT_SENT)
         else:

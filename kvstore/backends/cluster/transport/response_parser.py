@@ -7,6 +7,7 @@ from functools import lru_cache
 from multidict import CIMultiDict
 
 HEADER_BYTES_MAX = 64 << 10
+"""The size limit of a response's header section, and of a chunk header or trailer."""
 _UNTIL_CLOSED = 1 << 62
 
 
@@ -22,20 +23,20 @@ def _parse_line(line: str) -> tuple[str, str]:
 
 
 class ResponseParser:
-    """Parses the response to a request other than HEAD."""
+    """Parses one HTTP response incrementally. The response must not be to a HEAD request."""
 
     def __init__(self) -> None:
         self.status = 0
-        """0 until the head has arrived."""
+        """The HTTP status, or 0 until all headers have arrived."""
         self.headers: CIMultiDict[str] = CIMultiDict()
         self.body: list[bytes] = []
-        """The parts of the body so far. The caller may remove those that it has used."""
+        """The parts of the body that have arrived so far. The caller may remove the parts that it has processed."""
         self.is_complete = False
         self.is_reusable = True
         """Whether the connection may carry another request."""
         self._buffer = b""
         self._remaining_bytes = 0
-        """The bytes that are missing of the body, or of the current chunk."""
+        """The number of bytes that are still missing from the body, or from the current chunk."""
         self._is_chunked = False
 
     def feed(self, data: bytes) -> None:
@@ -57,7 +58,7 @@ class ResponseParser:
             self.is_reusable = False
 
     def feed_eof(self) -> None:
-        """Note that the connection has closed, which ends a body that has no length."""
+        """Record that the connection has closed, which completes a body that has no declared length."""
         self.is_complete = self.is_complete or self._remaining_bytes > _UNTIL_CLOSED // 2
 
     def _parse_header_section(self, section: str) -> None:

@@ -1,4 +1,4 @@
-"""x"""
+"""Creates and checks the client's TCP sockets, defines their timeouts, and closes them in a forked child process."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 def new_keepalive_socket(address: aiohttp.AddrInfoType) -> socket.socket:
-    """A socket by which the system asks now and then whether the other end is still there."""
+    """Create a socket with TCP keepalive enabled, so that the operating system notices if the other end disappears."""
     family, kind, protocol = address[:3]
     sock: socket.socket = unpatched("socket", "socket")(family, kind, protocol)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -74,7 +74,10 @@ def is_unusable(fd: int, is_new: bool) -> bool:
 
 
 def _close_inherited_sockets() -> None:
-    """In a forked child: nodes would not learn that the parent closes a connection while a copy of it is open."""
+    """Close the sockets that a forked child has inherited.
+
+    While the child has a copy of a socket open, the node would not notice that the parent has closed the connection.
+    """
     for sock in list(_sockets):
         sock.close()
 

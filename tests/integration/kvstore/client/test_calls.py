@@ -82,12 +82,12 @@ async def test_nobody_knows_what_became_of_a_write_that_was_answered_by_no_node(
     node = Node(NOT_THE_API[number])
     async with nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
         send = WRITES.get(write, lambda client: client.vote("v", "me"))
-        with pytest.raises(kvstore.OutcomeUnknown, match="not as a node does") as caught:
+        with pytest.raises(kvstore.OutcomeUnknown, match="not a kvstore node") as caught:
             await send(client)
         assert len(node.heard) == 1
     assert caught.value.status == 200
     assert node.url in caught.value.detail
-    assert "read before you repeat it" in caught.value.detail
+    assert "Read the data before you retry" in caught.value.detail
 
 
 @pytest.mark.parametrize("asked", READS)
@@ -95,7 +95,7 @@ async def test_nobody_knows_what_became_of_a_write_that_was_answered_by_no_node(
 async def test_a_read_that_was_answered_by_no_node_failed(asked: str, number: int) -> None:
     node = Node(NOT_THE_API[number])
     async with nodes(node) as urls, kvstore.connect(urls, timeout=30) as client:
-        with pytest.raises(kvstore.ReadFailed, match="not as a node does") as caught:
+        with pytest.raises(kvstore.ReadFailed, match="not a kvstore node") as caught:
             await READS[asked](client)
     assert node.url in caught.value.detail
 
@@ -227,7 +227,7 @@ async def test_a_read_without_an_answer_says_so(deed: Deed, error: type[KvstoreE
     async with nodes(Node(deed)) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
         with pytest.raises(error) as caught:
             await client.get("k")
-    assert "could be reached" not in str(caught.value)
+    assert "Cannot connect" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -509,7 +509,7 @@ async def test_too_many_calls_at_once_wait_for_one_another(monkeypatch: pytest.M
     async with nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
         first = asyncio.ensure_future(client.put("k", "v"))
         await asyncio.sleep(0)
-        with pytest.raises(kvstore.Overloaded, match="nothing was sent"):
+        with pytest.raises(kvstore.Overloaded, match="Nothing was sent"):
             await client.put("k", "v", timeout=0.2)
         with pytest.raises(kvstore.OutcomeUnknown):
             await first

@@ -90,7 +90,7 @@ def problem(status: int, body: str) -> bytes:
 async def test_a_write_whose_connection_broke_is_never_sent_again(method: str) -> None:
     async with scripted(OK, None, OK) as first, scripted(OK) as second, Once([first.url, second.url]) as client:
         await client.request("GET", "/warm", only=first.url)  # so that a kept-alive connection breaks
-        with pytest.raises(OutcomeUnknown, match="may be applied"):
+        with pytest.raises(OutcomeUnknown, match="may or may not have been applied"):
             await client.request(method, "/v1/kv/k", body=b"v")
         assert [len(first.requests), len(second.requests)] == [2, 0]
 
@@ -130,7 +130,7 @@ async def test_one_time_holds_for_all_nodes_together(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(attempts, "QUIET_S", 0.1)
     async with scripted(b"") as first, scripted(b"") as second, Once([first.url, second.url]) as client:
         began = time.monotonic()
-        with pytest.raises(ReadTimedOut, match="no answer within"):
+        with pytest.raises(ReadTimedOut, match="no response within"):
             await client.request("GET", "/v1/kv/k", timeout_s=0.5)
         assert 0.4 < time.monotonic() - began < 2
         assert [len(first.requests), len(second.requests)] == [1, 1]
@@ -147,7 +147,7 @@ async def test_a_write_goes_to_a_node_that_shows_signs_of_life() -> None:
         await paused.is_asked.wait()
         paused.is_paused = True
         began = time.monotonic()
-        with pytest.raises(OutcomeUnknown, match="no sign of life"):
+        with pytest.raises(OutcomeUnknown, match="stopped responding"):
             await writing
         assert time.monotonic() - began < 30
 
@@ -209,16 +209,16 @@ async def test_a_connection_that_ended_while_idle_is_no_reason_for_doubt(how: st
 
 async def test_a_name_that_nobody_knows_is_said_in_words() -> None:
     async with Once(["http://no-such-host.invalid:1"]) as client:
-        with pytest.raises(NoNodeReachable, match=r"no address is known for the name 'no-such-host\.invalid'"):
+        with pytest.raises(NoNodeReachable, match=r"cannot resolve the host name 'no-such-host\.invalid'"):
             await client.request("GET", "/livez")
 
 
 @pytest.mark.parametrize(
     ("banner", "told"),
     [
-        (b"SSH-2.0-OpenSSH_9.2\r\n", "does not speak plain HTTP"),
-        (problem(405, "<html>"), "answered 405, and not as a node does"),
-        (problem(404, '{"error": "no such route"}'), "answered 404, and not as a node does"),
+        (b"SSH-2.0-OpenSSH_9.2\r\n", "invalid HTTP response"),
+        (problem(405, "<html>"), "HTTP 405.*not a kvstore node"),
+        (problem(404, '{"error": "no such route"}'), "HTTP 404.*not a kvstore node"),
     ],
 )
 async def test_another_program_is_told_from_a_node(banner: bytes, told: str) -> None:
@@ -237,7 +237,7 @@ async def test_a_node_may_have_an_ipv6_address() -> None:
 
 async def test_tls_is_told_from_nobody_there() -> None:
     async with scripted(OK) as node, Once([node.url.replace("http:", "https:")]) as client:
-        with pytest.raises(NoNodeReachable, match="write http:// in place of https://"):
+        with pytest.raises(NoNodeReachable, match="use http:// instead of https://"):
             await client.request("PUT", "/v1/kv/k", body=b"v")
 
 
