@@ -158,14 +158,6 @@ def validate_page_bounds(prefix: str, after: str | None) -> tuple[bytes, bytes |
     return encoded_prefix, validation.text("after", after.encode(), KEY_BYTES_MAX) if after else None
 
 
-def prefix_end(prefix: bytes) -> bytes | None:
-    """Return the lowest key above all keys with this prefix, or None if the prefix is empty.
-
-    A prefix is UTF-8, so its last byte is never 0xff and can always be incremented.
-    """
-    return prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
-
-
 # -- evaluation --------------------------------------------------------------------------------------------------------
 
 

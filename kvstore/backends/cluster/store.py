@@ -211,7 +211,7 @@ class HttpStore:
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """Stream the changes of the keys with this prefix, and switch to another node if the stream breaks."""
-        from kvstore.backends.cluster import watch  # noqa: PLC0415 - watch.py needs aiohttp, which loads slowly
+        from kvstore.backends.cluster import watch  # noqa: PLC0415 - imports aiohttp, which is slow
 
         return watch.changes(self._nodes, prefix, after, with_values, self.timeout_s)
 

@@ -20,9 +20,9 @@ import msgspec
 from kvstore.api import validation
 from kvstore.api.idempotency import legacy_messages
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
-from kvstore.backends import local_ops
 from kvstore.backends.engines.engine import Cell
 from kvstore.errors import BadRequest, NotApplied, Unsupported
+from kvstore.storage.keyspace import end_of_prefix
 
 T = TypeVar("T")
 
@@ -66,7 +66,7 @@ def value_metadata(cell: Cell, other_cells: Mapping[bytes, Cell]) -> ValueMetada
 
 def key_range(prefix: bytes) -> tuple[bytes, bytes]:
     """Return the start (inclusive) and the end (exclusive) of the range of keys with a prefix."""
-    return prefix or b"\x01", local_ops.prefix_end(prefix) or b"\xff"
+    return prefix or b"\x01", end_of_prefix(prefix) or b"\xff"
 
 
 def lock_prefix(prefix: str) -> bytes:

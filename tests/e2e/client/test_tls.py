@@ -65,7 +65,10 @@ def test_what_is_wrong_with_tls_is_named_at_once_and_nothing_is_applied(node: Cl
         "server's certificate is not trusted.*--ca": {"ca": node.stranger.cert},
         "for another host name": {"endpoints": node.url.replace("127.0.0.1", "[::ffff:127.0.0.1]")},
         "requires a client certificate.*--cert": {"cert": "", "key": ""},
-        "client certificate is signed by a CA that the server does not trust": {"cert": foreign.cert, "key": foreign.key},
+        "client certificate is signed by a CA.*not trust": {
+            "cert": foreign.cert,
+            "key": foreign.key,
+        },
         "https://": {"endpoints": node.url.replace("https", "http")},
     }
     for told, otherwise in wrong.items():

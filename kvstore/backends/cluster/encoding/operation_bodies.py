@@ -17,7 +17,7 @@ from kvstore.api.operation_json import BatchBody, BatchOperation, TxnBody, TxnCo
 from kvstore.api.paths import value_fields
 from kvstore.backends.arguments import to_bytes
 from kvstore.backends.cluster.encoding.requests import JSON, WITH_VALUE, fence_text, query_of, specific_fields
-from kvstore.backends.cluster.nodes import Request
+from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.store import CallOptions
 from kvstore.values import Compare, Delete, Fence, Get, TxnStep
 

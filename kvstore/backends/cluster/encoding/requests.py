@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from kvstore.api import paths
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.backends.arguments import to_bytes
-from kvstore.backends.cluster.nodes import Request
+from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.store import CallOptions
 from kvstore.errors import ConditionFailed
 from kvstore.values import Append, Delete, Fence, Get, GetSet, Incr, Put, Touch, TxnStep

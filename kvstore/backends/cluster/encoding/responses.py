@@ -73,7 +73,7 @@ def receipt_text(receipt: Receipt) -> str:
 
 
 def value_of(key: str, response: NodeResponse) -> Value | None:
-    """Decode the response to a GET of a key. Return None for status 304, where the node omitted the value on request."""
+    """Decode the response to a GET of a key. Return None for status 304, which has no value."""
     headers = response.headers
     if "KV-Receipt" not in headers:  # Any web server might return a page with an ETag.
         raise KeyError("KV-Receipt")

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kvstore.api.paths import KEYS
 from kvstore.api.sessions import HEADER, SessionVersions
-from kvstore.backends.cluster.nodes import Request
+from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.errors import ConditionFailed, KvstoreError
 from kvstore.storage.ballot import parse_version, version_text

@@ -125,7 +125,7 @@ class NodePool:
         return self._router.route_of(request.method, request.path, request.query, request.headers, waits=waits)
 
     def first_endpoint(self, route: Destination | None) -> str:
-        """Return the endpoint to try first: the one that routing chooses, or else the one that has been working so far."""
+        """Return the endpoint to try first: the one that routing chooses, or else the last one that worked."""
         routed = self._router.first_endpoint(route) if self._router is not None and route is not None else None
         return routed or self.endpoints[self._preferred]
 
