@@ -183,7 +183,7 @@ class HttpStore:
             raise
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
-        """Count one page of the keys with this prefix. Return the count and the key after which the next page starts."""
+        """Count one page of the keys with this prefix. Return the count and the key after which to continue."""
         request = Request("GET", COUNT, query_of(options, prefix=prefix or None, after=after, limit=LIST_LIMIT_MAX))
         return await self._send(request, options.timeout_s, partial(responses.page_count_of, "count"))
 

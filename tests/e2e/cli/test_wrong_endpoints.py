@@ -45,7 +45,7 @@ def website() -> Iterator[str]:
         (["get", "k"], ExitCode.UNKNOWN, "not a kvstore node"),
         (["get", "none"], ExitCode.UNREACHABLE, "not a kvstore node"),
         (["put", "k", "v"], ExitCode.UNKNOWN, "not a kvstore node"),
-        (["--endpoints=https://{}", "status"], ExitCode.UNREACHABLE, "write http://"),
+        (["--endpoints=https://{}", "status"], ExitCode.UNREACHABLE, "use http://"),
         (["--endpoints={}/v1/kv", "status"], ExitCode.USAGE, "without a path"),
     ],
     ids=str,

@@ -52,7 +52,7 @@ class Reached:
         self.nodes = nodes
         self.asked: list[str] = []
 
-    async def look(self, path: str, *, only: str, timeout_s: float) -> Any:
+    async def get_json(self, path: str, *, only: str, timeout_s: float) -> Any:
         if path == "/v1/cluster":
             self.asked.append(only)
         if only not in self.nodes:
