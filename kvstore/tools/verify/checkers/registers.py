@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
-from kvstore.tools.verify.checkers.linearizability.moments import UNOBSERVED, State, Step
+from kvstore.tools.verify.checkers.linearizability.completion_points import UNOBSERVED, State, Step
 from kvstore.tools.verify.checkers.linearizability.search import Search
 from kvstore.tools.verify.checkers.linearizability.translation import (
     KINDS,

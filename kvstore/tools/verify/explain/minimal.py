@@ -22,7 +22,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET
 
-from kvstore.tools.verify.checkers.linearizability.moments import steps_leading_to
+from kvstore.tools.verify.checkers.linearizability.completion_points import steps_leading_to
 from kvstore.tools.verify.checkers.linearizability.translation import Translation, is_optional, is_relevant
 from kvstore.tools.verify.checkers.registers import NAME
 from kvstore.tools.verify.history import Operation, OperationKind, Outcome

@@ -36,7 +36,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from kvstore.tools.verify.checkers.linearizability.moments import (
+from kvstore.tools.verify.checkers.linearizability.completion_points import (
     NEVER,
     UNOBSERVED,
     CompletionPoint,
