@@ -18,10 +18,11 @@ from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.output import escape_unprintable, note
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.tools.verify.checkers.registers import SearchBudget
+from kvstore.tools.verify.describe import COLUMNS, table_rows
 from kvstore.tools.verify.explain.timeline import render_timeline as page_of
 from kvstore.tools.verify.history import History, to_events
 from kvstore.tools.verify.judge import judge
-from kvstore.tools.verify.verdict import COLUMNS, CheckResult, Finding, Verdict, table_rows
+from kvstore.tools.verify.verdict import CheckResult, Finding, Verdict
 
 EXIT_CODES = {
     Verdict.VALID: ExitCode.DONE,

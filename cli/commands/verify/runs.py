@@ -33,14 +33,9 @@ from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.fault import Fault
 from kvstore.tools.verify.faults.schedule import parse_fault_kinds
 from kvstore.tools.verify.history import History, Outcome
-from kvstore.tools.verify.runs import (
-    TRANSACTION_ERA_WORKLOADS,
-    RunPlan,
-    RunProgress,
-    RunResult,
-    run_local,
-    run_on_nodes,
-)
+from kvstore.tools.verify.load import RunProgress
+from kvstore.tools.verify.plan import TRANSACTION_ERA_WORKLOADS, RunPlan
+from kvstore.tools.verify.runs import RunResult, run_local, run_on_nodes
 from kvstore.tools.verify.verdict import Verdict
 from kvstore.tools.verify.workloads.capabilities import unsupported_workloads
 from kvstore.values import Get

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from enum import StrEnum
-from typing import Any, Final
+from typing import Any
 
 import msgspec
-from msgspec import UNSET
 
-from kvstore.tools.verify.history import Operation, OperationKind, Outcome
+from kvstore.tools.verify.history import Operation
 
 
 class Verdict(StrEnum):
@@ -72,77 +71,3 @@ def make_result(
     return CheckResult(
         check, verdict, found, undecided_keys, tuple(notes), sum(map(len, checked)), keys or len(checked)
     )
-
-
-VALUE_CHARS_MAX: Final = 60
-COLUMNS: Final = ("process", "operation", "answer", "from", "until")
-
-
-def describe_value(value: Any) -> str:
-    """A value as one reads it: texts in quotes, nothing for an absent key, the middle of a long one left out."""
-    if value is None:
-        return "nothing"
-    text = f"{value!r}" if isinstance(value, str) else str(value)
-    if len(text) <= VALUE_CHARS_MAX:
-        return text
-    half = VALUE_CHARS_MAX // 2 - 2
-    return f"{text[:half]} … {text[-half:]}"
-
-
-def describe_invocation(operation: Operation) -> str:
-    """What the client asked for: `cas 'a' → 'b'`."""
-    parts = [operation.kind]
-    if operation.kind == OperationKind.CAS:
-        if operation.expected_version is not UNSET:
-            expected = operation.expected_version
-            parts.append("absent" if expected is None else f"version {expected}")
-        else:
-            parts.append(describe_value(None if operation.expected is UNSET else operation.expected))
-        parts.append(f"→ {describe_value(operation.argument)}")
-    elif operation.argument is not None:
-        parts.append(describe_value(operation.argument))
-    field_names = (
-        ("ttl",) if operation.kind == OperationKind.ACQUIRE else ("lock", "fence", "ttl", "amount", "from", "to")
-    )
-    parts += [f"{name} {operation.extra[name]}" for name in field_names if name in operation.extra]
-    return " ".join(parts)
-
-
-def describe_completion(operation: Operation) -> str:
-    """What it was told: `ok: 'a', version 6c1f`."""
-    parts = [] if operation.result is UNSET else [describe_value(operation.result)]
-    if operation.version is not UNSET:
-        parts.append("no version" if operation.version is None else f"version {operation.version}")
-    if operation.kind == OperationKind.ACQUIRE and operation.outcome is Outcome.OK and "fence" in operation.extra:
-        parts.append(f"fence {operation.extra['fence']}")
-    if "sum" in operation.extra:
-        parts.append(f"sum {operation.extra['sum']}")
-    if operation.outcome is Outcome.UNKNOWN and "error" in operation.extra:
-        parts.append(str(operation.extra["error"]))
-    return f"{operation.outcome}: {', '.join(parts)}" if parts else str(operation.outcome)
-
-
-def describe_operation(operation: Operation) -> str:
-    """Both, as one sentence without its full stop."""
-    invocation = describe_invocation(operation)
-    return f"Process {operation.process} invoked {invocation} and got {describe_completion(operation)}"
-
-
-def table_rows(finding: Finding) -> list[tuple[str, ...]]:
-    """The operations of a finding as rows of COLUMNS, in order of time."""
-    not_needed = set(finding.details.get("answer_not_needed", ()))
-    return [
-        (
-            str(operation.process),
-            describe_invocation(operation),
-            describe_completion(operation) + (" (not needed here)" if operation.invoked in not_needed else ""),
-            format_time(operation.start),
-            "open" if operation.end is None else format_time(operation.end),
-        )
-        for operation in finding.operations
-    ]
-
-
-def format_time(seconds: float) -> str:
-    """Seconds since the history began; line numbers, where there are no times, without decimals."""
-    return f"{seconds:.0f}" if seconds == int(seconds) else f"{seconds:.6f}".rstrip("0")

@@ -11,7 +11,7 @@ import pytest
 from kvstore.backends.file.store import FileStore
 from kvstore.cli.common.errors import ExitCode
 from kvstore.errors import Unsupported
-from kvstore.tools.verify.runs import WORKLOADS
+from kvstore.tools.verify.plan import WORKLOADS
 from kvstore.tools.verify.workloads.capabilities import unsupported_workloads
 from tests.e2e.loadtests.locust_process import run_locust
 from tests.support.cli_runner import Cli

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.cli.common.errors import ExitCode
 from kvstore.tools.verify.faults.schedule import GROUPS
-from kvstore.tools.verify.runs import WORKLOADS
+from kvstore.tools.verify.plan import WORKLOADS
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
 

@@ -29,7 +29,8 @@ from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.schedule import parse_fault_kinds
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.judge import judge
-from kvstore.tools.verify.runs import WORKLOADS, RunPlan, RunResult, run_local
+from kvstore.tools.verify.plan import WORKLOADS, RunPlan
+from kvstore.tools.verify.runs import RunResult, run_local
 
 TIME_S = 20.0
 MINUTES = 120.0

@@ -12,7 +12,8 @@ from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.tools.verify.formats import read_history
 from kvstore.tools.verify.judge import judge
-from kvstore.tools.verify.runs import RunPlan, run_on_nodes
+from kvstore.tools.verify.plan import RunPlan
+from kvstore.tools.verify.runs import run_on_nodes
 from kvstore.tools.verify.workloads import watches
 from tests.e2e.verify.wrong_node import WrongNode
 from tests.support.cli_runner import Cli, Ended

@@ -27,7 +27,7 @@ from rich.console import Console
 from rich.table import Table
 
 from kvstore.cli.common.errors import ExitCode
-from kvstore.tools.verify.runs import WORKLOADS
+from kvstore.tools.verify.plan import WORKLOADS
 from tests.e2e.verify import campaign
 from tests.simulation import faults
 from tests.simulation.campaign import SHOWN_MAX, Totals, one

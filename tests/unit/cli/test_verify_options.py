@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.cli.commands.verify.command import WORKLOADS
 from kvstore.cli.common.errors import ExitCode
-from kvstore.tools.verify.runs import WORKLOADS as KNOWN
+from kvstore.tools.verify.plan import WORKLOADS as KNOWN
 from tests.support.cli_runner import Cli
 
 

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.tools.verify.describe import describe_completion
 from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome
-from kvstore.tools.verify.verdict import CheckResult, Finding, describe_completion, make_result
+from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "repeat"
 

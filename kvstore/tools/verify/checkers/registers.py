@@ -19,8 +19,8 @@ from typing import Any, Final
 
 import msgspec
 
-from kvstore.tools.verify.checkers.linearizability.completion_points import UNOBSERVED, State, Step
 from kvstore.tools.verify.checkers.linearizability.search import Search
+from kvstore.tools.verify.checkers.linearizability.steps import UNOBSERVED, State, Step
 from kvstore.tools.verify.checkers.linearizability.translation import (
     KINDS,
     STRONG,

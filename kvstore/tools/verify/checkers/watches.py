@@ -10,8 +10,9 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Final
 
+from kvstore.tools.verify.describe import describe_value
 from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome, sort_by_invocation, version_number
-from kvstore.tools.verify.verdict import CheckResult, Finding, describe_value, make_result
+from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "watch"
 WRITES: Final = (OperationKind.PUT, OperationKind.WEAK_PUT, OperationKind.CAS, OperationKind.FENCED_PUT)

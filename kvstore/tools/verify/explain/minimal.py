@@ -22,11 +22,12 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET
 
-from kvstore.tools.verify.checkers.linearizability.completion_points import steps_leading_to
+from kvstore.tools.verify.checkers.linearizability.steps import steps_leading_to
 from kvstore.tools.verify.checkers.linearizability.translation import Translation, is_optional, is_relevant
 from kvstore.tools.verify.checkers.registers import NAME
+from kvstore.tools.verify.describe import describe_operation
 from kvstore.tools.verify.history import Operation, OperationKind, Outcome
-from kvstore.tools.verify.verdict import Finding, describe_operation
+from kvstore.tools.verify.verdict import Finding
 
 TRIAL_STEPS: Final = 5_000
 """A trial that takes longer counts as "has an order": then the operations stay."""

@@ -13,17 +13,16 @@ from string import Template
 from typing import Any, Final
 
 from kvstore.tools.verify.checkers.registers import UNEXPLAINED
-from kvstore.tools.verify.history import Operation, OperationKind, Outcome
-from kvstore.tools.verify.verdict import (
+from kvstore.tools.verify.describe import (
     COLUMNS,
-    CheckResult,
-    Finding,
     describe_completion,
     describe_invocation,
     describe_operation,
     format_time,
     table_rows,
 )
+from kvstore.tools.verify.history import Operation, OperationKind, Outcome
+from kvstore.tools.verify.verdict import CheckResult, Finding
 
 FINDINGS_MAX: Final = 20
 CONTEXT_MAX: Final = 150

@@ -37,17 +37,13 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from kvstore.tools.verify.checkers.linearizability.completion_points import (
-    NEVER,
-    UNOBSERVED,
     CompletionPoint,
-    State,
-    StateDemand,
-    Step,
     build_completion_points,
-    find_contradiction,
     group_by_effect,
-    steps_leading_to,
 )
+from kvstore.tools.verify.checkers.linearizability.contradictions import find_contradiction
+from kvstore.tools.verify.checkers.linearizability.state_demand import StateDemand
+from kvstore.tools.verify.checkers.linearizability.steps import NEVER, UNOBSERVED, State, Step, steps_leading_to
 
 OPTIONAL_PENALTY: Final = 0.5
 """An optional change is used after a definite one that helps the same."""

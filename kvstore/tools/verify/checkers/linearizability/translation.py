@@ -28,8 +28,8 @@ from typing import Any, Final
 import orjson
 from msgspec import UNSET
 
-from kvstore.tools.verify.checkers.linearizability.completion_points import UNOBSERVED, State, Step, steps_leading_to
 from kvstore.tools.verify.checkers.linearizability.search import Search
+from kvstore.tools.verify.checkers.linearizability.steps import UNOBSERVED, State, Step, steps_leading_to
 from kvstore.tools.verify.history import Operation, OperationKind, Outcome
 
 WRITES: Final = frozenset(

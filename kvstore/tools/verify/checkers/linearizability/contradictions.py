@@ -1,0 +1,113 @@
+"""X."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from kvstore.tools.verify.checkers.linearizability.steps import NEVER, State, Step
+
+
+class Contradiction(NamedTuple):
+    """Operations that can't all be as they were told."""
+
+    position: int
+    """The place of the completion by which there is surely no order."""
+    invoked: frozenset[int]
+    """The operations, by their invocations."""
+
+
+class _Zone(NamedTuple):
+    begin: int
+    end: int
+    position: int
+    """The place of the latest completion that it rests on."""
+    invoked: frozenset[int]
+    """What it rests on."""
+
+
+def find_contradiction(
+    completing: Sequence[Step], optional: Sequence[Step], initial_states: Collection[State]
+) -> Contradiction | None:
+    """The one that is seen earliest; None: none is seen, and a search must tell.
+
+    completing: the definite operations, in the order of their completions.
+    """
+    needs: dict[State, list[int]] = defaultdict(list)
+    sources: dict[State, list[Step]] = defaultdict(list)
+    for position, step in enumerate(completing):
+        if step.accepts is not None and len(step.accepts) == 1:
+            needs[next(iter(step.accepts))].append(position)
+    for step in (*completing, *optional):
+        if step.target is not None:
+            sources[step.target].append(step)
+    completions = [step.completed or 0 for step in completing]
+    found: list[Contradiction] = []
+    zones: dict[State, _Zone] = {}
+    for state, positions in needs.items():
+        is_initial = state in initial_states
+        if is_initial and len(initial_states) > 1:
+            continue
+        changes = sorted(sources.get(state, ()), key=lambda step: step.invoked)
+        change = None if is_initial or not changes else changes[0]
+        others = changes if change is None else changes[1:]
+        until = others[0].invoked if others else NEVER
+        observed = positions[: bisect_left(positions, until, key=completions.__getitem__)]
+        if observed and change is not None and completions[observed[0]] < change.invoked:
+            found.append(Contradiction(observed[0], frozenset((change.invoked, completing[observed[0]].invoked))))
+        elif observed and (is_initial or change is not None):
+            zone = _build_zone(observed, change, completing, completions)
+            if zone.begin < zone.end:
+                zones[state] = zone
+    found += _operations_inside_zones(zones, completing, completions)
+    found += _overlapping_zones(zones.values())
+    return min(found, key=lambda entry: entry.position, default=None)
+
+
+def _build_zone(
+    observed: Sequence[int], change: Step | None, completing: Sequence[Step], completions: Sequence[int]
+) -> _Zone:
+    """change: None where the register began so."""
+    last = max(observed, key=lambda position: completing[position].invoked)
+    end = completing[last].invoked
+    if change is None:
+        return _Zone(-1, end, last, frozenset((end,)))
+    begin = completions[observed[0]]
+    evidence = {change.invoked, completing[observed[0]].invoked, end}
+    if change.completed is not None and change.completed < begin:
+        begin = change.completed
+        evidence = {change.invoked, end}
+    return _Zone(begin, max(end, change.invoked), last, frozenset(evidence))
+
+
+def _operations_inside_zones(
+    zones: Mapping[State, _Zone], completing: Sequence[Step], completions: Sequence[int]
+) -> list[Contradiction]:
+    """Of each zone one, a blind change rather than what itself rests on a state: that is easier to explain."""
+    found = []
+    for state, zone in zones.items():
+        within: Step | None = None
+        for position in range(bisect_left(completions, zone.begin), bisect_left(completions, zone.end)):
+            step = completing[position]
+            involves_state = step.target == state or (step.accepts is not None and state in step.accepts)
+            if step.invoked > zone.begin and not involves_state and (within is None or step.accepts is None):
+                within = step
+                at = max(position, zone.position)
+                if step.accepts is None:
+                    break
+        if within is not None:
+            found.append(Contradiction(at, zone.invoked | {within.invoked}))
+    return found
+
+
+def _overlapping_zones(zones: Iterable[_Zone]) -> list[Contradiction]:
+    found = []
+    longest: _Zone | None = None
+    for zone in sorted(zones, key=lambda zone: zone.begin):
+        if longest is not None and zone.begin < longest.end:
+            found.append(Contradiction(max(zone.position, longest.position), zone.invoked | longest.invoked))
+        if longest is None or zone.end > longest.end:
+            longest = zone
+    return found

@@ -1,0 +1,161 @@
+"""X."""
+
+from __future__ import annotations
+
+import difflib
+import json
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+from kvstore.api.text_values import seconds
+from kvstore.cluster.model.consistency import Level
+from kvstore.tools.verify.checkers.sessions import MONOTONIC_READS, READ_YOUR_WRITES
+from kvstore.tools.verify.history import INVOKE, HistoryBuilder, HistoryError, OperationKind, Outcome
+
+_KINDS: Final = {kind.replace("-", ""): kind for kind in OperationKind} | {
+    "write": OperationKind.PUT,
+    "set": OperationKind.PUT,
+    "get": OperationKind.READ,
+    "del": OperationKind.DELETE,
+    "remove": OperationKind.DELETE,
+    "compareandset": OperationKind.CAS,
+    "compareandswap": OperationKind.CAS,
+    "inc": OperationKind.INCREMENT,
+    "incr": OperationKind.INCREMENT,
+    "lock": OperationKind.ACQUIRE,
+    "unlock": OperationKind.RELEASE,
+}
+"""By its letters alone: weak-read is also weak_read and WeakRead."""
+_TYPES: Final = {INVOKE: INVOKE} | {outcome.value: outcome for outcome in Outcome} | {"info": Outcome.UNKNOWN}
+"""Jepsen says info."""
+_NAMES: Final[Mapping[str, Mapping[str, str]]] = {"operation": _KINDS, "type of event": _TYPES}
+
+
+class _Rule(NamedTuple):
+    is_valid: Callable[[Any], bool]
+    expected: str
+
+
+def _is_duration(value: Any) -> bool:
+    with suppress(ValueError):
+        return isinstance(value, int | float | str) and seconds(0, 1e12)(str(value)) >= 0
+    return value is None
+
+
+_ANY: Final = _Rule(lambda value: True, "a value")
+_NUMBER: Final = _Rule(lambda value: isinstance(value, int | float) and not isinstance(value, bool), "a number")
+_INTEGER: Final = _Rule(lambda value: type(value) is int, "a whole number, without quotes")
+_STRING: Final = _Rule(lambda value: isinstance(value, str), "a text, in quotes")
+_LIST: Final = _Rule(lambda value: isinstance(value, list), "a list")
+_VERSION: Final = _Rule(lambda value: value is None or type(value) in (str, int), "a text, a whole number or null")
+_DURATION: Final = _Rule(_is_duration, "a number of seconds, or a duration such as 10s")
+_CLAIMS: Final = _Rule(
+    lambda value: isinstance(value, list) and all(claim in (MONOTONIC_READS, READ_YOUR_WRITES) for claim in value),
+    f"a list of {MONOTONIC_READS} and {READ_YOUR_WRITES}",
+)
+_BALANCES: Final = _Rule(
+    lambda value: isinstance(value, dict) and all(map(_INTEGER.is_valid, value.values())), "whole numbers by account"
+)
+_LEVEL: Final = _Rule(lambda value: value in list(Level), f"one of {', '.join(Level)}")
+_PROCESS: Final = _Rule(lambda value: type(value) in (str, int), "a text or a whole number")
+
+_COMMON_FIELD_RULES: Final = {
+    "op": _STRING,
+    "key": _STRING,
+    "at": _NUMBER,
+    "version": _VERSION,
+    "expected_version": _VERSION,
+    "ttl": _DURATION,
+    "permits": _INTEGER,
+    "claims": _CLAIMS,
+}
+"""Wherever they stand."""
+_RequiredFields = Mapping[tuple[str, ...], _Rule]
+"""One of each of these fields must be there, and fit."""
+_PROCESS_AND_TYPE: Final[_RequiredFields] = {("process",): _PROCESS, ("type",): _STRING}
+_OP_AND_KEY: Final[_RequiredFields] = {("op",): _ANY, ("key",): _ANY}
+_VALUE: Final[_RequiredFields] = {("value",): _ANY}
+_FENCE: Final[_RequiredFields] = {("fence",): _INTEGER}
+_INVOCATION_FIELDS: Final[Mapping[str, _RequiredFields]] = {
+    **dict.fromkeys(
+        (OperationKind.PUT, OperationKind.WEAK_PUT, OperationKind.APPEND, OperationKind.ADD, OperationKind.VOTE), _VALUE
+    ),
+    **dict.fromkeys((OperationKind.RENEW, OperationKind.RELEASE), _FENCE),
+    OperationKind.CAS: {**_VALUE, ("expected", "expected_version"): _ANY},
+    OperationKind.INCREMENT: {("value",): _NUMBER},
+    OperationKind.ACQUIRE: {("ttl", "value"): _DURATION},
+    OperationKind.FENCED_PUT: {**_VALUE, ("lock",): _STRING, **_FENCE},
+    OperationKind.TRANSFER: {**_VALUE, ("from",): _STRING, ("to",): _STRING, ("amount",): _INTEGER},
+    OperationKind.EVENT: {("watcher",): _PROCESS},
+    OperationKind.REPEAT: {("value",): _STRING},
+}
+"""Of an invocation, by operation."""
+_OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
+    OperationKind.READ: {("value", "version"): _ANY},
+    OperationKind.READ_ALL: {("value",): _LIST},
+    OperationKind.AUDIT: {("value",): _LIST, ("balances",): _BALANCES},
+    OperationKind.EVENT: {**_VALUE, ("version",): _VERSION},
+    OperationKind.COUNT: {("value",): _NUMBER},
+    OperationKind.ACQUIRE: {("fence", "value"): _INTEGER},
+    **dict.fromkeys((OperationKind.VOTE, OperationKind.RESULT), _VALUE),
+}
+"""Of an `ok`."""
+_OPTIONAL_NUMBERS: Final[Mapping[str, tuple[str, ...]]] = {
+    OperationKind.INCREMENT: ("sum", "max"),
+    OperationKind.AUDIT: ("min",),
+}
+"""Fields that may be left out, by operation."""
+_NO_FIELDS: Final[_RequiredFields] = {}
+
+
+def validate_event(event: Mapping[str, Any], builder: HistoryBuilder) -> dict[str, Any]:
+    """The event in the checkers' words. before: what went before it. Raises HistoryError that says what is wrong."""
+    _require_fields(event, _PROCESS_AND_TYPE)
+    for name in _COMMON_FIELD_RULES.keys() & event.keys():
+        _check_field(event, name, _COMMON_FIELD_RULES[name])
+    kind = _canonical_name(event["type"], "type of event")
+    normalized = {**event, "type": kind}
+    if kind == INVOKE:
+        _require_fields(event, _OP_AND_KEY)
+    if "op" in event:
+        normalized["op"] = _canonical_name(event["op"], "operation")
+    for name in event.keys() & _OPTIONAL_NUMBERS.get(
+        normalized.get("op") or builder.in_flight_kind(event["process"]) or "", ()
+    ):
+        _check_field(event, name, _NUMBER)
+    if kind == INVOKE:
+        _require_fields(event, _INVOCATION_FIELDS.get(normalized["op"], _NO_FIELDS))
+        if normalized["op"] in (OperationKind.ADD, OperationKind.READ_ALL):  # a weak set is judged less strictly
+            _check_field({"level": Level.STRONG, **event}, "level", _LEVEL)
+    elif kind == Outcome.OK:
+        _require_fields(event, _OK_FIELDS.get(builder.in_flight_kind(event["process"]) or "", _NO_FIELDS))
+    return normalized
+
+
+def _require_fields(event: Mapping[str, Any], required: _RequiredFields) -> None:
+    for names, rule in required.items():
+        for name in names:
+            if name in event:
+                _check_field(event, name, rule)
+                break
+        else:
+            similar = difflib.get_close_matches(names[0], event, 1)
+            raise HistoryError(f"this event has no {' or '.join(names)}{f'; is it {similar[0]!r}?' if similar else ''}")
+
+
+def _check_field(event: Mapping[str, Any], name: str, rule: _Rule) -> None:
+    if not rule.is_valid(event[name]):
+        raise HistoryError(f"{name} is {json.dumps(event[name], ensure_ascii=False)}, and must be {rule.expected}")
+
+
+@lru_cache
+def _canonical_name(name: str, category: str) -> str:
+    letters = "".join(filter(str.isalpha, name)).lower()
+    known = _NAMES[category]
+    if letters in known:
+        return known[letters]
+    similar = difflib.get_close_matches(letters, known, 1)
+    hint = f"did you mean {similar[0]}?" if similar else f"there are {', '.join(dict.fromkeys(known.values()))}"
+    raise HistoryError(f"{name!r} is no {category}: {hint}")

@@ -1,0 +1,79 @@
+"""The settings of a verification run, and the table of available workloads."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
+from kvstore.tools.verify.workloads.atomic_operations import IdempotencyWorkload, IncrementWorkload
+from kvstore.tools.verify.workloads.bank import BankWorkload
+from kvstore.tools.verify.workloads.keys import (
+    ConvergenceWorkload,
+    CounterWorkload,
+    MixedWorkload,
+    RegisterWorkload,
+    SetWorkload,
+)
+from kvstore.tools.verify.workloads.locks import LockWorkload, VoteWorkload
+from kvstore.tools.verify.workloads.sessions import SessionWorkload
+from kvstore.tools.verify.workloads.watches import WatchWorkload
+from kvstore.tools.verify.workloads.worker import Workload
+
+BASIC_WORKLOADS: tuple[type[Workload], ...] = (
+    RegisterWorkload,
+    SetWorkload,
+    CounterWorkload,
+    LockWorkload,
+    VoteWorkload,
+    ConvergenceWorkload,
+    MixedWorkload,
+)
+"""The workloads that every kvstore release supports."""
+TRANSACTION_ERA_WORKLOADS: tuple[type[Workload], ...] = (
+    BankWorkload,
+    IncrementWorkload,
+    IdempotencyWorkload,
+    SessionWorkload,
+    WatchWorkload,
+)
+"""The workloads that need transactions or features released with them. Nodes of older releases cannot run these."""
+WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in BASIC_WORKLOADS + TRANSACTION_ERA_WORKLOADS}
+"""All workload classes, by the name used in `--workload`."""
+
+
+@dataclass(frozen=True)
+class RunPlan:
+    """The settings of one verification run: its workloads, faults, duration and request rate."""
+
+    directory: Path
+    """An existing directory for the run's history file and, with a local cluster, the nodes' data directories."""
+    time_s: float
+    run_id: str = field(default_factory=lambda: secrets.token_hex(4))
+    """A random id that is part of the name of every key, lock and vote that the run uses."""
+    workloads: Sequence[str] = tuple(WORKLOADS)
+    rate: float = 150.0
+    """The maximum number of workload steps per second, summed over all workers."""
+    concurrency: int = 3
+    """The number of workers for each workload."""
+    seed: int = 0
+    keep: bool = False
+    """If True, the run's keys (or the data directories of a local cluster) are not deleted afterwards."""
+    nodes: int = 3
+    """The number of nodes in the local cluster, if the run starts one."""
+    faults: Sequence[str] = ()
+    """The names of the faults to inject into the local cluster; see `KINDS` in faults/schedule.py."""
+    credentials: Credentials = NO_CREDENTIALS
+    """The credentials for an existing cluster or engine. A local cluster needs none."""
+
+    @property
+    def history_path(self) -> Path:
+        """The file to which the history is written during the run."""
+        return self.directory / "history.jsonl"
+
+    @property
+    def prefix(self) -> str:
+        """The prefix of every key, lock and vote name that the run uses."""
+        return f"verify/{self.run_id}/"
