@@ -1,1 +1,5 @@
-"""`kvstore verify` where it makes its own history: against running nodes, or against a cluster of its own."""
+"""The `kvstore verify` command, which checks a history of client operations for consistency violations.
+
+Start reading at command.py. runs.py records a new history against a running store or a local cluster, and render.py
+prints the result. The workloads, faults and checkers are in kvstore.tools.verify.
+"""

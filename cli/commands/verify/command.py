@@ -1,4 +1,4 @@
-"""`verify`: does what clients saw keep the promises? Of a history in a file, or of one that is made for it."""
+"""The options of `kvstore verify`, and the mode that checks an existing history file."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ WORKLOADS = (
     "session",
     "watch",
 )
-"""As kvstore/tools/verify/runs.py has them; written here, too, because --help must not pay for a client."""
+"""The workload names from kvstore/tools/verify/plan.py, repeated here so that `--help` need not import the client."""
 RATE_MAX = 5_000
 CONCURRENCY_MAX = 200
 SEED_MAX = 2**32
@@ -38,15 +38,16 @@ FAULTS = (
     "kill, pause, restart, wipe, partition (isolate, halves, bridge, one-way), slow, lossy, duplicate, reorder, "
     "clock (clock-jump, clock-drift), disk (disk-full, disk-fails), members (join, leave, replace), all, none"
 )
+"""The fault names and groups from kvstore/tools/verify/faults/schedule.py, as shown in `--help`."""
 FILE_PATH = click.Path(dir_okay=False, path_type=Path)
 
 
 def _parse_workloads(text: str) -> tuple[str, ...]:
-    """Those that a list names, or all."""
+    """Return the workloads that a comma-separated list selects. Raise ValueError for an unknown name."""
     names = [word.strip() for word in text.split(",") if word.strip()]
     for name in names:
         if name not in {*WORKLOADS, "all"}:
-            raise ValueError(f"{name!r} is no workload; there are {', '.join(WORKLOADS)}, all")
+            raise ValueError(f"Unknown workload {name!r}. Choose from: {', '.join(WORKLOADS)}, all")
     return WORKLOADS if "all" in names else tuple(name for name in WORKLOADS if name in names)
 
 
@@ -55,42 +56,60 @@ def _parse_workloads(text: str) -> tuple[str, ...]:
     "--history",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Judge this history.",
+    help="Check the history in this file instead of running workloads.",
 )
-@option("--format", "form", type=click.Choice(list(FORMATS)), help="Of the history; by its first line when absent.")
+@option(
+    "--format",
+    "form",
+    type=click.Choice(list(FORMATS)),
+    help="Format of the history file. [default: detected from the first line]",
+)
 @option(
     "--timeline",
     type=FILE_PATH,
     metavar="FILE",
-    help="Where to draw a violation of --history, as a page; a new folder for temporary files when absent.",
+    help="With --history, write the HTML timeline of a violation to this file. [default: in a new temporary directory]",
 )
-@option("--time-limit", type=DURATION, default="5m", help="Then the rest is undecided.")
-@option("--local", is_flag=True, help="Against a cluster of its own, hurt by faults meanwhile.")
+@option(
+    "--time-limit",
+    type=DURATION,
+    default="5m",
+    help="Time limit for checking a --history file. Keys not checked by then are undecided.",
+)
+@option("--local", is_flag=True, help="Start a temporary local cluster and test it while injecting faults.")
 @option(
     "--workload",
     type=ParsedType("list", _parse_workloads),
     metavar="LIST",
     default="all",
-    help=f"{', '.join(WORKLOADS)}.",
+    help=f"Comma-separated workloads to run: {', '.join(WORKLOADS)}, all.",
 )
-@option("--time", "time_s", type=DURATION, help="How long. [default: 30s, 60s with --local]")
+@option("--time", "time_s", type=DURATION, help="How long to run the workloads. [default: 30s, 60s with --local]")
 @option(
     "--rate",
     type=click.IntRange(1, RATE_MAX),
-    help="Steps a second at most, of all clients together. [default: 150, 110 with --local]",
+    help="Maximum workload steps per second, over all clients. [default: 150, 110 with --local]",
 )
-@option("--concurrency", type=click.IntRange(1, CONCURRENCY_MAX), default=3, help="Clients of each workload.")
-@option("--seed", type=click.IntRange(0, SEED_MAX), help="Draws calls and faults; another one each time.")
-@option("--keep", is_flag=True, help="Leave the run's keys, and with --local the nodes' folders.")
+@option(
+    "--concurrency", type=click.IntRange(1, CONCURRENCY_MAX), default=3, help="Number of clients for each workload."
+)
+@option(
+    "--seed",
+    type=click.IntRange(0, SEED_MAX),
+    help="Seed for the random choice of operations and faults. [default: random]",
+)
+@option("--keep", is_flag=True, help="Do not delete the run's keys or, with --local, the nodes' data directories.")
 @option(
     "--data",
     type=NewPath(path_type=Path, file_okay=False),
-    help="Folder for what the run leaves. [default: a new one below the folder for temporary files]",
+    help="Directory for the run's history, timeline and node data. [default: a new temporary directory]",
 )
-@option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Of --local.")
-@option("--faults", metavar="LIST", default="all", help=f"Of --local: {FAULTS}.")
+@option("--nodes", type=click.Choice(["3", "5"]), default="3", help="With --local, the number of nodes.")
+@option(
+    "--faults", metavar="LIST", default="all", help=f"With --local, the comma-separated faults to inject: {FAULTS}."
+)
 @connection_options
-@output_option("Words (table), or JSON; words when absent, in a pipe too.")
+@output_option("Print the result as text (table) or as JSON. The default is text, even when stdout is a pipe.")
 @click.pass_obj
 def verify_command(
     options: CliOptions,
@@ -103,26 +122,30 @@ def verify_command(
     local: bool,
     **run_options: Any,
 ) -> int:
-    """Say whether a cluster, or a history, keeps the promises.
+    """Check a store or a recorded history for consistency violations.
 
-    Judges a history (--history), or makes one: with --endpoints it loads nodes that run already, an engine (etcd://...)
-    or a file:PATH, for a time and at a rate, and touches nothing but keys, locks and votes of its own; with --local it
-    starts a cluster, kills, pauses and parts its nodes and changes its members while it loads them, and sees that it
-    heals.
+    With --history, check an existing history file. With --endpoints, run test workloads against running nodes, an
+    engine (etcd://...) or a file (file:PATH), and check the recorded history. The workloads use only their own keys,
+    locks and votes, under verify/. With --local, start a temporary cluster, run the workloads while injecting faults
+    such as crashes, pauses, network partitions and membership changes, and also check that the cluster recovers.
 
-    The first line on stdout is the verdict: valid, violated or undecided. A violation is explained by the fewest
-    operations that show it, in words and as a timeline. Exit codes: 0 valid, 9 violated, 1 undecided, or the file is no
-    history, or a fault was not seen to act.
+    The first line on stdout is the verdict: valid, violated or undecided. A violation is shown as a small set of
+    operations that demonstrate it, both as text and as an HTML timeline.
+
+    The exit code is 0 for valid and 9 for violated. It is 1 if the verdict is undecided, the history file is invalid,
+    or a fault had no observed effect.
     """
     if (history is not None) + local + (options.address_source is ParameterSource.COMMANDLINE) > 1:
-        raise click.UsageError("give one of --history FILE, --endpoints LIST and --local")
+        raise click.UsageError("Conflicting options: use only one of --history, --endpoints and --local.")
     if history is not None:
         return _verify_history(history, form, timeline, time_limit, options.output)
     if not local and options.address_source is ParameterSource.DEFAULT:
-        raise click.UsageError("say what to verify: --history FILE, --endpoints LIST or --local")
+        raise click.UsageError(
+            "Missing option: specify what to verify with --history FILE, --endpoints LIST or --local."
+        )
     if local and not IS_POSIX:
         raise not_on_windows("verify --local")
-    from kvstore.cli.commands.verify.runs import run_and_check  # noqa: PLC0415 - the client costs time
+    from kvstore.cli.commands.verify.runs import run_and_check  # noqa: PLC0415 - slow to import
 
     if local:
         return run_and_check(None, options.output, **run_options)
@@ -132,11 +155,11 @@ def verify_command(
 def _verify_history(
     path: Path, form: str | None, timeline: Path | None, time_limit_s: float, output: str | None
 ) -> int:
-    """Judges the history in a file. The exit code."""
+    """Check the history in a file, print the result and return the exit code."""
     try:
         form = form or guess_format(path)
         history = read_history(path, form)
     except HistoryError as error:
-        raise CommandFailed(f"this is no history in the format {form}: {error}", ExitCode.UNEXPECTED) from None
+        raise CommandFailed(f"Invalid history file (format {form}): {error}", ExitCode.UNEXPECTED) from None
     result = check_with_progress(history, initial=INITIAL_VALUES[form], time_limit_s=time_limit_s)
     return print_result(result, history, output=output, timeline=timeline)

@@ -1,7 +1,7 @@
-"""Judging a history at a terminal, and what is shown of the verdict.
+"""The output of `kvstore verify`: progress while a history is checked, and then the result.
 
-The first line of stdout is the verdict alone. JSON comes only where it is asked for, also in a pipe: a script reads
-the exit code or the first line. A violation is drawn as a page for a browser, too.
+The first line of stdout is only the verdict. JSON is printed only on request, even when stdout is a pipe, because
+scripts read the exit code or the first line. A violation is also written to an HTML timeline.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ EXIT_CODES = {
     Verdict.UNDECIDED: ExitCode.UNEXPECTED,
 }
 QUICK_S = 1.0
-"""A check that is over by then shows no progress."""
+"""A check that finishes within this time shows no progress display."""
 FINDINGS_SHOWN = 5
-"""In words; JSON has them all."""
+"""The most findings that the text output explains. The JSON output has all findings."""
 KEYS_NAMED = 5
-"""Of those whose findings are not shown, or that are not decided."""
+"""The most keys that the text output lists for omitted findings or for undecided keys."""
 
 
 def check_with_progress(history: History, *, initial: Any = None, time_limit_s: float = 300.0) -> CheckResult:
-    """The verdict, with progress on stderr where it takes long. Past the time limit what is left is undecided."""
+    """Check a history, and show progress on stderr if that is slow. Keys not checked within the limit are undecided."""
     began = time.monotonic()
     budget = SearchBudget(is_expired=lambda: time.monotonic() - began > time_limit_s)
     with ProgressDisplay(quiet_s=QUICK_S) as progress:
 
-        def show_progress(done: int, of: int) -> None:
-            progress.show(f"verify: {done:,} of {of:,} keys", done, of)
+        def show_progress(done: int, total: int) -> None:
+            progress.show(f"verify: checked {done:,} of {total:,} keys", done, total)
 
         return judge(history, initial=initial, budget=budget, progress=show_progress)
 
@@ -57,10 +57,14 @@ def print_result(
     timeline: Path | None = None,
     extra_fields: Mapping[str, Any] = {},
 ) -> ExitCode:
-    """Shows the verdict on stdout, draws a violation as a page, and returns the exit code.
+    """Print a check result on stdout, write a timeline if there are findings, and return the exit code.
 
-    output: "json", or anything else for words. timeline: where the page goes; below the folder for temporary files
-    when absent. more: what JSON has besides.
+    Args:
+        result: The result to print.
+        history: The checked history, which supplies the context in the timeline.
+        output: "json" for JSON. Any other value selects text.
+        timeline: The path of the timeline page. By default, the page goes into a new temporary directory.
+        extra_fields: Additional fields for the JSON output.
     """
     timeline_path = _write_timeline(result, history, timeline)
     if output == "json":
@@ -83,7 +87,7 @@ def print_result(
 
 
 def _result_fields(result: CheckResult) -> dict[str, Any]:
-    """The judgement as JSON has it."""
+    """Return the fields of a check result for the JSON output."""
     return {
         "verdict": str(result.verdict),
         "operations": result.operations,
@@ -114,22 +118,22 @@ def _text_lines(result: CheckResult) -> list[str]:
     for part in result.parts or (result,):
         keys = f"{part.keys:,} key{'' if part.keys == 1 else 's'}"
         violated_keys = len({finding.key for finding in part.findings})
-        where = f"; broken on {violated_keys:,} of them" if violated_keys and part.keys > 1 else ""
+        where = f"; {violated_keys:,} of the keys have violations" if violated_keys and part.keys > 1 else ""
         lines.append(f"{part.check}: {part.verdict}, {part.operations:,} operations on {keys}{where}")
     for finding in result.findings[:FINDINGS_SHOWN]:
         lines += ["", *_finding_lines(finding)]
     hidden = result.findings[FINDINGS_SHOWN:]
     if hidden:
         others = list(dict.fromkeys(finding.key for finding in hidden))
-        lines += ["", f"{len(hidden):,} further findings, on {_list_keys(others)}: -o json shows them all"]
+        lines += ["", f"{len(hidden):,} more findings on {_list_keys(others)}; use -o json to see them all"]
     if result.undecided:
-        lines += ["", f"not decided: {len(result.undecided):,} ({_list_keys(result.undecided)})"]
+        lines += ["", f"undecided keys: {len(result.undecided):,} ({_list_keys(result.undecided)})"]
     lines += [f"note: {text}" for text in result.notes]
     return lines
 
 
 def _finding_lines(finding: Finding) -> Iterator[str]:
-    """What is wrong, and the operations that show it."""
+    """Yield the text output for one finding: its message, and a table of the operations that demonstrate it."""
     from kvstore.cli.common.table import table_lines  # noqa: PLC0415 - `verify --help` and most verdicts need no table
 
     yield f"{finding.check}, {finding.key!r}: {finding.message}"
@@ -138,7 +142,10 @@ def _finding_lines(finding: Finding) -> Iterator[str]:
         yield ""
         yield from (f"  {line}" for line in table_lines(cells, shutil.get_terminal_size().columns - 2))
         if not finding.is_minimal and finding.check == "linearizability":
-            yield from ("", "  There may be fewer that show it: the search for the fewest was cut short.")
+            yield from (
+                "",
+                "  This counterexample may not be minimal, because the search for a smaller one hit its limit.",
+            )
 
 
 def _list_keys(keys: Sequence[str]) -> str:
@@ -146,18 +153,18 @@ def _list_keys(keys: Sequence[str]) -> str:
 
 
 def _write_timeline(result: CheckResult, history: History, timeline: Path | None = None) -> Path | None:
-    """Draws the findings as a page. Where it was written; None where there is nothing to draw, or no room for it."""
+    """Write the timeline page and return its path. Return None if there are no findings or the write fails."""
     if not result.findings:
         return None
     try:
         path = timeline or _temporary_timeline_path(history.source)
         path.write_text(page_of(history, result, history.source), "utf-8")
     except OSError as error:
-        note(f"kvstore: the timeline could not be written: {error} (--timeline FILE puts it elsewhere)")
+        note(f"kvstore: Cannot write the timeline: {error}. With --history, --timeline FILE selects another path.")
         return None
     return path
 
 
 def _temporary_timeline_path(source: str) -> Path:
-    """`<history>.html`, below the folder for temporary files: a history is read, and nothing is left beside it."""
+    """Return a path for the timeline in a new temporary directory, so that nothing is written next to the history."""
     return Path(tempfile.mkdtemp(prefix="kvstore-timeline-")) / f"{Path(source).name or 'history'}.html"

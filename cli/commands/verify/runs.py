@@ -1,4 +1,4 @@
-"""Runs that make a history, against running nodes or a cluster of our own; then they are judged and told."""
+"""The modes of `kvstore verify` that record a new history (--endpoints and --local), and their final report."""
 
 from __future__ import annotations
 
@@ -41,8 +41,9 @@ from kvstore.tools.verify.workloads.capabilities import unsupported_workloads
 from kvstore.values import Get
 
 NEEDS_REPLICAS = "convergence"
+"""The workload that compares replicas, and so needs kvstore nodes with at least two replicas per key."""
 Survey = tuple[dict[str, str], dict[str, str]]
-"""The members' addresses by name; and by workload, why it is skipped."""
+"""The result of probing a store: its members' addresses by name, and the reason for each skipped workload."""
 
 
 def run_and_check(
@@ -58,7 +59,10 @@ def run_and_check(
     faults: str,
     **plan_options: Any,
 ) -> ExitCode:
-    """Loads these nodes, or a cluster of our own while faults act, and judges what the clients saw."""
+    """Run the workloads, check the recorded history, print the result and return the exit code.
+
+    If `endpoints` is None, a local cluster is started and faults are injected into it.
+    """
     try:
         kinds = [] if endpoints is not None else parse_fault_kinds(faults)
     except ValueError as error:
@@ -85,20 +89,22 @@ def run_and_check(
     except KeyboardInterrupt:
         if not plan.keep:
             shutil.rmtree(plan.directory / "nodes", ignore_errors=True)
-        hint = f"; `kvstore verify --history {plan.history_path}` does that" if plan.history_path.exists() else ""
-        raise CommandFailed(f"ended before its end, so nothing was judged{hint}", ExitCode.INTERRUPTED) from None
+        hint = (
+            f" To check it, run `kvstore verify --history {plan.history_path}`." if plan.history_path.exists() else ""
+        )
+        raise CommandFailed(f"Interrupted. The history was not checked.{hint}", ExitCode.INTERRUPTED) from None
     return _check_and_report(plan, result, output)
 
 
 def _create_run_directory(data: Path | None, run_id: str) -> Path:
-    """For what the run leaves."""
+    """Create the directory for the run's files, either under `data` or as a new temporary directory."""
     try:
         if data is None:
             return Path(tempfile.mkdtemp(prefix="kvstore-verify-"))
         directory = data.absolute() / run_id
         directory.mkdir(parents=True)
     except OSError as error:
-        raise CommandFailed(f"no folder can be made for the history: {error}") from error
+        raise CommandFailed(f"Cannot create a directory for the history: {error}") from error
     return directory
 
 
@@ -106,18 +112,16 @@ async def _run_on_endpoints(plan: RunPlan, endpoints: Sequence[str], progress: R
     survey = _survey_nodes if backend_kind(endpoints) == "cluster" else _survey_store
     named, skipped = await survey(plan, endpoints)
     for reason in dict.fromkeys(skipped.values()):
-        progress.print_line(
-            f"skipped, since {reason}: {', '.join(name for name in skipped if skipped[name] == reason)}"
-        )
+        progress.print_line(f"skipped {', '.join(name for name in skipped if skipped[name] == reason)}: {reason}")
     plan = replace(plan, workloads=[name for name in plan.workloads if name not in skipped])
     result = await run_on_nodes(plan if plan.workloads else replace(plan, time_s=0), named, progress)
     return replace(result, skipped=skipped)
 
 
 async def _survey_store(plan: RunPlan, members: Sequence[str]) -> Survey:
-    """Of an engine or a file. Raises KvstoreError where no member serves."""
+    """Probe the members of an engine or a file store. Raise KvstoreError if no member is usable."""
     errors = await probe_members(members, plan.credentials)
-    failures = [f"{without_user(member)} does not answer: {error}" for member, error in errors.items()]
+    failures = [f"{without_user(member)} is not responding: {error}" for member, error in errors.items()]
     if not (serving := [member for member in members if member not in errors]):
         refusals = (error for error in errors.values() if isinstance(error, NotAllowed | BadRequest))
         raise next(refusals, NoNodeReachable(" ".join(failures), **combined_problem_fields(errors.values())))
@@ -127,11 +131,12 @@ async def _survey_store(plan: RunPlan, members: Sequence[str]) -> Survey:
         store_for_address(serving, plan.credentials, idempotent=False), plan.workloads, plan.prefix
     )
     if NEEDS_REPLICAS in plan.workloads:
-        skipped[NEEDS_REPLICAS] = "only kvstore's own nodes show their replicas"
+        skipped[NEEDS_REPLICAS] = "replicas can be inspected only on kvstore nodes"
     return {without_user(member): member for member in members}, skipped
 
 
 async def _survey_nodes(plan: RunPlan, endpoints: Sequence[str]) -> Survey:
+    """Probe the nodes of a kvstore cluster for their names and for the workloads that they can run."""
     async with Nodes(endpoints, plan.credentials, retry=False) as nodes:
         discovered = await AdminClient(nodes).query_all(nodes.endpoints)
         overviews = {status.address: status.overview for status in discovered.statuses}
@@ -141,15 +146,15 @@ async def _survey_nodes(plan: RunPlan, endpoints: Sequence[str]) -> Survey:
     if not overviews:
         raise all_failed_error(discovered.failures)
     for failure in discovered.failures:
-        note(f"kvstore verify: {failure.address} does not answer: {failure.reason}")
+        note(f"kvstore verify: {failure.address} is not responding: {failure.reason}")
     if NEEDS_REPLICAS in plan.workloads and max(overview.replica_count for overview in overviews.values()) < 2:
-        skipped[NEEDS_REPLICAS] = "each key has one replica here, which is always equal to itself"
+        skipped[NEEDS_REPLICAS] = "this cluster has only one replica per key, so there is nothing to compare"
     names = {address: overview.node for address, overview in overviews.items()}
     return {names.get(address, address): address for address in nodes.endpoints}, skipped
 
 
 async def _workloads_too_new(plan: RunPlan, nodes: Nodes, addresses: Sequence[str]) -> dict[str, str]:
-    """The workloads that a node of an older version would refuse, or misunderstand."""
+    """Return the workloads to skip because a node runs an older release that would reject or misinterpret them."""
     newer = [kind.name for kind in TRANSACTION_ERA_WORKLOADS if kind.name in plan.workloads]
     probe = transaction_of([], [Get(plan.prefix + name) for name in "ab"], CallOptions("strong"))
     for address in addresses if newer else ():
@@ -157,36 +162,39 @@ async def _workloads_too_new(plan: RunPlan, nodes: Nodes, addresses: Sequence[st
             await nodes.send(structs.replace(probe, only=address), GET_JSON_TIMEOUT_S)
         except KvstoreError as error:
             if error.status == 404 or error.code == "not-yet-supported":
-                return dict.fromkeys(newer, "a node runs an older version that lacks them")
+                return dict.fromkeys(newer, "a node runs an older kvstore version that lacks the required features")
     return {}
 
 
 def _require_permissions(plan: RunPlan, allowed: Iterable[str]) -> None:
-    """Raises CommandFailed where calls would be refused: a history of refusals is valid, and proves nothing."""
+    """Raise CommandFailed if the token lacks a permission. A history of denied requests would be valid but useless."""
     rights = PermissionSet(map(PermissionGrant.parse, allowed))
     needed = [Permission.READ, Permission.WRITE, *([Permission.LOCK] if {"lock", "vote"} & set(plan.workloads) else [])]
     if missing := [f"{right}:verify/" for right in needed if not rights.allows(right, plan.prefix.encode())]:
-        message = f"the token lacks {', '.join(missing)}, so nothing was run; `kvstore token create` makes another"
+        message = (
+            f"Permission denied: the token lacks {', '.join(missing)}. Nothing was run. "
+            "Create a token with these permissions with `kvstore token create`."
+        )
         raise CommandFailed(message, ExitCode.NOT_ALLOWED)
 
 
 async def _run_on_local_cluster(plan: RunPlan, progress: RunProgress) -> RunResult:
     progress.print_line(
-        f"a cluster of {plan.nodes} nodes of our own, {plan.time_s:g} s, seed {plan.seed}, in {plan.directory}"
+        f"testing {plan.nodes} local nodes for {plan.time_s:g} s with seed {plan.seed}, in {plan.directory}"
     )
     try:
         result = await run_local(plan, progress)
     except ClusterFailed as failed:
-        raise CommandFailed(f"the cluster did not come about: {failed}; its logs are in {plan.directory}") from failed
+        raise CommandFailed(f"Cannot start the local cluster (logs are in {plan.directory}): {failed}") from failed
     if not plan.keep and not result.liveness_failures:
         shutil.rmtree(plan.directory / "nodes", ignore_errors=True)
     return result
 
 
 def _check_and_report(plan: RunPlan, result: RunResult, output: str | None) -> ExitCode:
-    """Judges, tells, and says with which code to exit."""
+    """Check a run's history, print the result and the run's statistics, and return the exit code."""
     history = History(result.history, str(plan.history_path))
-    note(f"kvstore verify: judging {len(history):,} operations")
+    note(f"kvstore verify: checking {len(history):,} operations")
     check_result = check_with_progress(history)
     code, summary = _exit_status(check_result.verdict, result)
     done = _operation_rows(history)
@@ -208,7 +216,7 @@ def _check_and_report(plan: RunPlan, result: RunResult, output: str | None) -> E
     )
     if output != "json":
         skipped = [{"workload": name, "why": reason} for name, reason in result.skipped.items()]
-        for title, rows in (("What was done", done), ("Skipped", skipped), ("Faults", faults)):
+        for title, rows in (("Operations", done), ("Skipped", skipped), ("Faults", faults)):
             if rows:
                 print(f"\n{title}")
                 print_table(rows, list(rows[0]))
@@ -221,20 +229,20 @@ def _check_and_report(plan: RunPlan, result: RunResult, output: str | None) -> E
 
 
 def _exit_status(verdict: Verdict, result: RunResult) -> tuple[ExitCode, str]:
-    """The exit code, and why it is that."""
+    """Return the exit code of a run and a one-line summary that explains it."""
     if verdict is Verdict.VIOLATED:
-        return ExitCode.VIOLATION, "VIOLATED: a promise was broken"
+        return ExitCode.VIOLATION, "VIOLATED: the history breaks a consistency guarantee"
     if result.liveness_failures:
-        return ExitCode.VIOLATION, "VIOLATED: the healed cluster does not do all it should"
+        return ExitCode.VIOLATION, "VIOLATED: the cluster did not recover from the faults"
     if verdict is Verdict.UNDECIDED:
         return ExitCode.UNEXPECTED, "undecided"
     if result.unobserved_faults:
-        return ExitCode.UNEXPECTED, "inconclusive: nothing was broken, but not all faults acted"
+        return ExitCode.UNEXPECTED, "inconclusive: no violation was found, but some faults had no observed effect"
     return ExitCode.DONE, "valid"
 
 
 def _operation_rows(history: History) -> list[dict[str, Any]]:
-    """How calls ended, workload by workload."""
+    """Return a table row for each workload, with the number of operations by outcome."""
     counts: dict[str, dict[str, int]] = {}
     for operation in history:
         by_outcome = counts.setdefault(str(operation.extra.get("workload", "")), dict.fromkeys(map(str, Outcome), 0))
@@ -243,7 +251,7 @@ def _operation_rows(history: History) -> list[dict[str, Any]]:
 
 
 def _fault_rows(faults: Iterable[Fault]) -> list[dict[str, Any]]:
-    """What each fault did, and what was seen of it."""
+    """Return a table row for each fault that ran or was skipped, with its observed effect."""
     return [
         {
             "fault": fault.name,

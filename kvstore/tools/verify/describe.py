@@ -1,4 +1,4 @@
-"""X."""
+"""Functions that format operations and values as text, for findings, the terminal and the timeline page."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ from kvstore.tools.verify.history import Operation, OperationKind, Outcome
 from kvstore.tools.verify.verdict import Finding
 
 VALUE_CHARS_MAX: Final = 60
-COLUMNS: Final = ("process", "operation", "answer", "from", "until")
+"""Longer values are shortened, so that a table row stays readable."""
+COLUMNS: Final = ("process", "operation", "result", "from", "until")
+"""The column headings of the table that lists a finding's operations."""
 
 
 def describe_value(value: Any) -> str:
-    """A value as one reads it: texts in quotes, nothing for an absent key, the middle of a long one left out."""
+    """Format a value for display: quote a string, write "nothing" for None, and cut the middle out of a long value."""
     if value is None:
         return "nothing"
     text = f"{value!r}" if isinstance(value, str) else str(value)
@@ -25,7 +27,7 @@ def describe_value(value: Any) -> str:
 
 
 def describe_invocation(operation: Operation) -> str:
-    """What the client asked for: `cas 'a' → 'b'`."""
+    """Format an operation's kind and arguments, for example `cas 'a' → 'b'`."""
     parts = [operation.kind]
     if operation.kind == OperationKind.CAS:
         if operation.expected_version is not UNSET:
@@ -44,7 +46,7 @@ def describe_invocation(operation: Operation) -> str:
 
 
 def describe_completion(operation: Operation) -> str:
-    """What it was told: `ok: 'a', version 6c1f`."""
+    """Format an operation's outcome and result, for example `ok: 'a', version 6c1f`."""
     parts = [] if operation.result is UNSET else [describe_value(operation.result)]
     if operation.version is not UNSET:
         parts.append("no version" if operation.version is None else f"version {operation.version}")
@@ -58,19 +60,20 @@ def describe_completion(operation: Operation) -> str:
 
 
 def describe_operation(operation: Operation) -> str:
-    """Both, as one sentence without its full stop."""
+    """Describe an operation's invocation and completion in one sentence, without the final period."""
     invocation = describe_invocation(operation)
     return f"Process {operation.process} invoked {invocation} and got {describe_completion(operation)}"
 
 
 def table_rows(finding: Finding) -> list[tuple[str, ...]]:
-    """The operations of a finding as rows of COLUMNS, in order of time."""
+    """Return one table row for each operation of a finding, with the cells in the order of COLUMNS."""
     not_needed = set(finding.details.get("answer_not_needed", ()))
     return [
         (
             str(operation.process),
             describe_invocation(operation),
-            describe_completion(operation) + (" (not needed here)" if operation.invoked in not_needed else ""),
+            describe_completion(operation)
+            + (" (irrelevant to the violation)" if operation.invoked in not_needed else ""),
             format_time(operation.start),
             "open" if operation.end is None else format_time(operation.end),
         )
@@ -79,5 +82,5 @@ def table_rows(finding: Finding) -> list[tuple[str, ...]]:
 
 
 def format_time(seconds: float) -> str:
-    """Seconds since the history began; line numbers, where there are no times, without decimals."""
+    """Format a time in seconds. Whole numbers get no decimals, because some formats use line numbers as times."""
     return f"{seconds:.0f}" if seconds == int(seconds) else f"{seconds:.6f}".rstrip("0")

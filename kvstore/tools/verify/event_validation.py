@@ -1,4 +1,4 @@
-"""X."""
+"""Validation of the events in a history file, and translation of other tools' operation names into kvstore's."""
 
 from __future__ import annotations
 
@@ -27,13 +27,15 @@ _KINDS: Final = {kind.replace("-", ""): kind for kind in OperationKind} | {
     "lock": OperationKind.ACQUIRE,
     "unlock": OperationKind.RELEASE,
 }
-"""By its letters alone: weak-read is also weak_read and WeakRead."""
+"""The operation kind for each accepted name. Keys are lowercase letters only, so weak_read and WeakRead both match."""
 _TYPES: Final = {INVOKE: INVOKE} | {outcome.value: outcome for outcome in Outcome} | {"info": Outcome.UNKNOWN}
-"""Jepsen says info."""
-_NAMES: Final[Mapping[str, Mapping[str, str]]] = {"operation": _KINDS, "type of event": _TYPES}
+"""The event type for each accepted name. "info" is Jepsen's name for the outcome unknown."""
+_NAMES: Final[Mapping[str, Mapping[str, str]]] = {"operation": _KINDS, "event type": _TYPES}
 
 
 class _Rule(NamedTuple):
+    """A test for the value of an event field, with a description of valid values for the error message."""
+
     is_valid: Callable[[Any], bool]
     expected: str
 
@@ -46,20 +48,21 @@ def _is_duration(value: Any) -> bool:
 
 _ANY: Final = _Rule(lambda value: True, "a value")
 _NUMBER: Final = _Rule(lambda value: isinstance(value, int | float) and not isinstance(value, bool), "a number")
-_INTEGER: Final = _Rule(lambda value: type(value) is int, "a whole number, without quotes")
-_STRING: Final = _Rule(lambda value: isinstance(value, str), "a text, in quotes")
+_INTEGER: Final = _Rule(lambda value: type(value) is int, "an integer, without quotes")
+_STRING: Final = _Rule(lambda value: isinstance(value, str), "a string, in quotes")
 _LIST: Final = _Rule(lambda value: isinstance(value, list), "a list")
-_VERSION: Final = _Rule(lambda value: value is None or type(value) in (str, int), "a text, a whole number or null")
+_VERSION: Final = _Rule(lambda value: value is None or type(value) in (str, int), "a string, an integer or null")
 _DURATION: Final = _Rule(_is_duration, "a number of seconds, or a duration such as 10s")
 _CLAIMS: Final = _Rule(
     lambda value: isinstance(value, list) and all(claim in (MONOTONIC_READS, READ_YOUR_WRITES) for claim in value),
     f"a list of {MONOTONIC_READS} and {READ_YOUR_WRITES}",
 )
 _BALANCES: Final = _Rule(
-    lambda value: isinstance(value, dict) and all(map(_INTEGER.is_valid, value.values())), "whole numbers by account"
+    lambda value: isinstance(value, dict) and all(map(_INTEGER.is_valid, value.values())),
+    "an object that maps accounts to integers",
 )
 _LEVEL: Final = _Rule(lambda value: value in list(Level), f"one of {', '.join(Level)}")
-_PROCESS: Final = _Rule(lambda value: type(value) in (str, int), "a text or a whole number")
+_PROCESS: Final = _Rule(lambda value: type(value) in (str, int), "a string or an integer")
 
 _COMMON_FIELD_RULES: Final = {
     "op": _STRING,
@@ -71,9 +74,9 @@ _COMMON_FIELD_RULES: Final = {
     "permits": _INTEGER,
     "claims": _CLAIMS,
 }
-"""Wherever they stand."""
+"""Rules for fields that are validated in every event in which they appear."""
 _RequiredFields = Mapping[tuple[str, ...], _Rule]
-"""One of each of these fields must be there, and fit."""
+"""Maps alternative field names to a rule. One of the names must be present, and its value must satisfy the rule."""
 _PROCESS_AND_TYPE: Final[_RequiredFields] = {("process",): _PROCESS, ("type",): _STRING}
 _OP_AND_KEY: Final[_RequiredFields] = {("op",): _ANY, ("key",): _ANY}
 _VALUE: Final[_RequiredFields] = {("value",): _ANY}
@@ -91,7 +94,7 @@ _INVOCATION_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.EVENT: {("watcher",): _PROCESS},
     OperationKind.REPEAT: {("value",): _STRING},
 }
-"""Of an invocation, by operation."""
+"""The fields that an invocation event must have, by operation kind."""
 _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.READ: {("value", "version"): _ANY},
     OperationKind.READ_ALL: {("value",): _LIST},
@@ -101,21 +104,25 @@ _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.ACQUIRE: {("fence", "value"): _INTEGER},
     **dict.fromkeys((OperationKind.VOTE, OperationKind.RESULT), _VALUE),
 }
-"""Of an `ok`."""
+"""The fields that an ok event must have, by operation kind."""
 _OPTIONAL_NUMBERS: Final[Mapping[str, tuple[str, ...]]] = {
     OperationKind.INCREMENT: ("sum", "max"),
     OperationKind.AUDIT: ("min",),
 }
-"""Fields that may be left out, by operation."""
+"""Optional fields that must be numbers if they are present, by operation kind."""
 _NO_FIELDS: Final[_RequiredFields] = {}
 
 
 def validate_event(event: Mapping[str, Any], builder: HistoryBuilder) -> dict[str, Any]:
-    """The event in the checkers' words. before: what went before it. Raises HistoryError that says what is wrong."""
+    """Validate an event and return a copy that uses the canonical names for its type and operation.
+
+    `builder` holds the preceding events, which tell what kind of operation a completion belongs to. Raise HistoryError
+    if the event is invalid.
+    """
     _require_fields(event, _PROCESS_AND_TYPE)
     for name in _COMMON_FIELD_RULES.keys() & event.keys():
         _check_field(event, name, _COMMON_FIELD_RULES[name])
-    kind = _canonical_name(event["type"], "type of event")
+    kind = _canonical_name(event["type"], "event type")
     normalized = {**event, "type": kind}
     if kind == INVOKE:
         _require_fields(event, _OP_AND_KEY)
@@ -127,7 +134,7 @@ def validate_event(event: Mapping[str, Any], builder: HistoryBuilder) -> dict[st
         _check_field(event, name, _NUMBER)
     if kind == INVOKE:
         _require_fields(event, _INVOCATION_FIELDS.get(normalized["op"], _NO_FIELDS))
-        if normalized["op"] in (OperationKind.ADD, OperationKind.READ_ALL):  # a weak set is judged less strictly
+        if normalized["op"] in (OperationKind.ADD, OperationKind.READ_ALL):  # The level decides how a set is checked.
             _check_field({"level": Level.STRONG, **event}, "level", _LEVEL)
     elif kind == Outcome.OK:
         _require_fields(event, _OK_FIELDS.get(builder.in_flight_kind(event["process"]) or "", _NO_FIELDS))
@@ -142,20 +149,23 @@ def _require_fields(event: Mapping[str, Any], required: _RequiredFields) -> None
                 break
         else:
             similar = difflib.get_close_matches(names[0], event, 1)
-            raise HistoryError(f"this event has no {' or '.join(names)}{f'; is it {similar[0]!r}?' if similar else ''}")
+            hint = f"; is {similar[0]!r} a typo?" if similar else ""
+            raise HistoryError(f"missing field {' or '.join(names)}{hint}")
 
 
 def _check_field(event: Mapping[str, Any], name: str, rule: _Rule) -> None:
     if not rule.is_valid(event[name]):
-        raise HistoryError(f"{name} is {json.dumps(event[name], ensure_ascii=False)}, and must be {rule.expected}")
+        actual = json.dumps(event[name], ensure_ascii=False)
+        raise HistoryError(f"invalid {name} {actual}: must be {rule.expected}")
 
 
 @lru_cache
 def _canonical_name(name: str, category: str) -> str:
+    """Return the canonical name of an operation or event type. Raise HistoryError if the name is unknown."""
     letters = "".join(filter(str.isalpha, name)).lower()
     known = _NAMES[category]
     if letters in known:
         return known[letters]
     similar = difflib.get_close_matches(letters, known, 1)
-    hint = f"did you mean {similar[0]}?" if similar else f"there are {', '.join(dict.fromkeys(known.values()))}"
-    raise HistoryError(f"{name!r} is no {category}: {hint}")
+    hint = f"did you mean {similar[0]}?" if similar else f"expected one of {', '.join(dict.fromkeys(known.values()))}"
+    raise HistoryError(f"unknown {category} {name!r}: {hint}")

@@ -1,6 +1,7 @@
-"""Histories in files: ours, Jepsen's log of etcd, and the key-value logs of Porcupine's tests.
+"""Parsers for history files: kvstore's JSON lines, Jepsen's etcd log, and the key-value logs of Porcupine's tests.
 
-The last two tell no times: the order of the lines is the order of real time, and a line's number stands for its time.
+The Jepsen and Porcupine formats have no timestamps. Their line order is real-time order, and each event's line number
+is used as its time.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ from kvstore.tools.verify.event_validation import validate_event
 from kvstore.tools.verify.history import History, HistoryBuilder, HistoryError
 
 ETCD_KEY: Final = "register"
-"""Such a log is of one key and does not say which."""
+"""The key used for all operations in a Jepsen etcd log, which covers a single register and does not name it."""
 QUOTED_CHARS_MAX: Final = 80
-"""Characters of a line that a message repeats."""
+"""An error message quotes at most this many characters of an invalid line."""
 
 _JSON_SEPARATOR: Final = re.compile(r"[\s,\[\]]*")
-"""What stands between events in JSON: a new line, or what makes an array of them."""
+"""Matches the text between two JSON events: whitespace, or the brackets and commas of an enclosing array."""
 _ETCD_LINE: Final = re.compile(r"INFO\s+jepsen\.util\s+-\s+(\S+)\s+:(\w+)\s+:([\w-]+)\s+(.*)")
 _ETCD_PAIR: Final = re.compile(r"\[\s*(-?\d+|nil)[\s,]+(-?\d+|nil)\s*\]")
 _KV_FIELD: Final = re.compile(r'[\s,]*:(\w+)\s+(?::([\w-]+)|"((?:[^"\\]|\\.)*)"|(-?\d+)|(nil))(?=[\s,}])')
@@ -30,10 +31,10 @@ RawEvent = dict[str, Any]
 
 
 def read_history(path: Path, format_name: str) -> History:
-    """The history in a file of that format. Raises HistoryError, with the number of the line.
+    """Read a history file in the given format. Raise HistoryError, with the line number, if the file is invalid.
 
-    Left out, which the history's notes say, is a last event that was cut short, for the call that it tells of stays
-    open, and what Jepsen's nemesis did.
+    Two things are skipped and mentioned in the history's notes: a truncated last event (its operation stays open), and
+    the events of Jepsen's nemesis process.
     """
     text = _read_file(path)
     split, parse, example = FORMATS[format_name]
@@ -43,26 +44,26 @@ def read_history(path: Path, format_name: str) -> History:
     for line, piece in split(text):
         event = parse(piece, line)
         if event is None and isinstance(piece, str) and text.endswith(piece) and not piece.endswith("}"):
-            notes.append(f"the last event, in line {line}, is cut short and was left out")
+            notes.append(f"the last event, on line {line}, is truncated and was ignored")
             continue
         if event is not None and event.get("process") in ("nemesis", ":nemesis"):
             nemesis_events += 1
             continue
         try:
             if event is None:
-                raise HistoryError(f"{str(piece)[:QUOTED_CHARS_MAX]!r} is no event, which looks like {example}")
+                raise HistoryError(f"invalid event {str(piece)[:QUOTED_CHARS_MAX]!r}: expected a line like {example}")
             collector.add(validate_event(event, collector))
         except HistoryError as error:
             raise HistoryError(f"{path}, line {line}: {error}") from None
     if not notes and text[-1:].isalnum():
-        notes.append("the last line has no end: if the file was cut short, so may its value be")
+        notes.append("the last line has no newline: if the file was truncated, its last value may be incomplete")
     if nemesis_events:
-        notes.append(f"{nemesis_events:,} events of the nemesis, which is no client, were left out")
+        notes.append(f"{nemesis_events:,} events of Jepsen's nemesis (its fault injector) were ignored")
     return collector.history(str(path), notes)
 
 
 def guess_format(path: Path) -> str:
-    """The format that the first line looks like."""
+    """Return the name of a history file's format, guessed from its first line."""
     first = _read_file(path).lstrip().partition("\n")[0]
     if "jepsen.util" in first:
         return "etcd"
@@ -73,7 +74,7 @@ def _read_file(path: Path) -> str:
     try:
         return read_text(path)
     except ValueError as error:
-        raise HistoryError(f"{path} can't be read: {error}") from None
+        raise HistoryError(f"cannot read {path}: {error}") from None
 
 
 def _lines(text: str) -> Iterator[tuple[int, str]]:
@@ -81,14 +82,15 @@ def _lines(text: str) -> Iterator[tuple[int, str]]:
 
 
 def _json_values(text: str) -> Iterator[tuple[int, Any]]:
-    """Each value with the number of its first line: one a line, or over several, or in an array.
+    """Yield each JSON value in `text` with the number of the line on which it starts.
 
-    In place of what is no JSON comes its line, as text.
+    Values may be one per line, span several lines, or be elements of an array. For invalid JSON, the rest of the line
+    is yielded as a string.
     """
     decode = json.JSONDecoder(parse_float=_parse_float, parse_constant=_reject_constant).raw_decode
     line = 1
     end = 0
-    while (start := _JSON_SEPARATOR.match(text, end).end()) < len(text):  # type: ignore[union-attr]  # it matches nothing, too
+    while (start := _JSON_SEPARATOR.match(text, end).end()) < len(text):  # type: ignore[union-attr]  # Always matches.
         line += text.count("\n", end, start)
         try:
             value, end = decode(text, start)
@@ -100,13 +102,13 @@ def _json_values(text: str) -> Iterator[tuple[int, Any]]:
 
 
 def _parse_float(text: str) -> int | float:
-    """Some programs write every number with a point: process 1.0."""
+    """Parse a JSON float, and return an int if it is whole. Some programs write process 1 as 1.0."""
     number = float(text)
     return int(number) if number.is_integer() else number
 
 
 def _reject_constant(constant: str) -> None:
-    raise ValueError(f"{constant} is no JSON")
+    raise ValueError(f"{constant} is not valid JSON")
 
 
 def _json_event(value: Any, line: int) -> RawEvent | None:
@@ -114,7 +116,11 @@ def _json_event(value: Any, line: int) -> RawEvent | None:
 
 
 def _etcd_event(text: str, line: int) -> RawEvent | None:
-    """A failed cas saw another value than it expected; a read that timed out says nothing; `:info` is open for ever."""
+    """Parse one line of a Jepsen etcd log, or return None if the line is not an event.
+
+    A failed compare-and-set becomes a conflict, because it saw a value other than the expected one. A read that timed
+    out observes nothing, and an `:info` completion leaves the operation open.
+    """
     match = _ETCD_LINE.fullmatch(text)
     if match is None:
         return None
@@ -132,7 +138,10 @@ def _etcd_event(text: str, line: int) -> RawEvent | None:
 
 
 def _kv_event(text: str, line: int) -> RawEvent | None:
-    """A key begins as an empty text, so that is what nil stands for."""
+    """Parse one line of a Porcupine key-value log, or return None if the line is not an event.
+
+    In this format every key starts as the empty string, so a nil value is read as the empty string.
+    """
     event: RawEvent = {"at": float(line)}
     end = 1
     while match := _KV_FIELD.match(text, end):
@@ -153,7 +162,7 @@ def _kv_event(text: str, line: int) -> RawEvent | None:
 
 
 def _has_value(kind: str, function: str) -> bool:
-    """Whether the value there is one that was written or read; all other lines repeat it, or have nil."""
+    """Return True if a log line's value was written or read. Other lines only repeat the argument or have nil."""
     return (kind, function in ("read", "get")) in (("invoke", False), ("ok", True))
 
 
@@ -175,6 +184,7 @@ FORMATS: Final[
     "etcd": (_lines, _etcd_event, "INFO  jepsen.util - 1 :invoke :write 2 (or :cas [1 2])"),
     "kv": (_lines, _kv_event, '{:process 1, :type :invoke, :f :put, :key "k", :value "v"}'),
 }
-"""How a text is divided, what event each piece is, and how one looks."""
+"""For each history format: the function that splits a file, the function that parses one event, and an example event.
+"""
 INITIAL_VALUES: Final[Mapping[str, Any]] = {"jsonl": None, "etcd": None, "kv": ""}
-"""What a key holds at the beginning, by format."""
+"""For each history format, the value that every key holds at the start. None means that the key is absent."""

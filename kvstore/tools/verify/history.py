@@ -1,19 +1,21 @@
-"""What clients asked and what they were told: the history that the checkers judge.
+"""The history: a record of the operations that clients invoked and of how each operation completed.
 
-One event a line, as JSON, in the order in which things happened:
+A history file has one JSON event per line, in the order in which the events happened:
 
     {"process": 1, "type": "invoke", "op": "put", "key": "k", "value": "a", "at": 0.5}
     {"process": 1, "type": "ok", "op": "put", "key": "k", "version": "6c1f", "at": 0.75}
 
-`type` is what became of the call, and its meaning is strict:
+The `type` of a completion is the outcome of the operation, and each outcome has a strict meaning:
 
-* ok: it was done, and this is what was told.
-* conflict: its condition did not hold; `value` or `version` is what was there instead. An observation.
-* fail: it is *proved* that nothing was done, now or later.
-* unknown: everything else. It may be done at any time from then on, once, or never: the call stays open.
+- ok: The operation took effect, and the event holds the response.
+- conflict: The operation's condition was false. `value` or `version` is what the key held instead, so a conflict also
+  counts as an observation of the key.
+- fail: It is *certain* that the operation did not take effect and never will.
+- unknown: Every other case. The operation may take effect once at any later time, or never, so it stays open.
 
-The order of the lines is the order of real time; `at` (seconds of one monotonic clock) is for people. A process
-has one call in flight at most. Calls without a completion are unknown.
+The order of the lines defines real-time order. `at` is in seconds on one monotonic clock; it is used for display and
+for the duration of lock leases. A process has at most one operation in flight. An operation without a completion has
+the outcome unknown.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ INVOKE: Final = "invoke"
 
 
 class Outcome(StrEnum):
-    """What a client was told of a call."""
+    """How an operation completed, as far as the client can tell. The module docstring defines each outcome."""
 
     OK = "ok"
     CONFLICT = "conflict"
@@ -43,59 +45,68 @@ class Outcome(StrEnum):
 
 
 class OperationKind(StrEnum):
-    """The operations that checkers know. `value` is what a call writes, or in an ok what it was answered."""
+    """The kinds of operation that the checkers understand.
+
+    In an invocation, the field `value` is the value to write. In an ok completion, `value` is the result.
+    """
 
     READ = "read"
-    """ok: `value` (null: there is none), `version` if it was told."""
+    """A strong read. The ok event has `value` (null if the key is absent) and may have `version`."""
     PUT = "put"
     DELETE = "delete"
     CAS = "cas"
-    """Writes `value` (null: deletes) if the key holds `expected`, or is at `expected_version` (null: absent)."""
+    """Write `value` (null deletes the key) if the key holds `expected` or has `expected_version` (null means absent).
+    """
     APPEND = "append"
-    """Puts `value` behind the text that is there."""
+    """Append `value` to the key's current text."""
     WEAK_READ = "weak-read"
-    """Promises nothing to others; sessions may claim something of it."""
+    """A read that need not be linearizable. Only the session guarantees listed in its `claims` field are checked."""
     WEAK_PUT = "weak-put"
-    """A blind write that takes effect once, at some time after it was sent, or never."""
+    """An unconditional write that takes effect once at any time after its invocation, or never."""
     WEAK_DELETE = "weak-delete"
     ADD = "add"
-    """Adds the element `value` to the set `key`."""
+    """Add the element `value` to the set named `key`."""
     READ_ALL = "read-all"
-    """ok: `value` is the list of all elements of the set `key`."""
+    """Read the set named `key`. In the ok event, `value` is the list of all elements."""
     INCREMENT = "increment"
-    """Adds `value` to the counter `key`, up to `max` if that is given. ok: `sum`, if it was told."""
+    """Add `value` to the counter named `key`, with an optional upper limit `max`. The ok event may have the new `sum`.
+    """
     COUNT = "count"
-    """ok: `value` is what the counter `key` stands at."""
+    """Read the counter named `key`. In the ok event, `value` is the counter's value."""
     ACQUIRE = "acquire"
-    """The lock `key` for `ttl` seconds. ok: `fence`. conflict: somebody else holds it."""
+    """Acquire the lock named `key` for `ttl` seconds. The ok event has `fence`; a conflict means the lock is held."""
     RENEW = "renew"
-    """Carries `fence`, and `ttl` where it is not the grant's. conflict: the lock is lost."""
+    """Renew the lease with the token `fence`, optionally with a new `ttl`. A conflict means the lock was lost."""
     RELEASE = "release"
-    """Carries `fence`. conflict: the lock was lost before."""
+    """Release the lease with the fencing token `fence`. A conflict means the lock had already been lost."""
     FENCED_PUT = "fenced-put"
-    """A put to `key` under the lock `lock` and its `fence`. conflict: a higher fence was there."""
+    """Write `key` with the fencing token `fence` of the lock named `lock`. A conflict means the token was stale."""
     VOTE = "vote"
-    """Proposes `value` in the vote `key`. ok: `value` is the winner."""
+    """Propose the candidate `value` in the vote named `key`. In the ok event, `value` is the winner."""
     RESULT = "result"
-    """ok: `value` is the winner of the vote `key`; null while there is none."""
+    """Read the result of the vote named `key`. In the ok event, `value` is the winner, or null if there is none yet."""
     INSPECT = "inspect"
-    """What the replica on `node` itself holds of `key` after everything was healed. ok: `value`, `version`."""
+    """Read the copy of `key` on the replica `node`, after all faults are healed. The ok event has `value` or `version`.
+    """
     TRANSFER = "transfer"
-    """Moves `amount` `from` one account of the bank `key` `to` another; `value` is the transfer's name."""
+    """Move `amount` between the accounts `from` and `to` of the bank named `key`. `value` is the transfer's name."""
     AUDIT = "audit"
-    """ok: `balances` by account, none below `min` if that is given; `value` lists the transfers that are in them."""
+    """Read all accounts of a bank at once. The ok event has `balances` and, in `value`, the applied transfers' names.
+
+    If the invocation has `min`, no balance may be below that limit.
+    """
     REPEAT = "repeat"
-    """One try of the request whose idempotency key is `value`. ok: `value` is its answer."""
+    """One attempt of a request whose idempotency key is `value`. In the ok event, `value` is the response."""
     EVENT = "event"
-    """What a `watcher` is told of `key`. ok: `value` (null: it is gone), `version`."""
+    """A watch event about `key`, delivered to `watcher`. The ok event has `value` (null if deleted) and `version`."""
 
 
 class HistoryError(Exception):
-    """This is not a history; says in which line, and why."""
+    """A history cannot be read or is malformed. The message gives the reason and, for a file, the line number."""
 
 
 class Operation(msgspec.Struct, frozen=True):
-    """One call from its invocation to its completion."""
+    """One client operation in a history, from its invocation to its completion."""
 
     process: Process
     kind: str
@@ -103,36 +114,37 @@ class Operation(msgspec.Struct, frozen=True):
     argument: Any
     """The `value` of the invocation."""
     expected: Any
-    """Of a cas; UNSET when it goes by `expected_version`."""
+    """The value that a compare-and-set expects. UNSET if the operation compares `expected_version` instead."""
     start: float
     end: float | None
-    """Seconds. None: open for ever."""
+    """The completion time in seconds, or None if the operation stays open because its outcome is unknown."""
     outcome: Outcome
     result: Any
-    """The `value` of the completion; UNSET when none was told."""
+    """The `value` of the completion event, or UNSET if the event has none."""
     invoked: int
-    """Its place in the order of events; no two events share one."""
+    """The position of the invocation among all events. Positions are unique, so this also identifies the operation."""
     completed: int | None
-    """The same for its completion. None: open for ever."""
+    """The position of the completion among all events, or None if the operation stays open."""
     version: str | int | UnsetType | None = UNSET
-    """The version it wrote, read or was refused for; None: there was none. UNSET when it was not told."""
+    """The version that the operation wrote, read or conflicted with. None if the key was absent, UNSET if unrecorded.
+    """
     expected_version: str | int | UnsetType | None = UNSET
     extra: Mapping[str, Any] = {}
-    """Whatever else its two events said: node, level, fence, ttl, error."""
+    """All other fields of the invocation and completion events, such as node, level, fence, ttl and error."""
 
     @property
     def may_have_applied(self) -> bool:
-        """Whether it is not proved that nothing was done."""
+        """True unless the outcome (fail or conflict) proves that the operation did not take effect."""
         return self.outcome not in (Outcome.FAIL, Outcome.CONFLICT)
 
     @property
     def is_open(self) -> bool:
-        """Whether it may take effect at any time after its start, or never."""
+        """True if the outcome is unknown, so the operation may take effect at any time after its start, or never."""
         return self.completed is None
 
 
 class Invocation(NamedTuple):
-    """What `begin` returns, for the completion."""
+    """A handle for an operation in flight. `Recorder.begin` returns it and `Recorder.end` takes it."""
 
     process: Process
     op: str
@@ -140,14 +152,14 @@ class Invocation(NamedTuple):
 
 
 class History:
-    """Operations in the order of their invocations."""
+    """A sequence of client operations, ordered by invocation. This is the input of every checker."""
 
     def __init__(self, operations: Iterable[Operation], source: str = "", notes: Iterable[str] = ()) -> None:
         self.operations: tuple[Operation, ...] = tuple(operations)
         self.source = source
-        """Where it was read from, for messages."""
+        """The path of the file that the history was read from, for use in messages."""
         self.notes = tuple(notes)
-        """What of the source is not in it, and why."""
+        """Messages about parts of the source file that were skipped, with the reasons."""
 
     def __len__(self) -> int:
         return len(self.operations)
@@ -156,11 +168,11 @@ class History:
         return iter(self.operations)
 
     def of_kinds(self, *kinds: str) -> list[Operation]:
-        """The operations of these kinds."""
+        """Return the operations of the given kinds."""
         return [operation for operation in self.operations if operation.kind in kinds]
 
     def by_key(self, *kinds: str) -> dict[str, list[Operation]]:
-        """The same, key by key."""
+        """Return the operations of the given kinds, grouped by key."""
         keys: dict[str, list[Operation]] = {}
         for operation in self.of_kinds(*kinds):
             keys.setdefault(operation.key, []).append(operation)
@@ -168,35 +180,65 @@ class History:
 
 
 class Recorder:
-    """Writes a history while it happens. Not for several threads: the order of its lines is the order of time."""
+    """Records a history while clients run.
+
+    A recorder is not thread-safe: the order in which its methods are called is taken as real-time order.
+    """
 
     def __init__(self, clock: Callable[[], float], file: IO[bytes] | None = None) -> None:
-        """clock: seconds, monotonic. file: each event is appended to it at once, so that a crash loses none."""
+        """Create a recorder with an empty history.
+
+        Args:
+            clock: Returns monotonic time in seconds.
+            file: If given, each event is written and flushed to this file at once, so that a crash loses no event.
+        """
         self._clock = clock
         self._file = file
         self._builder = HistoryBuilder()
         self._start_s = clock()
 
     def begin(self, process: Process, op: str, key: str, **fields: Any) -> Invocation:
-        """Call this before the request leaves. `fields`: value, expected, expected_version, and whatever helps."""
+        """Record the invocation of an operation. Call this before sending the request.
+
+        Args:
+            process: Identifies the client. A process can have only one operation in flight.
+            op: The kind of operation; see `OperationKind`.
+            key: The key, lock, set or other object that the operation applies to.
+            **fields: Further fields of the event, such as `value`, `expected` or `expected_version`.
+
+        Returns:
+            The handle to pass to `end`, `ok`, `conflict`, `fail` or `unknown`.
+
+        Raises:
+            HistoryError: The process already has an operation in flight.
+        """
         self._record({"process": process, "type": INVOKE, "op": str(op), "key": key, **fields})
         return Invocation(process, op, key)
 
     def end(self, call: Invocation, outcome: Outcome | str, **fields: Any) -> None:
-        """Call this once the answer is there, or there will be none. `fields`: value, version, and whatever helps."""
+        """Record the completion of an operation. Call this after the response has arrived or the client has given up.
+
+        Args:
+            call: The handle that `begin` returned.
+            outcome: "ok", "conflict", "fail" or "unknown".
+            **fields: Further fields of the event, such as `value` or `version`.
+
+        Raises:
+            HistoryError: The operation is not in flight.
+        """
         self._record({"process": call.process, "type": str(outcome), "op": str(call.op), "key": call.key, **fields})
 
     ok = partialmethod(end, outcome=Outcome.OK)
-    """It was done."""
+    """Record that the operation took effect."""
     conflict = partialmethod(end, outcome=Outcome.CONFLICT)
-    """Its condition did not hold at what `value` or `version` says."""
+    """Record that the operation's condition was false. Pass the key's actual `value` or `version`."""
     fail = partialmethod(end, outcome=Outcome.FAIL)
-    """It is proved that nothing was done."""
+    """Record that the operation certainly did not take effect."""
     unknown = partialmethod(end, outcome=Outcome.UNKNOWN)
-    """It may have been done, or may be done yet."""
+    """Record that the operation may have taken effect, or may still take effect later."""
 
     def history(self) -> History:
-        """All there is by now; calls in flight are unknown."""
+        """Return the history recorded so far. Operations still in flight have the outcome unknown."""
         return self._builder.history()
 
     def _record(self, event: dict[str, Any]) -> None:
@@ -208,45 +250,46 @@ class Recorder:
 
 
 class HistoryBuilder:
-    """Makes operations of events, and refuses what is no history."""
+    """Pairs invocation events with their completion events to build the operations of a history."""
 
     def __init__(self) -> None:
         self._event_count = 0
         self._operations: list[Operation] = []
         self._in_flight: dict[Process, tuple[int, Mapping[str, Any]]] = {}
-        """process -> (index of the operation, the invocation)."""
+        """For each process with an operation in flight: the operation's index and its invocation event."""
 
     def add(self, event: Mapping[str, Any]) -> None:
-        """Takes the next event."""
+        """Add the next event. Raise HistoryError if the event does not fit the process's previous event."""
         process = event["process"]
         position = self._event_count
         self._event_count += 1
         if event["type"] == INVOKE:
             if process in self._in_flight:
-                raise HistoryError(f"process {process!r} invokes a call while another of its own is in flight")
+                raise HistoryError(f"process {process!r} invokes an operation before its previous one has completed")
             self._in_flight[process] = len(self._operations), event
             self._operations.append(_build_operation(event, position, {}, None))
             return
         if process not in self._in_flight:
-            raise HistoryError(f"process {process!r} completes a call that it did not invoke")
+            raise HistoryError(f"process {process!r} completes an operation that it did not invoke")
         index, invocation = self._in_flight.pop(process)
         for field in ("op", "key"):
             if event.get(field, invocation[field]) != invocation[field]:
-                raise HistoryError(f"process {process!r} completes another {field} than it invoked")
+                raise HistoryError(f"the completion by process {process!r} differs from its invocation in {field!r}")
         self._operations[index] = _build_operation(invocation, self._operations[index].invoked, event, position)
 
     def in_flight_kind(self, process: Process) -> str | None:
-        """The operation that this process has invoked and not completed."""
+        """Return the kind of the operation that `process` has in flight, or None if it has none."""
         return self._in_flight[process][1]["op"] if process in self._in_flight else None
 
     def history(self, source: str = "", notes: Iterable[str] = ()) -> History:
-        """All operations by now; what has no completion is unknown."""
+        """Return the history built so far. Operations without a completion have the outcome unknown."""
         return History(self._operations, source, notes)
 
 
 KNOWN_FIELDS: Final = frozenset(
     ("process", "type", "op", "key", "value", "expected", "version", "expected_version", "at")
 )
+"""The event fields that have their own attribute in `Operation`. All other fields go into `Operation.extra`."""
 
 
 def _build_operation(
@@ -274,7 +317,7 @@ def _build_operation(
 
 
 def to_events(history: Iterable[Operation]) -> list[dict[str, Any]]:
-    """The events that these operations came from, in order; what was told later than `unknown` is not."""
+    """Convert operations back into events, in real-time order. An open operation gets no completion event."""
     events: list[tuple[int, dict[str, Any]]] = []
     for operation in history:
         identity: dict[str, Any] = {"process": operation.process, "op": operation.kind, "key": operation.key}
@@ -294,7 +337,7 @@ def _without_unset(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def version_number(version: Any) -> int | None:
-    """A version, which is a ballot, as a number; None when it is none that can be compared."""
+    """Return a version (an integer or a hexadecimal ballot) as a comparable number, or None if it is neither."""
     if isinstance(version, bool):
         return None
     if isinstance(version, int):
@@ -306,14 +349,17 @@ def version_number(version: Any) -> int | None:
 
 
 def sort_by_invocation(operations: Iterable[Operation]) -> tuple[Operation, ...]:
-    """As they were invoked."""
     return tuple(sorted(operations, key=lambda operation: operation.invoked))
 
 
 def with_highest_predecessor(
     operations: Iterable[Operation], rank: Callable[[Operation], float]
 ) -> Iterator[tuple[Operation, Operation | None]]:
-    """Each of these, in order, and which ranks highest among those that were answered before it was invoked."""
+    """Yield each operation, in invocation order, together with its predecessor of the highest `rank`.
+
+    A predecessor is an operation that completed before this one was invoked. If there is none, None is yielded in its
+    place.
+    """
     invoked = sort_by_invocation(operations)
     completed = deque(sorted(invoked, key=lambda operation: operation.completed or 0))
     highest: Operation | None = None

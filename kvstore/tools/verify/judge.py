@@ -1,4 +1,4 @@
-"""Every checker that a history gives work to, and what they say together."""
+"""The entry point for checking a history: runs every checker that applies and combines their results."""
 
 from __future__ import annotations
 
@@ -45,7 +45,10 @@ CHECKERS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], 
     (_has_kind(OperationKind.REPEAT), idempotency.check),
     (watches.is_watch_operation, watches.check),
 )
-"""The quick checks: (what gives it work, the check). Registers, which take a search, are apart."""
+"""The fast checkers, each with a predicate that selects its operations. A checker runs if any operation matches.
+
+The linearizability checker is not listed, because it needs a search budget.
+"""
 
 
 def judge(
@@ -53,20 +56,27 @@ def judge(
     *,
     initial: Any = None,
     budget: SearchBudget | None = None,
-    progress: Callable[[int, int], None] = lambda done, of: None,
+    progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> CheckResult:
-    """What all checkers say that this history gives work to.
+    """Check a history with every checker that applies to its operations.
 
-    initial: what keys hold at the beginning; None: they are absent. progress(keys done, keys) is called during the
-    search for the order of registers, which may be long; `budget` bounds it.
+    Args:
+        history: The history to check.
+        initial: The value that every key holds at the start. None means that the keys are absent.
+        budget: Limits the search for a linearization, which can take a long time.
+        progress: Called during that search with the number of keys checked so far and the total number of keys.
+
+    Returns:
+        The combined result. Its verdict is violated if any checker found a violation. Otherwise it is undecided if any
+            checker could not decide or no checker applies, and valid in all other cases.
     """
     parts = []
     if registers.needs_search(history):
         parts += [registers.check(history, initial=initial, budget=budget, progress=progress, explain=explain_register)]
     parts += [check(history) for applies_to, check in CHECKERS if any(map(applies_to, history))]
     if not parts:
-        reason = "there are no operations" if not len(history) else "there are no operations that promise anything"
-        return CheckResult("nothing", Verdict.UNDECIDED, notes=(*history.notes, f"{reason}: nothing was judged"))
+        reason = "there are no operations" if not len(history) else "there are no operations with a guarantee to check"
+        return CheckResult("nothing", Verdict.UNDECIDED, notes=(*history.notes, f"{reason}, so nothing was checked"))
     verdicts = [part.verdict for part in parts]
     return CheckResult(
         check=" + ".join(part.check for part in parts),

@@ -1,4 +1,4 @@
-"""What a checker says: valid, violated or undecided, with what a person needs to see it for themselves, in words."""
+"""The types in which checkers report their results: a verdict, and a finding for each violation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from kvstore.tools.verify.history import Operation
 
 
 class Verdict(StrEnum):
-    """Three answers. Undecided is no pass: the search ran out of its budget, or there was nothing to judge by."""
+    """The conclusion of a check.
+
+    Undecided does not count as a pass. It means that the search ran out of budget or that there was nothing to check.
+    """
 
     VALID = "valid"
     VIOLATED = "violated"
@@ -20,36 +23,36 @@ class Verdict(StrEnum):
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One broken promise."""
+    """One violation of a consistency guarantee, with the operations that demonstrate it."""
 
     check: str
-    """The checker that found it: linearizability, set, counter, lock, fence, bank, and so on."""
+    """The name of the check that found the violation, such as linearizability, set, counter, lock, fence or bank."""
     key: str
     message: str
-    """One or two sentences: what was promised, and what was seen instead."""
+    """One or two sentences that describe the violation. The JSON output calls this field `what`."""
     operations: tuple[Operation, ...] = ()
-    """The operations that show it, in order of time: as few as possible."""
+    """As few operations as possible that demonstrate the violation, in time order."""
     is_minimal: bool = True
-    """Whether each of `operations` is needed: False where time ran out while they were made fewer."""
+    """False if `operations` may include unnecessary ones, for example because minimization ran out of budget."""
     details: dict[str, Any] = {}
-    """Numbers and names for programs: lost elements, bounds, fences."""
+    """Machine-readable details of the violation, such as lost elements, counter bounds or fencing tokens."""
 
 
 class CheckResult(msgspec.Struct, frozen=True):
-    """What one checker says of a history, or several of them together."""
+    """The result of one checker on a history, or the combined result of several checkers."""
 
     check: str
     verdict: Verdict
     findings: tuple[Finding, ...] = ()
     undecided: tuple[str, ...] = ()
-    """Keys that were not decided."""
+    """The keys for which the checker reached no verdict."""
     notes: tuple[str, ...] = ()
-    """What a reader should know although nothing is broken: never-read elements, no successful reads."""
+    """Remarks that are not violations, for example that a set was never read."""
     operations: int = 0
-    """How many operations were judged."""
+    """The number of operations that were checked."""
     keys: int = 0
     parts: tuple[CheckResult, ...] = ()
-    """The judgements that this one sums up."""
+    """In a combined result, the results of the individual checkers."""
 
 
 def make_result(
@@ -61,9 +64,18 @@ def make_result(
     undecided: Iterable[str] = (),
     notes: Iterable[str] = (),
 ) -> CheckResult:
-    """What one checker says: violated if it found anything, undecided where keys are left or there was none.
+    """Build one checker's result and derive its verdict.
 
-    judged: the operations of each key. keys: how many are told, if not all of these.
+    The verdict is violated if there are findings. Otherwise it is undecided if some keys are undecided or nothing was
+    checked, and valid in all other cases.
+
+    Args:
+        check: The name of the checker.
+        findings: The violations that the checker found.
+        checked: The checked operations, as one sequence per key.
+        keys: The number of keys to report, if it differs from the length of `checked`.
+        undecided: The keys for which the checker reached no verdict.
+        notes: Remarks that are not violations.
     """
     found = tuple(findings)
     undecided_keys = tuple(undecided)

@@ -87,7 +87,7 @@ async def test_a_workload_that_the_store_refuses_is_skipped(tmp_path: Path) -> N
             raise Unsupported("It has no votes.")
 
     skipped = await unsupported_workloads(WithoutVotes(tmp_path / "db"), WORKLOADS, "verify/")
-    assert skipped == {"vote": "the store refuses (It has no votes)"}
+    assert skipped == {"vote": "not supported by the store (It has no votes)"}
 
 
 def test_the_same_users_load_an_engine(tmp_path: Path) -> None:

@@ -70,13 +70,13 @@ def test_a_lie_is_noticed(node: ClusterHarness, tmp_path: Path, flaw: str, workl
         ("half-transaction", "bank", "the sum is"),
         ("torn-snapshot", "bank", "An audit of bank"),
         ("no-compare", "bank", "An audit of bank"),
-        ("double-increment", "incr", "done twice"),
+        ("double-increment", "incr", "applied twice"),
         ("forgotten-key", "repeat", "different responses"),
         ("forgotten-key", "repeat", "more than once"),
         ("stale-read", "session", "itself, which is newer"),
-        ("lost-event", "watch", "the last state is"),
-        ("late-event", "watch", "went back"),
-        ("refused-but-applied", "watch", "which was refused"),
+        ("lost-event", "watch", "the final state is"),
+        ("late-event", "watch", "out of order"),
+        ("refused-but-applied", "watch", "from a rejected write"),
     ],
 )
 def test_a_mistake_is_named(node: ClusterHarness, tmp_path: Path, flaw: str, workload: str, says: str) -> None:
@@ -94,7 +94,7 @@ def test_what_an_older_version_lacks_is_left_out(node: ClusterHarness, tmp_path:
     with WrongNode(node.url("n1"), "older-version") as older:
         ended = verify(older.url, tmp_path, "register,bank,watch", "0.3s")
     assert ended.code == ExitCode.DONE, ended.err
-    assert "older version that lacks them: bank, watch" in ended.err
+    assert "skipped bank, watch: a node runs an older kvstore version" in ended.err
 
 
 def test_who_tells_the_truth_is_valid_and_nothing_of_the_run_is_left(node: ClusterHarness, tmp_path: Path) -> None:

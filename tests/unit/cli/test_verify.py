@@ -54,7 +54,7 @@ def test_a_violation_is_explained_in_words(verify, capsys, tmp_path) -> None:  #
 
     told = capsys.readouterr()
     assert [line.split() for line in told.out.splitlines()[5:]] == [
-        ["process", "operation", "answer", "from", "until"],
+        ["process", "operation", "result", "from", "until"],
         ["1", "put", "'a'", "ok", "0.1", "0.2"],
         ["2", "put", "'b'", "ok", "0.4", "0.5"],
         ["3", "read", "ok:", "'a'", "0.8", "0.9"],
@@ -81,7 +81,7 @@ def test_the_page_is_left_neither_beside_the_history_nor_here(verify, capsys, mo
 
 def test_a_page_that_can_not_be_written_is_told_and_the_verdict_stands(verify, capsys, tmp_path) -> None:  # type: ignore[no-untyped-def]
     assert verify("--history", STALE, "--timeline", tmp_path / "no" / "page.html") == 9
-    assert "the timeline could not be written" in capsys.readouterr().err
+    assert "Cannot write the timeline" in capsys.readouterr().err
 
 
 def test_every_key_without_an_order_is_told(verify, capsys, tmp_path) -> None:  # type: ignore[no-untyped-def]
@@ -91,10 +91,10 @@ def test_every_key_without_an_order_is_told(verify, capsys, tmp_path) -> None:  
 
     assert verify("--history", tmp_path / "run.jsonl", "--timeline", tmp_path / "page.html") == 9
     words = capsys.readouterr().out.splitlines()
-    assert words[1] == "linearizability: violated, 19 operations on 10 keys; broken on 9 of them"
-    assert sum("nobody had written that" in line for line in words) == 5
-    assert "4 further findings, on 'k5', 'k6', 'k7', 'k8': -o json shows them all" in words
-    assert (tmp_path / "page.html").read_text("utf-8").count('"what": ') == 5
+    assert words[1] == "linearizability: violated, 19 operations on 10 keys; 9 of the keys have violations"
+    assert sum("no client had written that" in line for line in words) == 5
+    assert "4 more findings on 'k5', 'k6', 'k7', 'k8'; use -o json to see them all" in words
+    assert (tmp_path / "page.html").read_text("utf-8").count('"message": ') == 5
 
     assert verify("--history", tmp_path / "run.jsonl", "--timeline", tmp_path / "page.html", "-o", "json") == 9
     assert [finding["key"] for finding in json.loads(capsys.readouterr().out)["findings"]] == keys

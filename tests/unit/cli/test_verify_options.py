@@ -17,10 +17,10 @@ def test_the_workloads_are_those_there_are() -> None:
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ((), "say what to verify"),
-        (("--local", "--endpoints", "127.0.0.1:1"), "give one of"),
-        (("--local", "--faults", "fire"), "'fire' is no fault"),
-        (("--local", "--workload", "chess"), "'chess' is no workload"),
+        ((), "specify what to verify"),
+        (("--local", "--endpoints", "127.0.0.1:1"), "use only one of"),
+        (("--local", "--faults", "fire"), "Unknown fault 'fire'"),
+        (("--local", "--workload", "chess"), "Unknown workload 'chess'"),
         (("--local", "--nodes", "4"), "'4' is not one of"),
         (("--local", "--time", "soon"), "'soon' is not a duration"),
     ],

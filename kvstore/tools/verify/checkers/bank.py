@@ -1,8 +1,9 @@
-"""Are transfers all or nothing, and does each audit show the accounts as they were at one moment?
+"""The bank checker, which tests that transfers are atomic and that each audit is a consistent snapshot.
 
-Accounts begin at 0, so that is their sum for ever. A transfer leaves its name in the bank's books, and an audit reads
-books and balances together. So the names are a strong set, which has what was acknowledged and nothing that was
-refused, and the balances must be just what those transfers come to, however many outcomes are unknown.
+All accounts start at 0, so the balances always sum to 0. A transfer appends its name to the bank's ledger, and an audit
+reads the ledger and the balances together. The names are checked as a strong set, which must contain every acknowledged
+transfer and no rejected one. The balances must be exactly the result of the transfers in the ledger. That check works
+however many outcomes are unknown.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ NAME: Final = "bank"
 
 
 def check(history: History) -> CheckResult:
-    """Judges every bank of the history."""
+    """Check the transfers and audits of every bank in the history."""
     banks = history.by_key(OperationKind.TRANSFER, OperationKind.AUDIT)
     findings: list[Finding] = []
     for key, operations in banks.items():
@@ -32,7 +33,7 @@ def check(history: History) -> CheckResult:
             if (problem := _audit_problem(audit, transfers)) is not None:
                 message = f"An audit of bank {key!r} shows {audit.extra['balances']}: {problem}."
                 findings.append(Finding(NAME, key, message, (audit,)))
-                break  # what is wrong mostly stays so
+                break  # Later audits usually repeat the same error.
         findings += _incomparable_audits(key, audits)
     ledger_result = sets.check(history, OperationKind.TRANSFER, OperationKind.AUDIT)
     findings += [
@@ -48,24 +49,24 @@ def check(history: History) -> CheckResult:
 
 
 def _audit_problem(audit: Operation, transfers: Mapping[str, Operation]) -> str | None:
+    """Return a description of what is wrong with an audit's balances, or None if they are correct."""
     balances: Counter[str] = Counter(audit.extra["balances"])
     expected: Counter[str] = Counter()
     for transfer in filter(None, (transfers.get(str(name)) for name in audit.result)):
         expected[transfer.extra["from"]] -= transfer.extra["amount"]
         expected[transfer.extra["to"]] += transfer.extra["amount"]
     if balances.total():
-        return f"the sum is {balances.total()}, and was 0"
+        return f"the sum is {balances.total()} instead of 0"
     if balances != expected:
-        return f"the transfers in its books come to {dict(sorted(expected.items()))}"
+        return f"the transfers in its ledger add up to {dict(sorted(expected.items()))}"
     if "min" in audit.extra and min(balances.values(), default=0) < audit.extra["min"]:
         return f"no account may fall below {audit.extra['min']}"
     return None
 
 
 def _incomparable_audits(key: str, audits: Sequence[Operation]) -> Iterable[Finding]:
+    """Yield a finding for each pair of audits, adjacent by ledger size, of which neither ledger contains the other."""
     for shorter, longer in pairwise(sorted(audits, key=lambda audit: len(audit.result))):
         if not set(map(str, shorter.result)) <= set(map(str, longer.result)):
-            message = (
-                f"Each of two audits of bank {key!r} shows a transfer that the other lacks: they fit no one order."
-            )
+            message = f"Two audits of bank {key!r} are not serializable: each shows a transfer that the other lacks."
             yield Finding(NAME, key, message, sort_by_invocation((shorter, longer)))

@@ -1,8 +1,8 @@
-"""Once writes have stopped and the network is whole: do all replicas hold the same, and is it what was written?
+"""The convergence checker, which tests that all replicas agree once writes have stopped and faults are healed.
 
-Judges `inspect`: what each replica itself holds of a key. The last word of each replica counts. They must be equal;
-what they hold must have been written by somebody; and where a key had only weak writes, no acknowledged one may be
-newer than what won.
+It checks `inspect` operations, which report one replica's own copy of a key. Only the last report of each replica
+counts. The copies must be equal, and some client must have written their value. If the key had only weak writes, no
+acknowledged write may be newer than the one that the replicas hold.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ NAME: Final = "convergence"
 
 
 def check(history: History) -> CheckResult:
-    """Judges every key that was inspected."""
+    """Check that the replicas of every inspected key have converged."""
     succeeded = History(operation for operation in history if operation.outcome is Outcome.OK)
     inspected = succeeded.by_key(OperationKind.INSPECT)
     writes = history.by_key(*WRITES)
@@ -36,7 +36,7 @@ def check(history: History) -> CheckResult:
             *_never_written(key, winner, written),
             *_lost_newer_write(key, winner, written),
         ]
-    notes = (f"of {len(undecided)} keys fewer than two replicas could be asked",) if undecided else ()
+    notes = (f"fewer than two replicas responded for {len(undecided)} keys",) if undecided else ()
     return make_result(NAME, findings, inspected.values(), undecided=undecided, notes=notes)
 
 
@@ -48,7 +48,7 @@ def _diverged(key: str, replicas: Mapping[str, Operation]) -> list[Finding]:
         return []
     summary = "; ".join(f"{' and '.join(sorted(nodes))}: {held}" for held, nodes in groups.items())
     shown = tuple(replicas[nodes[0]] for nodes in groups.values())
-    message = f"The replicas of {key!r} differ after everything was healed. {summary}."
+    message = f"The replicas of {key!r} differ after all faults were healed. {summary}."
     return [Finding(NAME, key, message, shown, details={"differ": groups})]
 
 
@@ -62,7 +62,7 @@ def _never_written(key: str, winner: Operation, writes: Sequence[Operation]) -> 
     else:
         return
     if possible and not written:
-        message = f"The replicas of {key!r} hold {_describe_replica(winner)}, which nobody wrote."
+        message = f"The replicas of {key!r} hold {_describe_replica(winner)}, which no client wrote."
         yield Finding(NAME, key, message, (winner,))
 
 
@@ -85,4 +85,4 @@ def _describe_replica(operation: Operation) -> str:
         parts.append("nothing" if operation.result is None else repr(operation.result))
     if operation.version is not UNSET:
         parts.append("no version" if operation.version is None else f"version {operation.version}")
-    return ", ".join(parts) or "something"
+    return ", ".join(parts) or "an unrecorded value"

@@ -1,8 +1,11 @@
-"""Does a counter stand where its increments can have brought it?
+"""The counter checker, which tests that no increment is lost or applied twice.
 
-A read shows at least what was acknowledged before it was invoked, and at most what was tried before it was answered:
-an unknown increment may be in it or not. Where counters only grow, a later read shows no less than an earlier one.
-An increment that is told its `sum` has also read what was there, and where counters only grow no two share a number.
+A read must return at least the sum of the increments acknowledged before it was invoked, and at most the sum of the
+increments attempted before it completed. An increment with an unknown outcome may or may not be included. An increment
+that returns the new `sum` also counts as a read.
+
+If no increment is negative, two more rules apply: a later read never returns less than an earlier one, and the ranges
+that two increments added do not overlap.
 """
 
 from __future__ import annotations
@@ -24,11 +27,11 @@ from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "counter"
 SHOWN_MAX: Final = 12
-"""Increments that a finding shows; its sentence has the sums of all."""
+"""The most increments that a finding lists. The bounds in its message still take all increments into account."""
 
 
 def check(history: History) -> CheckResult:
-    """Judges every counter of the history."""
+    """Check the increments and reads of every counter in the history."""
     counters = history.by_key(OperationKind.INCREMENT, OperationKind.COUNT)
     findings: list[Finding] = []
     unread: list[str] = []
@@ -51,7 +54,7 @@ def _observed_value(read: Operation) -> Any:
 
 
 def _prefix_sums(amounts: Iterable[tuple[int, int]]) -> Callable[[int], int]:
-    """Tells how much was added before a moment. moments: (order, amount)."""
+    """Return a function that sums the amounts before an event position. `amounts` has (position, amount) pairs."""
     ordered = sorted(amounts)
     sums = [0, *accumulate(amount for _, amount in ordered)]
     return lambda position: sums[bisect_left(ordered, (position,))]
@@ -71,9 +74,11 @@ def _out_of_bounds(key: str, increments: Sequence[Operation], reads: Sequence[Op
         high = tried_up(ended) + done_down(read.invoked) + min(own, 0)
         if low <= seen <= high:
             continue
-        problem = "too low: increments were lost" if seen < low else "too high: some were done twice, or by nobody"
+        problem = (
+            "too low: increments were lost" if seen < low else "too high: increments were applied twice or never sent"
+        )
         message = f"Counter {key!r} was read as {seen}, which is {problem}. "
-        message += f"Acknowledged before the read began: {low}; tried before it was answered: {high}."
+        message += f"The value must be between {low} (acknowledged increments) and {high} (attempted increments)."
         shown = [op for op in increments if op.invoked < ended and op is not read][-SHOWN_MAX:]
         yield Finding(
             NAME,
@@ -86,11 +91,11 @@ def _out_of_bounds(key: str, increments: Sequence[Operation], reads: Sequence[Op
 
 
 def _decreasing_reads(key: str, reads: Sequence[Operation]) -> Iterable[Finding]:
-    """Reads that show less than one that was answered before they began."""
+    """Yield a finding for each read that returned less than a read that had completed before it was invoked."""
     for read, highest in with_highest_predecessor(reads, _observed_value):
         if highest is not None and _observed_value(read) < _observed_value(highest):
             message = (
-                f"Counter {key!r} went back: {_observed_value(highest)} was read, and {_observed_value(read)} later."
+                f"Counter {key!r} decreased: {_observed_value(highest)} was read, and {_observed_value(read)} later."
             )
             yield Finding(NAME, key, message, (highest, read))
 
@@ -98,9 +103,7 @@ def _decreasing_reads(key: str, reads: Sequence[Operation]) -> Iterable[Finding]
 def _overlapping_sums(key: str, summed: Sequence[Operation]) -> Iterable[Finding]:
     for lower, higher in pairwise(sorted(summed, key=lambda op: (_observed_value(op), -op.argument))):
         if _observed_value(higher) - higher.argument < _observed_value(lower):
-            message = (
-                f"Two increments of counter {key!r} were told sums of which neither has the other increment in it."
-            )
+            message = f"Two increments of counter {key!r} overlap: neither one's sum includes the other increment."
             yield Finding(NAME, key, message, sort_by_invocation((lower, higher)))
 
 
@@ -108,5 +111,8 @@ def _beyond_limit(key: str, summed: Sequence[Operation]) -> Iterable[Finding]:
     for op in summed:
         if "max" in op.extra and _observed_value(op) > op.extra["max"]:
             yield Finding(
-                NAME, key, f"Counter {key!r} came to {_observed_value(op)}, above its limit, {op.extra['max']}.", (op,)
+                NAME,
+                key,
+                f"Counter {key!r} reached {_observed_value(op)}, above its limit of {op.extra['max']}.",
+                (op,),
             )

@@ -1,6 +1,7 @@
-"""Is a request that comes again, under the same idempotency key, told what it was told first?
+"""The idempotency checker, which tests that all attempts with one idempotency key get the same response.
 
-That it changes nothing more is for the checker of what it changes: all tries of it are one call there.
+It does not test that the request is applied only once. The checker of the affected data does that, because there all
+attempts are recorded as a single operation.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ NAME: Final = "repeat"
 
 
 def check(history: History) -> CheckResult:
-    """Judges the tries of every request."""
+    """Compare the responses to all attempts of each request."""
     keys = history.by_key(OperationKind.REPEAT)
     findings: list[Finding] = []
     for key, attempts in keys.items():

@@ -1,11 +1,11 @@
-"""Does a lock have one holder at a time, in the order of its fences, and does the store stop whoever comes late?
+"""The lock checker, which tests mutual exclusion, lease duration and fencing tokens.
 
-* Exclusion. A holder surely holds from the answer to its acquire until the ttl has passed since it *sent* the last
-  request that got or renewed the lease, or until it sends the release. Of such intervals at most `permits` overlap.
-* No lease is cut short: within it the holder is not told that it has lost the lock.
-* Fences are given once, and grow: who acquires after another's acquire was answered has a higher fence. (Not for
-  semaphores: there each grant still has a fence of its own, and they grow as well.)
-* Fenced writes to a key, under one lock, are done in the order of the fences.
+- Mutual exclusion: A client certainly holds a lock from the response to its acquire until the TTL has passed since it
+  *sent* the last successful acquire or renewal, or until it sends a release. At most `permits` such intervals overlap.
+- Lease duration: During that interval, the holder is never told that it has lost the lock.
+- Fencing tokens are unique and increase: an acquire that is invoked after another has completed gets a higher token.
+  This also holds for semaphores.
+- Fenced writes to one key under one lock are applied in the order of their fencing tokens.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ FENCE: Final = "fence"
 
 
 def check(history: History, *, margin_s: float = 0.0) -> CheckResult:
-    """Judges every lock and every fenced key. margin_s: how much sooner a lease may end, for clocks that drift."""
+    """Check every lock and every key with fenced writes. A lease may end `margin_s` early, to allow for clock drift."""
     locks = history.by_key(OperationKind.ACQUIRE, OperationKind.RENEW, OperationKind.RELEASE)
     guarded: dict[tuple[str, str], list[Operation]] = {}
     for operation in history.of_kinds(OperationKind.FENCED_PUT):
@@ -53,7 +53,7 @@ def check(history: History, *, margin_s: float = 0.0) -> CheckResult:
 
 @dataclass
 class _Grant:
-    """A lease, as its holder could count it."""
+    """One successful acquire, with the interval during which the client could be certain that it held the lock."""
 
     acquire: Operation
     fence: int
@@ -61,9 +61,9 @@ class _Grant:
     end: float
     permits: int
     evidence: list[Operation] = field(default_factory=list)
-    """What made it last as long as it did."""
+    """The acquire, and the renewal or release that determined when the lease ended."""
     lost: Operation | None = None
-    """The answer that it was lost, given before its end."""
+    """The renewal, if any, that reported the lock as lost before the lease should have ended."""
 
 
 def _grants(operations: Sequence[Operation], margin_s: float) -> list[_Grant]:
@@ -104,7 +104,7 @@ _DURATION: Final = seconds(0, math.inf)
 
 
 def _seconds(ttl: Any) -> float:
-    """A ttl, in seconds or as the API writes durations."""
+    """Convert a TTL, given as a number of seconds or as a duration such as "10s", to seconds."""
     return 0.0 if ttl is None else _DURATION(str(ttl))
 
 
@@ -128,10 +128,8 @@ def _overlaps(name: str, grants: Sequence[_Grant]) -> Iterable[Finding]:
 def _ended_early(name: str, grants: Sequence[_Grant]) -> Iterable[Finding]:
     for grant in grants:
         if grant.lost is not None:
-            message = (
-                f"The lease of lock {name!r} under fence {grant.fence} was cut short: its holder was told that it was "
-            )
-            message += f"lost at {grant.lost.end or 0:.3f} s, before it was over."
+            message = f"The lease of lock {name!r} with fence {grant.fence} ended early: the lock was reported as "
+            message += f"lost at {grant.lost.end or 0:.3f} s, before its TTL had passed."
             yield Finding(
                 NAME, name, message, sort_by_invocation([*grant.evidence, grant.lost]), details={"fence": grant.fence}
             )
@@ -143,10 +141,10 @@ def _fence_order(name: str, grants: Sequence[_Grant]) -> Iterable[Finding]:
         fence = _fence(acquire)
         other = seen.setdefault(fence, acquire)
         if other is not acquire:
-            message = f"Lock {name!r} was granted twice under fence {fence}."
+            message = f"Lock {name!r} was granted twice with fence {fence}."
             yield Finding(FENCE, name, message, (other, acquire), details={"fence": fence})
         elif highest is not None and fence <= _fence(highest):
-            message = f"Lock {name!r} was granted under fence {fence} after it had been under {_fence(highest)}."
+            message = f"Lock {name!r} was granted with fence {fence} after the higher fence {_fence(highest)}."
             yield Finding(FENCE, name, message, (highest, acquire), details={"fence": fence, "before": _fence(highest)})
 
 
@@ -155,7 +153,5 @@ def _stale_writes(lock: str, key: str, writes: Sequence[Operation]) -> Iterable[
         if highest is not None and _fence(write) < _fence(highest):
             late = _fence(write)
             first = _fence(highest)
-            message = (
-                f"Key {key!r} took a write under fence {late} of lock {lock!r} after it had taken one under {first}."
-            )
+            message = f"Key {key!r} accepted a write with the stale fence {late} of lock {lock!r} after fence {first}."
             yield Finding(FENCE, key, message, (highest, write), details={"fence": late, "before": first})

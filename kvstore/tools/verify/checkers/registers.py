@@ -1,14 +1,16 @@
-"""Is each key one register? A search for each (linearizability/), within one budget for all.
+"""The linearizability checker, which tests whether each key behaves like a single atomic register.
 
-Where a search has many ways to use changes that may or may not have happened, an answer that is wrong at the end makes
-it go through all of them. But most violations are local: a stale read contradicts the few operations around it. So
-short *stretches* of a long history are tried, too, each as if the key could have held anything before. That is sound:
-if all steps have an order, so do those that are left of them here.
+It runs one search per key (see linearizability/), and all searches share one budget.
 
-* Whole, from invocation to completion: they stay as they are.
-* Cut off, in front or behind: they may have taken effect inside or outside. Changes become optional, answers count no
-  more.
-* Optional ones, however long ago they began, may take effect here whatever they would have to meet.
+If a history has many writes with an unknown outcome, a violation near its end forces the search to try every
+combination of those writes. Most violations are local, though: a stale read contradicts a few operations around it. So
+the checker also searches short *segments* of a long history, each with an arbitrary initial value. This is sound,
+because if the whole history is linearizable then so is a segment that is built as follows:
+
+- An operation that lies entirely inside the segment is kept unchanged.
+- An operation that crosses a boundary of the segment may have taken effect inside or outside it. A write becomes
+  optional, and a read is dropped.
+- An optional write may take effect in the segment regardless of its condition and of how long ago it was invoked.
 """
 
 from __future__ import annotations
@@ -33,32 +35,35 @@ from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 
 NAME: Final = "linearizability"
 FIRST_ROUND_STEPS: Final = 2_000
+"""The search steps that each key gets in the first round. The limit is low, so that every key is reached soon."""
 ROUND_GROWTH: Final = 5
+"""The factor by which the step limit per key grows from one round to the next."""
 KEY_STEPS_AFTER_VIOLATION: Final = 20_000
-"""For a key, once another is known to have no order."""
+"""The step limit per key once some key is known not to be linearizable, which already decides the verdict."""
 TOTAL_STEPS_AFTER_VIOLATION: Final = 400_000
-"""The same for all keys together: a quarter of a minute or so."""
+"""The step limit for all remaining keys together once a violation is known. These steps take about 15 seconds."""
 UNEXPLAINED: Final = "only_named"
-"""In the details of a finding: nobody looked for the operations that show it."""
+"""A key in `Finding.details` which marks that no minimal counterexample was computed. It appears in the JSON output."""
 EXPLAINED_MAX: Final = 5
-"""Keys whose fewest operations are looked for, which may take ten seconds each."""
+"""The number of keys for which a minimal counterexample is computed. Each can take ten seconds."""
 SEGMENT_STEPS: Final = 300
+"""The step limit for the search of one segment. It is low, because a long history has many segments."""
 SLICE_STEPS: Final = 20_000
-"""Steps between two looks at the clock."""
+"""The number of search steps between two checks of the deadline."""
 
 
 class SearchBudget(msgspec.Struct, frozen=True):
-    """When a search gives up. A step takes some microseconds, and up to 400 bytes."""
+    """The limits at which the linearizability search gives up. A step takes microseconds and up to 400 bytes."""
 
     steps_per_key: int = 1_000_000
     steps: int = 4_000_000
-    """For all keys together."""
+    """The step limit for all keys together."""
     is_expired: Callable[[], bool] = lambda: False
-    """Asked now and then: a deadline, say."""
+    """Called periodically during the search. Returning True stops the search, for example at a deadline."""
 
 
 Explain = Callable[[Sequence[Operation], Any, int], Finding]
-"""(a key's operations, the initial value, the completion that nothing explains) -> what to tell."""
+"""A function that builds a finding from a key's operations, its initial value and the unexplained completion."""
 
 
 def check(
@@ -66,15 +71,15 @@ def check(
     *,
     initial: Any = None,
     budget: SearchBudget | None = None,
-    progress: Callable[[int, int], None] = lambda done, of: None,
+    progress: Callable[[int, int], None] = lambda done, total: None,
     explain: Explain | None = None,
 ) -> CheckResult:
-    """Whether each key's operations have an order that explains all answers.
+    """Check whether the operations on each key are linearizable.
 
-    Keys are searched in rounds, each with more steps a key than the last, so that a key without an order is found
-    although another is hard; where the first does not do, short stretches of the key are tried. Every
-    key is looked at. Once one has no order the verdict is sure, and the others are given less: what is hard among
-    them is left undecided. The first EXPLAINED_MAX keys without an order are explained, the others are only named.
+    Keys are searched in rounds with a growing step limit, so that one hard key does not hide a violation on another
+    key. If the first round does not decide a key, short segments of its history are searched too. Once one key has a
+    violation the verdict is certain, so the other keys get a smaller budget and hard ones stay undecided. The first
+    EXPLAINED_MAX keys with a violation get a counterexample; the others are only listed.
     """
     budget = budget or SearchBudget()
     keys = history.by_key(*KINDS)
@@ -91,7 +96,11 @@ def check(
 def search_all(
     keys: Mapping[str, Sequence[Operation]], initial: Any, budget: SearchBudget, progress: Callable[[int, int], None]
 ) -> tuple[dict[str, int], dict[str, Search | None]]:
-    """Those without an order, with the completion that nothing explains; and what is undecided within the budget."""
+    """Search every key for a linearization, within the budget.
+
+    Return two mappings: the keys that are not linearizable, each with the position of the completion that cannot be
+    explained, and the undecided keys, each with its unfinished search if one was started.
+    """
     stuck: dict[str, int] = {}
     undecided: dict[str, Search | None] = dict.fromkeys(keys)
     steps_left = budget.steps
@@ -111,7 +120,7 @@ def search_all(
             if search.is_linearizable is None and paused is None:
                 stuck_at = find_violating_segment(keys[key], initial)
             if search.is_linearizable is None and stuck_at is None:
-                undecided[key] = search  # it goes on in the next round
+                undecided[key] = search  # The next round resumes this search.
                 continue
             del undecided[key]
             if stuck_at is not None:
@@ -126,7 +135,7 @@ def search_all(
 
 
 def find_violating_segment(operations: Sequence[Operation], initial: Any = None) -> int | None:
-    """The last completion of a stretch that has no order, whatever was before; None where none was found."""
+    """Return the last completion of a segment that is not linearizable from any initial state, or None."""
     if any(operation.kind == OperationKind.APPEND for operation in operations):
         return None
     found = segment_searches(Translation(operations, initial).steps)
@@ -135,11 +144,12 @@ def find_violating_segment(operations: Sequence[Operation], initial: Any = None)
 
 def _bare_finding(operations: Sequence[Operation], initial: Any, stuck_at: int) -> Finding:
     shown = tuple(operation for operation in operations if operation.invoked <= stuck_at)
-    return Finding(NAME, operations[0].key, "No order of these operations explains all answers.", shown, False)
+    message = "These operations are not linearizable: no order of them explains all their results."
+    return Finding(NAME, operations[0].key, message, shown, False)
 
 
 def _unexplained_finding(operations: Sequence[Operation]) -> Finding:
-    message = f"No order of its {len(operations):,} operations explains all answers; the fewest were not looked for."
+    message = f"The key's {len(operations):,} operations are not linearizable. No counterexample was computed."
     return Finding(NAME, operations[0].key, message, is_minimal=False, details={UNEXPLAINED: True})
 
 
@@ -150,21 +160,24 @@ def _notes(keys: Mapping[str, Sequence[Operation]]) -> tuple[str, ...]:
     if not any(
         operation.outcome in (Outcome.OK, Outcome.CONFLICT) and has_observation(operation) for operation in everything
     ):
-        return ("nothing was ever observed: no read and no conflict has an answer, so nothing was put to the test",)
+        return ("no read or conflict returned a value or version, so linearizability was not really tested",)
     return ()
 
 
 def needs_search(history: Iterable[Operation]) -> bool:
-    """Whether there is something that promises an order. Weak writes alone do not."""
+    """Return True if the history has an operation that must be linearizable. Weak writes alone need no search."""
     return any(operation.kind in STRONG for operation in history)
 
 
 SEGMENT_SIZES: Final = (12, 48)
-"""Completions in a stretch; the next begins half of that later."""
+"""The lengths of the segments, in completions. Consecutive segments of one length overlap by half."""
 
 
 def segment_searches(steps: Sequence[Step]) -> Iterator[tuple[int, Search]]:
-    """(its last completion, a search for its order) for each stretch, short ones first. steps: by their invocations."""
+    """Yield each segment's last completion and a search over that segment, shortest segments first.
+
+    `steps` must be sorted by invocation.
+    """
     ends = sorted(step.completed for step in steps if step.completed is not None)
     for size in (size for size in SEGMENT_SIZES if size < len(ends)):
         overlapping: list[Step] = []
@@ -184,11 +197,15 @@ def segment_searches(steps: Sequence[Step]) -> Iterator[tuple[int, Search]]:
 def _search_within(
     first: int, last: int, overlapping: Iterable[Step], optional: Mapping[State | None, Sequence[Step]], size: int
 ) -> Search:
-    """near: definite steps, of which some are cut. optional: all others so far, by their targets."""
+    """Create the search for the segment between the event positions `first` and `last`.
+
+    `overlapping` holds the definite steps that overlap the segment. `optional` holds the optional steps invoked up to
+    its end, by target state.
+    """
     whole = [step for step in overlapping if step.invoked >= first and (step.completed or 0) <= last]
     cut = [step for step in overlapping if step.is_change and (step.invoked < first or (step.completed or 0) > last)]
     needed: set[State] = {state for step in whole for state in step.accepts or ()}
-    # No more of them can be of use than there are steps to serve; those that came first serve all that others do.
+    # A segment can use at most one optional change per completion, and the earliest ones can stand in for later ones.
     helping = (step for state in needed for step in optional.get(state, ())[:size])
     steps = [*whole, *(step._replace(completed=None, accepts=None) for step in (*cut, *helping))]
     return Search(*simplify(steps, {*needed, UNOBSERVED}))

@@ -1,8 +1,8 @@
-"""Does a client that claims a session see what it wrote, and never an older value than it saw before?
+"""The session checker, which tests the guarantees read-your-writes and monotonic reads.
 
-Judges reads, of any level, whose invocation has `claims`: a list of `monotonic-reads` and `read-your-writes`. A
-session is one process and one key. Versions are compared, so reads and writes must tell theirs. That a key is absent
-counts as older than all versions, unless somebody may have deleted it.
+It checks reads of any consistency level whose invocation has the field `claims`, a list of `monotonic-reads` and
+`read-your-writes`. A session consists of one process's operations on one key. The checker compares versions, so reads
+and writes must record theirs. An absent key counts as older than every version, unless the key may have been deleted.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ NAME: Final = "session"
 MONOTONIC_READS: Final = "monotonic-reads"
 READ_YOUR_WRITES: Final = "read-your-writes"
 DELETED: Final = 1 << 64
-"""An absent key that may have been deleted is not known to be old."""
+"""The rank of an absent key that may have been deleted. It is above every version, so such a read is never stale."""
 
 
 def check(history: History) -> CheckResult:
-    """Judges every session in which something is claimed."""
+    """Check every session in which a read claims a session guarantee."""
     sessions: dict[tuple[Process, str], list[Operation]] = {}
     deleted: set[str] = set()
     for operation in history.of_kinds(OperationKind.READ, OperationKind.WEAK_READ, *WRITES):
@@ -53,16 +53,16 @@ def _findings(operations: Sequence[Operation], may_be_deleted: bool) -> Iterable
                 write_rank = rank
             continue
         claims = op.extra.get("claims", ())
-        description = f"Process {op.process} read {op.version} of {op.key!r}"
+        description = f"Process {op.process} read version {op.version} of {op.key!r}"
         if MONOTONIC_READS in claims and newest_read is not None and rank < read_rank:
             yield Finding(
                 NAME,
                 op.key,
-                f"{description} after it had read {newest_read.version}, which is newer.",
+                f"{description} after it had read version {newest_read.version}, which is newer.",
                 (newest_read, op),
             )
         if READ_YOUR_WRITES in claims and newest_write is not None and rank < write_rank:
-            message = f"{description} after it had written {newest_write.version} itself, which is newer."
+            message = f"{description} after it had written version {newest_write.version} itself, which is newer."
             yield Finding(NAME, op.key, message, (newest_write, op))
         if rank != DELETED and rank >= read_rank:
             newest_read = op
@@ -70,6 +70,7 @@ def _findings(operations: Sequence[Operation], may_be_deleted: bool) -> Iterable
 
 
 def _version_rank(operation: Operation, may_be_deleted: bool) -> int | None:
+    """Return a number that orders the version an operation read or wrote, or None if the version is not recorded."""
     if operation.kind not in WRITES and (
         operation.version is None or (operation.version is UNSET and operation.result is None)
     ):

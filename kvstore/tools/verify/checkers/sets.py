@@ -1,12 +1,13 @@
-"""Is a set's every acknowledged element still there, and nothing that nobody added?
+"""The set checker, which tests that no acknowledged element is lost and that no element appears without an add.
 
-Jepsen's set-full. An element is *known* from the moment its add was acknowledged, or a read that shows it was: from
-then on every read that is invoked later shows it, where the set is strong. Of a weak or eventual set that holds for
-the last read alone, which comes after the faults: elements may arrive late, but must arrive.
+It follows Jepsen's set-full checker. An element is *known* once its add is acknowledged or a read has returned it. In a
+strong set, every read invoked after that must return the element. In a weak or eventual set, elements may arrive late,
+so only the last read, which comes after the faults, must return it.
 
-* lost: known, and absent from the last read that should show it: a violation.
-* stale: known, absent from a later read, there again after that: a violation of a strong set.
-* recovered: the outcome of its add was unknown, and it is there. never read: no read came after its add. Both are told.
+- lost: The element is known, but a read that must return it does not, and no later read does. This is a violation.
+- stale: The element is known, is missing from a later read, and then reappears. This is a violation in a strong set.
+- recovered: The outcome of the add was unknown, and the element is present. This is reported as a note.
+- never read: No read was invoked after the add completed. This is reported as a note.
 """
 
 from __future__ import annotations
@@ -22,15 +23,15 @@ from kvstore.tools.verify.verdict import CheckResult, Finding, make_result
 NAME: Final = "set"
 STRONG: Final = "strong"
 SHOWN_MAX: Final = 5
-"""Elements that a sentence names; all are in the details."""
+"""The most elements that a message lists. A finding's details have all of them."""
 _Reads = list[tuple[Operation, set[Any]]]
-"""Each read, and which elements it shows."""
+"""The successful reads of a set, each with the elements that it returned."""
 
 
 def check(
     history: History, adding: OperationKind = OperationKind.ADD, reading: OperationKind = OperationKind.READ_ALL
 ) -> CheckResult:
-    """Judges every set of the history."""
+    """Check every set in the history. `adding` and `reading` are the operation kinds that add to and read a set."""
     sets = history.by_key(adding, reading)
     findings: list[Finding] = []
     notes: list[str] = []
@@ -54,6 +55,7 @@ def check(
 
 
 def _unexpected(key: str, adds: Mapping[Any, Operation], reads: _Reads) -> Iterable[Finding]:
+    """Yield a finding for each read that returned a duplicate element, or an element that no client had added."""
     for read, shown in reads:
         early = [
             element
@@ -61,14 +63,14 @@ def _unexpected(key: str, adds: Mapping[Any, Operation], reads: _Reads) -> Itera
             if element not in adds or adds[element].invoked > (read.completed or 0)
         ]
         if early:
-            message = f"A read of set {key!r} shows {_describe_elements(early)}, which nobody had added."
+            message = f"A read of set {key!r} shows {_describe_elements(early)}, which no client had added."
             yield Finding(NAME, key, message, (read,), details={"strangers": early})
         if len(read.result) > len(shown):
             yield Finding(NAME, key, f"A read of set {key!r} shows an element more than once.", (read,))
 
 
 def _missing(key: str, adds: Mapping[Any, Operation], reads: _Reads, is_strong: bool) -> Iterable[Finding]:
-    """Elements that were known, and are not in a read that should show them."""
+    """Yield findings for known elements that are missing from a read that should have returned them."""
     lost: list[tuple[Any, list[Operation]]] = []
     for element, add in adds.items():
         showing = [read for read, shown in reads if element in shown]
@@ -83,14 +85,14 @@ def _missing(key: str, adds: Mapping[Any, Operation], reads: _Reads, is_strong: 
         if not any(read.invoked > (missing.completed or 0) for read in showing):
             lost.append((add.argument, proof))
         elif is_strong:
-            message = f"Element {element!r} of set {key!r} was known, then absent from a read, then there again."
+            message = (
+                f"Element {element!r} of set {key!r} was missing from a read after it was added, and then reappeared."
+            )
             yield Finding(NAME, key, message, sort_by_invocation(proof), details={"stale": element})
     if lost:
         elements = [element for element, _ in lost]
-        message = (
-            f"{_describe_elements(elements)} of set {key!r} {'was' if len(lost) == 1 else 'were'} lost: acknowledged"
-        )
-        message += f" or read before, and absent from {'the' if len(lost) == 1 else 'a'} read that came later."
+        message = f"Set {key!r} lost {_describe_elements(elements)}: "
+        message += f"{'it was' if len(lost) == 1 else 'they were'} acknowledged or read, but missing from a later read."
         yield Finding(NAME, key, message, sort_by_invocation(lost[0][1]), details={"lost": elements})
 
 
@@ -99,11 +101,11 @@ def _notes(key: str, adds: Mapping[Any, Operation], reads: _Reads) -> Iterable[s
         add.argument for element, add in adds.items() if add.is_open and any(element in shown for _, shown in reads)
     ]
     if recovered:
-        yield f"set {key!r}: {_describe_elements(recovered)} recovered: the outcome of the add was unknown"
+        yield f"set {key!r}: {_describe_elements(recovered)} recovered (present although the add's outcome was unknown)"
     last = reads[-1][0].invoked
     never = [add.argument for add in adds.values() if add.completed is not None and add.completed > last]
     if never:
-        yield f"set {key!r}: {_describe_elements(never)} never read: added after the last read began"
+        yield f"set {key!r}: {_describe_elements(never)} never read (added after the last read began)"
 
 
 def _hashable(element: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Does each vote have one winner, whom somebody proposed, and for ever?"""
+"""The vote checker, which tests that each vote has one winner, that a client proposed it, and that it never changes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NAME: Final = "vote"
 
 
 def check(history: History) -> CheckResult:
-    """Judges every vote of the history."""
+    """Check the proposals and results of every vote in the history."""
     votes = history.by_key(OperationKind.VOTE, OperationKind.RESULT)
     findings: list[Finding] = []
     response_count = 0
@@ -20,7 +20,7 @@ def check(history: History) -> CheckResult:
         responses = [op for op in operations if op.outcome is Outcome.OK]
         response_count += len(responses)
         findings += _findings(name, operations, responses)
-    notes = () if response_count or not votes else ("no vote was ever answered",)
+    notes = () if response_count or not votes else ("no vote request succeeded",)
     undecided = () if response_count else tuple(votes)
     return make_result(NAME, findings, votes.values(), undecided=undecided, notes=notes)
 
@@ -40,13 +40,13 @@ def _findings(name: str, operations: Sequence[Operation], responses: Sequence[Op
             op for op in operations if op.kind == OperationKind.VOTE and op.argument == winner and op.invoked < ended
         ]
         if not any(op.may_have_applied for op in proposals):
-            message = f"Vote {name!r} was won by {winner!r}, whom nobody had proposed"
-            message += ", or whose proposal is proved to have failed." if proposals else "."
+            message = f"Vote {name!r} was won by {winner!r}, "
+            message += "whose proposal was reported as failed." if proposals else "which no client had proposed."
             yield Finding(NAME, name, message, (*proposals, response))
     if first:
         decided = next(iter(first.values()))
         for response in responses:
             if response.result is None and response.invoked > (decided.completed or 0):
-                message = f"Vote {name!r} was decided, and later it was not."
+                message = f"Vote {name!r} had a winner, but a later read reported no winner."
                 yield Finding(NAME, name, message, (decided, response))
                 break

@@ -1,7 +1,7 @@
-"""Is a watcher told each key's last state, in order, and nothing that was not written?
+"""The watch checker, which tests that events arrive in order, were really written, and end with the final state.
 
-States between may be left out, and one may come twice. A read that names a `watcher` says that this one has had its
-time: its last event must be what was read.
+A watch may skip intermediate states and may deliver an event twice. A read with a `watcher` field marks that the
+watcher has had enough time to catch up: the watcher's last event must match the result of that read.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ WRITES: Final = (OperationKind.PUT, OperationKind.WEAK_PUT, OperationKind.CAS, O
 
 
 def is_watch_operation(operation: Operation) -> bool:
-    """An event, or a read that events are held against."""
+    """Return True for a watch event, or for a successful read that a watcher's last event is compared with."""
     return (
         operation.kind in (OperationKind.EVENT, OperationKind.READ)
         and "watcher" in operation.extra
@@ -28,7 +28,7 @@ def is_watch_operation(operation: Operation) -> bool:
 
 
 def check(history: History) -> CheckResult:
-    """Judges what each watcher was told of each key."""
+    """Check the events that each watcher received for each key."""
     watched: dict[tuple[str, str], list[Operation]] = {}
     for operation in filter(is_watch_operation, history):
         watched.setdefault((str(operation.extra["watcher"]), operation.key), []).append(operation)
@@ -42,24 +42,25 @@ def check(history: History) -> CheckResult:
 
 
 def _violations(operations: Sequence[Operation], writes: Sequence[Operation]) -> Iterable[tuple[str, list[Operation]]]:
+    """Yield the end of a sentence about each violation by one watcher, with the operations that demonstrate it."""
     events = [op for op in operations if op.kind == OperationKind.EVENT]
     for event in (op for op in events if op.result is not None):
         attempts = [op for op in writes if op.argument == event.result and op.invoked < (event.completed or 0)]
         if not any(op.may_have_applied for op in attempts):
-            reason = "was refused" if attempts else "nobody had written"
-            yield f"was told of {describe_value(event.result)}, which {reason}", [*attempts, event]
+            reason = "came from a rejected write" if attempts else "no client had written"
+            yield f"received the value {describe_value(event.result)}, which {reason}", [*attempts, event]
     for earlier, later in pairwise(events):
         if _rank(later) < _rank(earlier):
-            yield f"went back: from version {earlier.version} to {later.version}", [earlier, later]
+            yield f"received events out of order: version {earlier.version}, then {later.version}", [earlier, later]
     for read in (op for op in operations if op.kind == OperationKind.READ):
         last = [event for event in events if (event.completed or 0) < (read.completed or 0)][-1:]
         if (known := last[0].result if last else None) != read.result:
             yield (
-                f"was left with {describe_value(known)}, and the last state is {describe_value(read.result)}",
+                f"last received {describe_value(known)}, but the final state is {describe_value(read.result)}",
                 [*last, read],
             )
 
 
 def _rank(event: Operation) -> tuple[int, bool]:
-    """That a value is gone may be told under its own version."""
+    """Return a sort key for a watch event. A deletion sorts after a value that has the same version."""
     return version_number(event.version) or 0, event.result is None

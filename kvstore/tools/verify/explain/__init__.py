@@ -1,1 +1,1 @@
-"""What a person is shown of a violation: the fewest operations that can't be ordered, as a table and as a timeline."""
+"""The presentation of violations. minimal.py shrinks a counterexample, and timeline.py draws findings as a web page."""

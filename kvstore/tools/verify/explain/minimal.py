@@ -1,15 +1,17 @@
-"""Of a key whose operations have no order, as few of them as have none by themselves.
+"""Reduction of a key's non-linearizable history to a small counterexample.
 
-Only what is sound is left out: if all operations had an order, those that are left would have one.
+Operations are removed only in sound ways: if the whole history were linearizable, the remaining operations would be
+linearizable too. These can be removed:
 
-* *A read or a conflict.* It changes nothing; without it fewer answers must be explained.
-* *A write whose state nobody accepts.* The next change after it is blind, or there is none: without it nobody would
-  notice. So with the last reader of a write the write can go.
-* *Everything after* the completion that the search got stuck at. What was under way then becomes open.
-* *Everything before* some moment, if the key may have held anything at that moment. What was under way then may have
-  been done before, so writes become optional, and answers count no more. Used where the rest is still long.
+- *A read or a conflict.* It changes nothing, so removing it only removes a constraint.
+- *A write whose state no operation accepts.* The next change is blind, or there is none, so nothing depends on the
+  write. A write can therefore be removed after its last reader.
+- *Everything after* the completion at which the search got stuck. Operations in flight at that point become open.
+- *Everything before* some point, if the key may have any value at that point. Operations in flight may have taken
+  effect earlier, so writes become optional and reads are dropped. This is used when the counterexample is still long.
 
-What comes out is minimal: none of it could be left out in these ways, and not always the smallest of all such sets.
+The result is minimal in the sense that no further operation can be removed in these ways. It is not always the smallest
+possible counterexample.
 """
 
 from __future__ import annotations
@@ -30,30 +32,31 @@ from kvstore.tools.verify.history import Operation, OperationKind, Outcome
 from kvstore.tools.verify.verdict import Finding
 
 TRIAL_STEPS: Final = 5_000
-"""A trial that takes longer counts as "has an order": then the operations stay."""
+"""The step limit of one trial search. If a trial exceeds the limit, the operations that it tried to remove are kept."""
 TOTAL_STEPS: Final = 500_000
-"""For all trials together: some ten seconds at most."""
+"""The step limit of all trial searches for one key together. These steps take at most about ten seconds."""
 SHORT_COUNTEREXAMPLE: Final = 4
-"""So few need no cutting off of what came before."""
+"""A counterexample with at most this many operations is short enough that removing a prefix is not attempted."""
 SUSPECTS_MAX: Final = 1_000
+"""The shortcut that starts from a known contradiction is skipped if it involves more operations than this."""
 LONG_HISTORY: Final = 250
-"""So many are first cut off in front."""
+"""A history with more operations than this has a prefix removed before single operations are removed."""
 
 
 @dataclass
 class _Trials:
-    """Asks whether operations have an order, within a budget for all such questions."""
+    """Runs linearizability searches on subsets of a key's operations, within one shared step budget."""
 
     initial: Any
     steps_left: int = TOTAL_STEPS
     is_exhausted: bool = False
 
     def is_violation(self, operations: Sequence[Operation], any_initial_state: bool) -> bool:
-        """Whether it is sure that there is no order."""
+        """Return True if the operations are certainly not linearizable."""
         return self.is_linearizable(operations, any_initial_state) is False
 
     def is_linearizable(self, operations: Sequence[Operation], any_initial_state: bool) -> bool | None:
-        """Whether there is an order; None where that took too long."""
+        """Return whether the operations are linearizable, or None if the search ran out of steps."""
         if self.steps_left <= 0:
             self.is_exhausted = True
             return None
@@ -64,10 +67,14 @@ class _Trials:
 
 
 def explain_register(operations: Sequence[Operation], initial: Any, stuck_at: int) -> Finding:
-    """What to tell of a key's operations, whose completion at `stuck_at` nothing explains."""
+    """Return a finding with a minimal counterexample for a key whose operations are not linearizable.
+
+    `stuck_at` is the event position of the completion that the search could not explain.
+    """
     trials = _Trials(initial)
     prefix = prefix_until(operations, stuck_at)
-    if trials.is_linearizable(prefix, any_initial_state=False):  # a later write told a version that was read before
+    # The prefix alone is linearizable if one of its reads returned the version of a write that completed later.
+    if trials.is_linearizable(prefix, any_initial_state=False):
         prefix = list(operations)
     shown = _minimize_suspects(prefix, trials)
     any_initial_state = False
@@ -85,9 +92,11 @@ def explain_register(operations: Sequence[Operation], initial: Any, stuck_at: in
 
 
 def _minimize_suspects(operations: Sequence[Operation], trials: _Trials) -> list[Operation]:
-    """Out of those that are seen to contradict one another without a search, and all that may lead to what they met.
+    """Build a counterexample from a contradiction that was found without a search (see contradictions.py).
 
-    What else there is can go: it leads to no state that somebody among these accepts. None where these are too many.
+    Only the contradicting operations and the writes that may lead to the states they accept are considered, because no
+    other operation can affect them. Return an empty list if there is no such contradiction or it involves too many
+    operations.
     """
     translation = Translation(operations, trials.initial)
     suspects = translation.search().suspects
@@ -100,13 +109,13 @@ def _minimize_suspects(operations: Sequence[Operation], trials: _Trials) -> list
 
 
 def prefix_until(operations: Iterable[Operation], position: int) -> list[Operation]:
-    """What can be said at that moment."""
+    """Return the history up to event `position`. Writes in flight become open, and reads in flight are dropped."""
     begun = [operation for operation in operations if operation.invoked <= position]
     return _drop_completions(begun, lambda operation: (operation.completed or 0) <= position)
 
 
 def suffix_since(operations: Iterable[Operation], position: int) -> list[Operation]:
-    """What is left where one looks from that moment on. What is optional may take effect however long ago it began."""
+    """Return the history from event `position` on. Optional writes are kept, however long ago they were invoked."""
     remaining = [op for op in operations if op.completed is None or op.completed >= position or is_optional(op)]
     return _drop_completions(remaining, lambda operation: operation.invoked >= position or is_optional(operation))
 
@@ -114,7 +123,7 @@ def suffix_since(operations: Iterable[Operation], position: int) -> list[Operati
 def _drop_completions(
     operations: Iterable[Operation], keeps_completion: Callable[[Operation], bool]
 ) -> list[Operation]:
-    """The same, without the answers that do not count."""
+    """Apply `without_completion` to each operation for which `keeps_completion` returns False."""
     converted = (
         operation if keeps_completion(operation) else without_completion(operation) for operation in operations
     )
@@ -122,7 +131,7 @@ def _drop_completions(
 
 
 def without_completion(operation: Operation) -> Operation | None:
-    """What it is where its answer does not count: an optional change, or nothing."""
+    """Return a write as if its outcome were unknown. Return None for an operation that changed nothing."""
     if operation.kind == OperationKind.READ or operation.outcome in (Outcome.CONFLICT, Outcome.FAIL):
         return None
     if operation.is_open:
@@ -131,7 +140,7 @@ def without_completion(operation: Operation) -> Operation | None:
 
 
 def _shortest_failing_suffix(operations: Sequence[Operation], trials: _Trials) -> list[Operation] | None:
-    """The operations from the latest moment on from which there is no order, whatever the key held."""
+    """Return the shortest suffix of the history that is not linearizable from any initial state, or None."""
     positions = sorted((operation.invoked for operation in operations), reverse=True)
 
     def is_violation(number: int) -> bool:
@@ -148,7 +157,7 @@ def _shortest_failing_suffix(operations: Sequence[Operation], trials: _Trials) -
 
 
 def _minimize(operations: Sequence[Operation], trials: _Trials, any_initial_state: bool) -> list[Operation]:
-    """Leaves out what can go, the latest first: in larger parts, then one by one, until nothing more can."""
+    """Remove operations while the rest stays non-linearizable: the latest first, in chunks and then one at a time."""
     remaining = operations
     chunk_size = max(len(operations) // 2, 1)
     while True:
@@ -178,13 +187,13 @@ def _finding(
     key = operations[0].key
     unwritten = _unwritten_read(operations, shown)
     if unwritten is not None:
-        message = f"{describe_operation(unwritten)}: nobody had written that."
+        message = f"{describe_operation(unwritten)}, but no client had written that value."
         recorded = (unwritten,)
         any_initial_state = False
     elif len(recorded) == 1:
-        message = f"{describe_operation(recorded[0])}: that can't be, by itself."
+        message = f"{describe_operation(recorded[0])}, which is impossible even without other operations."
     else:
-        message = f"No order of these {len(recorded)} operations explains what they were told"
+        message = f"These {len(recorded)} operations are not linearizable: no order of them explains their results"
         message += ", whatever the key held before." if any_initial_state else "."
     details = {
         "any_beginning": any_initial_state,
@@ -194,7 +203,7 @@ def _finding(
 
 
 def _unwritten_read(operations: Sequence[Operation], shown: Sequence[Operation]) -> Operation | None:
-    """The observer of a value or version that comes from nobody, where it is that simple."""
+    """Return the counterexample's only read if it returned a value that no client had written, otherwise None."""
     observers = [op for op in shown if op.kind == OperationKind.READ and is_relevant(op)]
     if len(observers) != 1 or any(op.kind == OperationKind.APPEND for op in operations):
         return None

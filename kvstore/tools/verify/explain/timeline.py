@@ -1,6 +1,7 @@
-"""A violation as a page for a browser: processes as lanes, calls as bars, those that can't be ordered marked.
+"""Rendering of findings as an HTML timeline, with one lane per process and one bar per operation.
 
-Here is what the page shows; timeline.html has its looks, and draws it. One file that loads nothing.
+This module prepares the data, and timeline.html has the styles and the script that draws it. The page is a single file
+that loads no other resources.
 """
 
 from __future__ import annotations
@@ -25,9 +26,11 @@ from kvstore.tools.verify.history import Operation, OperationKind, Outcome
 from kvstore.tools.verify.verdict import CheckResult, Finding
 
 FINDINGS_MAX: Final = 20
+"""The most findings that one page draws."""
 CONTEXT_MAX: Final = 150
-"""Other calls on the key that are drawn beside those that matter."""
+"""The most operations on the same key that are drawn as context around a finding's own operations."""
 LABEL_CHARS_MAX: Final = 30
+"""Longer bar labels are truncated, because a bar is as wide as its label."""
 _LABELED_WITH_RESULT: Final = frozenset(
     (
         OperationKind.READ,
@@ -40,14 +43,15 @@ _LABELED_WITH_RESULT: Final = frozenset(
         OperationKind.ACQUIRE,
     )
 )
+"""The kinds of operation whose bar shows the result even when the outcome is ok."""
 
 
 class _Page(Template):
-    delimiter = "§"  # $ is JavaScript's, too
+    delimiter = "§"  # The default delimiter, $, also occurs in the page's JavaScript.
 
 
 def render_timeline(operations: Iterable[Operation], result: CheckResult, source: str = "") -> str:
-    """The page for the judgement's findings. `operations`: all of the history, for what happened beside."""
+    """Return an HTML page that draws the findings in `result`. `operations` is the whole history, used for context."""
     findings = [finding for finding in result.findings if UNEXPLAINED not in finding.details][:FINDINGS_MAX]
     by_key: dict[str, list[Operation]] = {finding.key: [] for finding in findings}
     for operation in operations:
@@ -61,7 +65,7 @@ def render_timeline(operations: Iterable[Operation], result: CheckResult, source
         verdict=result.verdict,
         found=_count(len(result.findings), "finding") + where,
         judged=escape(summary),
-        findings=drawn.replace("<", "\\u003c"),  # nothing in it can end the element that it stands in
+        findings=drawn.replace("<", "\\u003c"),  # Keys and values must not be able to close the <script> element.
         more=f"{_count(hidden, 'further finding')} not drawn." if hidden else "",
     )
 
@@ -71,15 +75,15 @@ def _count(number: int, noun: str) -> str:
 
 
 def _finding_data(finding: Finding, key_operations: Sequence[Operation]) -> dict[str, Any]:
-    """The finding, its operations by number, and what happened around them."""
+    """Return the JSON data from which the page draws one finding: its numbered operations and their context."""
     numbers = {operation.invoked: number for number, operation in enumerate(finding.operations, 1)}
     calls = {op.invoked: op for op in (*_context_operations(finding, key_operations), *finding.operations)}
     by_process = sorted(calls.values(), key=lambda op: (str(op.process).zfill(12), op.invoked))
     return {
         "check": finding.check,
         "key": finding.key,
-        "what": finding.message,
-        "calls": [_bar_data(operation, numbers.get(operation.invoked)) for operation in by_process],
+        "message": finding.message,
+        "operations": [_bar_data(operation, numbers.get(operation.invoked)) for operation in by_process],
         "columns": COLUMNS,
         "rows": [
             [operation.invoked, *row] for operation, row in zip(finding.operations, table_rows(finding), strict=True)
@@ -88,7 +92,7 @@ def _finding_data(finding: Finding, key_operations: Sequence[Operation]) -> dict
 
 
 def _context_operations(finding: Finding, key_operations: Sequence[Operation]) -> list[Operation]:
-    """What else happened to the key from the first of the finding's operations to the last answer among them."""
+    """Return the operations on a finding's key that overlap in time with the span of the finding's operations."""
     if not finding.operations:
         return list(key_operations[-CONTEXT_MAX:])
     first = min(operation.invoked for operation in finding.operations)
@@ -109,8 +113,8 @@ def _bar_data(operation: Operation, number: int | None) -> dict[str, Any]:
         "from": operation.start,
         "until": operation.end,
         "label": _label(operation),
-        "told": describe_operation(operation),
-        "where": f"from {format_time(operation.start)} {until}{extra}",
+        "description": describe_operation(operation),
+        "details": f"from {format_time(operation.start)} {until}{extra}",
     }
 
 

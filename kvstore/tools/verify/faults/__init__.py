@@ -1,1 +1,6 @@
-"""Faults for a cluster of real processes on this machine: each acts on its nodes and links, and is seen to act."""
+"""Fault injection for a local cluster of real node processes.
+
+Start reading at fault.py, which defines the interface of a fault. nodes.py, network.py and members.py have the
+individual faults, and schedule.py decides when each one runs. cluster.py, links.py and small_disk.py provide the means
+to inject them.
+"""

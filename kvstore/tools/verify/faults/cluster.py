@@ -1,4 +1,4 @@
-"""A cluster for faults to act on: a proxy before each peer address, clocks to bend, disks to fill and to lose."""
+"""A local cluster prepared for fault injection, with proxied peer links, adjustable clocks and erasable disks."""
 
 from __future__ import annotations
 
@@ -31,27 +31,33 @@ from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses
 from kvstore.tools.verify.faults.small_disk import SmallDisk
 
 STOP_WITHIN_S = 15.0
+"""How long a node may take to exit after SIGTERM."""
 OBSERVE_TIMEOUT_S = 1.0
+"""The timeout for reading a node's status or metrics. It is short, because the node may be paused or down."""
 ADMIN_TIMEOUT_S = 20.0
-"""Longer than a node takes for any step of a change of members."""
+"""The timeout of a membership request. It is longer than a node needs for any step of a membership change."""
 SPARE_NODES = 2
-"""One to be replaced, and one to replace it."""
+"""The number of extra nodes for membership faults: one to be replaced, and one to replace it."""
 TEST_CLOCK = "KVSTORE_TEST_CLOCK"
+"""The environment variable that names the file from which a node reads an offset for its wall clock."""
 
 
 class FaultyCluster(LocalCluster):
-    """Leaves no process behind; the folder stays."""
+    """A local cluster into which faults can be injected. It stops all its processes on exit but keeps its files."""
 
     def __init__(self, directory: Path, nodes: int, *, rng: random.Random, small_disk: SmallDisk | None = None) -> None:
-        """dice: for what happens on the links. small_disk: of the last node. Raises ClusterFailed."""
+        """Reserve ports and prepare the nodes without starting them. Raise ClusterFailed if no ports are free.
+
+        `rng` drives the random link faults. `small_disk`, if given, is the data directory of the last permanent node.
+        """
         layout, self._claim = free_layout(nodes + SPARE_NODES)
         layout = replace(layout, joiners=SPARE_NODES)
         self.spares = layout.names()[nodes:]
-        """Nodes that come and go (members.py); they are started when they are needed."""
+        """The names of the nodes that membership faults add and remove (members.py). They are started on demand."""
         self.joined: set[str] = set()
-        """The guests that are members."""
+        """The spare nodes that are currently members of the cluster."""
         self.epoch = 0
-        """The highest that a change of members has seen."""
+        """The highest topology epoch that a membership fault has seen."""
         self._directory = directory
         self.small_disk = small_disk
         addresses = {
@@ -66,16 +72,16 @@ class FaultyCluster(LocalCluster):
 
     @property
     def names(self) -> list[str]:
-        """Those that are members all the time."""
+        """The names of the permanent members, which excludes the spare nodes."""
         return [name for name in self.processes if name not in self.spares]
 
     @property
     def members(self) -> list[str]:
-        """As the last change has left them."""
+        """The names of all current members, including the spare nodes that have joined."""
         return [*self.names, *sorted(self.joined)]
 
     def _instrument(self, plan: NodePlan, addresses: Mapping[str, ProxyAddresses]) -> NodePlan:
-        """The node behind its proxy, with the clock and the disk that we give it."""
+        """Return a node's plan, changed to listen behind its proxy and use a test clock and, if any, its small disk."""
         command = [*plan.command, "--peer-listen", str(addresses[plan.name].listen)]
         if self.small_disk is not None and self.small_disk.directory == plan.directory:
             command = self.small_disk.wrap_command(command)
@@ -84,7 +90,7 @@ class FaultyCluster(LocalCluster):
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Its nodes are ready; afterwards they are killed, and the ports are given back."""
+        """Start the proxies and nodes and wait until they are ready. On exit, kill the nodes and release the ports."""
         try:
             self._http.open()
             await self.links.start()
@@ -100,10 +106,10 @@ class FaultyCluster(LocalCluster):
                 await self.small_disk.close()
             self._claim.close()
 
-    # -- what happens to nodes -------------------------------------------------------------------------------------
+    # -- Controlling nodes -----------------------------------------------------------------------------------------
 
     async def terminate(self, name: str) -> str:
-        """SIGTERM, and how it ended. Raises ClusterFailed when it does not."""
+        """Send SIGTERM to a node and return a description of its exit. Raise ClusterFailed if it keeps running."""
         process = self.processes[name]
         process.send_signal(signal.SIGTERM)
         try:
@@ -113,13 +119,13 @@ class FaultyCluster(LocalCluster):
             raise ClusterFailed(f"{name} did not stop within {STOP_WITHIN_S:.0f} s of SIGTERM") from None
 
     def set_clock_offset(self, name: str, offset_ms: int) -> None:
-        """Sets the node's wall clock that far ahead, from one moment to the next."""
+        """Set a node's wall clock `offset_ms` milliseconds ahead of real time, in one jump."""
         new = self._clock_file(name).with_suffix(".new")
         new.write_text(str(offset_ms))
         new.replace(self._clock_file(name))
 
     def wipe_data_directory(self, name: str) -> None:
-        """All that the node had on disk is gone, but for its log. It must not run."""
+        """Delete everything in a node's data directory except its log file. The node must be stopped."""
         directory = self.processes[name].plan.directory
         for entry in directory.iterdir():
             if entry.is_dir():
@@ -128,11 +134,11 @@ class FaultyCluster(LocalCluster):
                 entry.unlink()
 
     def is_on_small_disk(self, name: str) -> bool:
-        """Whether its folder is a disk of its own."""
+        """Return True if the node's data directory is on the small disk."""
         return self.small_disk is not None and self.small_disk.directory == self.processes[name].plan.directory
 
     async def heal(self) -> None:
-        """Everything as it should be: links, clocks, disks, and every process running. Does not wait."""
+        """Undo all link, clock and disk faults, and resume or restart the nodes. Do not wait for them to be ready."""
         self.links.heal()
         if self.small_disk is not None:
             self.small_disk.empty()
@@ -142,7 +148,10 @@ class FaultyCluster(LocalCluster):
         await self.start()
 
     async def admin_request(self, name: str, path: str, body: Mapping[str, str] | None = None) -> Any:
-        """What that node answers below /v1/cluster: to a GET, or to a POST of the body. Raises KvstoreError."""
+        """Send a request for `path` under /v1/cluster to one node and return the JSON response.
+
+        The request is a POST if `body` is given, and a GET otherwise. Raise KvstoreError if it fails.
+        """
         path = CLUSTER + path
         url = self.urls[name]
         if body is None:
@@ -151,10 +160,10 @@ class FaultyCluster(LocalCluster):
         request = Request("POST", path, headers=headers, body=orjson.dumps(body), only=url, is_timed=False)
         return (await self._http.send(request, ADMIN_TIMEOUT_S)).json()
 
-    # -- what is seen of nodes -------------------------------------------------------------------------------------
+    # -- Observing nodes -------------------------------------------------------------------------------------------
 
     async def metric(self, name: str, series: str) -> float | None:
-        """The value of one series; None when the node does not answer."""
+        """Return the value of one metric series on a node, or None if the node does not respond or lacks the series."""
         request = Request("GET", "/metrics", only=self.urls[name], is_timed=False)
         try:
             response = await self._http.send(request, OBSERVE_TIMEOUT_S)
@@ -164,7 +173,7 @@ class FaultyCluster(LocalCluster):
         return next((float(line.rpartition(" ")[2]) for line in lines if line.startswith(series + " ")), None)
 
     async def member(self, observer: str, name: str) -> dict[str, Any]:
-        """What a node says of one, itself or another: state, incarnation, ...; nothing when it does not answer."""
+        """Return the status that node `observer` reports for member `name`, or {} if the observer does not respond."""
         try:
             page = await self._http.get_json(CLUSTER, only=self.urls[observer], timeout_s=OBSERVE_TIMEOUT_S)
         except KvstoreError:

@@ -1,4 +1,8 @@
-"""What a fault is: it begins, it is looked at while it acts, it ends. Each kind proves for itself that it acted."""
+"""The base class of all faults.
+
+A fault is planned, begun, observed while it is active, and ended. Each fault collects its own evidence that it had an
+effect, because a run whose faults did nothing proves nothing.
+"""
 
 from __future__ import annotations
 
@@ -11,74 +15,82 @@ from kvstore.tools.verify.faults.cluster import FaultyCluster
 
 
 class FaultUnavailable(Exception):
-    """The fault can't begin as things stand, and says why: another one has not healed yet, or a tool is missing."""
+    """A fault cannot be injected right now, for example because the cluster has not recovered from an earlier fault."""
 
 
 class Fault(ABC):
-    """One fault on one cluster, drawn with its victims. Used once."""
+    """One injection of a fault into a cluster, with randomly chosen victim nodes. Each instance is used only once."""
 
     name: str
-    """As --faults has it."""
+    """The fault's name in the `--faults` option."""
     min_duration_s = 0.5
-    """Acting for less it would not be felt."""
+    """The shortest duration at which the fault has a noticeable effect."""
     max_duration_s = math.inf
-    """Acting for longer it would do nothing more."""
+    """The duration beyond which the fault has no additional effect."""
     loses_a_disk = False
-    """Two of that kind at once are more than three replicas can do without."""
+    """True if the fault destroys a node's data. Three replicas cannot tolerate two such faults at the same time."""
     _victim: str
-    """Where there is only one."""
+    """The name of the affected node, for faults that affect exactly one node."""
 
     begin_s: float | None = None
     end_s: float | None = None
     evidence: str | None = None
-    """What was seen of it, in words."""
+    """A description of the fault's observed effect, or None if no effect has been observed."""
     skip_reason: str | None = None
-    """Why it did not begin, or what went wrong."""
+    """Why the fault was not injected, or None if it was not skipped."""
     failed_operations = 0
-    """Calls that failed or whose end is unknown, while it acted; of its victims' own clients where it has victims."""
+    """The number of operations that failed or had an unknown outcome while the fault was active.
+
+    If the fault has victims, only the operations of workers pinned to those nodes are counted.
+    """
     slow_operations = 0
+    """The number of unusually slow operations while the fault was active, counted like `failed_operations`."""
 
     def __init__(self, cluster: FaultyCluster, rng: random.Random, duration_s: float) -> None:
-        """for_s: how long it acts, if that is long enough to be felt."""
+        """Plan the fault. `duration_s` is clamped to the range from `min_duration_s` to `max_duration_s`."""
         self._cluster = cluster
         self._rng = rng
         self.duration_s = round(min(max(self.min_duration_s, duration_s), self.max_duration_s), 1)
         self.victims: tuple[str, ...] = ()
-        """Nodes whose clients must notice."""
+        """The nodes whose clients should notice the fault."""
         self.description = self.plan()
-        """What it does to whom, in a few words."""
+        """A short description of what the fault does and to which nodes."""
 
     @property
     def has_begun(self) -> bool:
-        """Whether it was tried at all."""
+        """True if the fault was started and not skipped."""
         return self.begin_s is not None and self.skip_reason is None
 
     @property
     def had_effect(self) -> bool:
-        """Whether nodes or links have shown it, or clients of its victims have felt it."""
+        """True if the nodes or the link proxies showed an effect of the fault, or requests to its victims failed."""
         return self.has_begun and (self.evidence is not None or (bool(self.victims) and self.failed_operations > 0))
 
     @abstractmethod
     def plan(self) -> str:
-        """Chooses victims and sizes, and says so. Nothing else: a seed must tell the plan before anything happens."""
+        """Choose the fault's victims and parameters, and return its description.
+
+        This method must not touch the running cluster, so that the seed alone determines the schedule before the run
+        starts.
+        """
 
     @abstractmethod
     async def begin(self) -> None:
-        """From here on it acts. Raises FaultUnavailable."""
+        """Inject the fault. Raise FaultUnavailable if that is not possible right now."""
 
     async def observe(self) -> str | None:
-        """What nodes or links show of it, in words; None while nothing is seen. Called again and again.
+        """Return a description of the fault's visible effect, or None if there is none yet. This is called repeatedly.
 
-        Most victims are away: another node says that it does not hear them.
+        By default, the effect is that another node reports the victim as suspect or down.
         """
         return await self._find_unreachable((observer, self._victim) for observer in self._cluster.others(self._victim))
 
     @abstractmethod
     async def end(self) -> None:
-        """Takes back what it did, without waiting for the nodes to be well."""
+        """Remove the fault, without waiting for the nodes to recover."""
 
     def _pick_victim(self) -> str:
-        """Some node, the only victim."""
+        """Choose a random node as the only victim and return its name."""
         return self._set_victim(self._rng.choice(self._cluster.names))
 
     def _set_victim(self, name: str) -> str:
@@ -87,8 +99,8 @@ class Fault(ABC):
         return name
 
     async def _find_unreachable(self, pairs: Iterable[tuple[str, str]]) -> str | None:
-        """Which first node of a pair says that it does not hear the second."""
+        """Describe the first (observer, node) pair whose observer reports the node as suspect or down, if any."""
         for observer, name in pairs:
             if (state := (await self._cluster.member(observer, name)).get("state")) in {"suspect", "down"}:
-                return f"{observer} called {name} {state}"
+                return f"{observer} reported {name} as {state}"
         return None

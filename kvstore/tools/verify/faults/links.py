@@ -1,16 +1,16 @@
-"""A proxy in front of every node's peer address: single links are cut, slowed and disturbed, without any rights.
+"""TCP proxies in front of the nodes' peer ports, which cut, delay and disturb single links without root privileges.
 
-Nodes are started with --peer (where others dial: the proxy) and --peer-listen (where they listen: behind it). Who
-dials is told by the first frame, a Hello, so each direction between two nodes can be treated by itself. A connection
-from a to b carries the requests of a and, the other way, the replies of b.
+Each node is started with --peer set to its proxy's address, which other nodes dial, and with --peer-listen set to the
+address behind the proxy. The first frame of a connection, a Hello, names the dialing node, so each direction between
+two nodes can be treated separately. A connection from a to b carries a's requests one way and b's replies the other
+way.
 
-What a link may do is what a network may do to TCP, with two exceptions that go further than TCP lets a network go:
+The proxies do what a real network can do to a TCP connection, and two things that TCP would prevent:
 
-    reordered     frames overtake one another. Requests are numbered and answered in any order, so that is legal
-    duplicated    a frame comes twice. The second reply to a number is dropped, and messages between proposers and
-                  replicas are made to be repeated, so those are doubled. A change that is handed to a primary
-                  (Forward) and steps of locks are not: each is a wish of its own, and that the link never doubles
-                  one is what the protocol rests on
+- They reorder frames. The peer protocol allows this, because requests are numbered and may be answered in any order.
+- They duplicate frames. A node drops a second reply to the same request, and messages between proposers and replicas
+  are idempotent, so these are duplicated. Forwarded writes (Forward) and lock steps are never duplicated: each copy
+  would count as a new request, and the protocol relies on the link delivering them at most once.
 """
 
 from __future__ import annotations
@@ -31,80 +31,83 @@ from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
 from kvstore.cluster.protocol.messages import Accept, Prepare, ReadRecord
 
 HANDSHAKE_FRAMES = 2
-"""In each direction: Hello and Proof, Welcome and Ready. They are neither doubled nor moved."""
+"""The number of handshake frames in each direction of a connection. They are never duplicated or reordered."""
 QUEUED_MAX = 1_000
-"""Frames of one direction of one connection: what doesn't fit waits in its socket, as on a slow network."""
+"""The most frames queued per direction of a connection. Further frames wait in the socket, as on a slow network."""
 REORDER_DELAY_S = 0.03
-"""How long at most a frame is held so that others overtake it."""
+"""The longest time that a frame is held back so that later frames overtake it."""
 DUPLICATE_DELAY_S = 0.05
-"""How much later at most its double comes."""
+"""The longest time between a frame and its duplicate."""
 POLL_EVERY_S = 0.01
-"""How often a direction that is held up looks whether it still is."""
+"""The interval at which a proxy checks whether a held or delayed frame may be sent."""
 CLOSE_WITHIN_S = 5.0
+"""How long `LinkProxies.close` waits for the connection handlers to finish."""
 DUPLICABLE = (ReadRecord, Prepare, Accept, Heartbeat)
+"""The types of peer request that are idempotent, and that a proxy may therefore deliver twice."""
 
 Link = tuple[str, str]
-"""(from, to)"""
+"""One direction between two nodes, as (name of the sender, name of the receiver)."""
 
 
 @dataclass(frozen=True, slots=True)
 class LinkConditions:
-    """What happens to the frames on their way from one node to another."""
+    """The simulated network conditions for frames sent from one node to another."""
 
     is_held: bool = False
-    """Nothing gets through for now; nothing is lost either, as with TCP while a route is away."""
+    """If True, frames are held back but not lost, as with TCP while a route is down."""
     delay_s: float = 0.0
     jitter_s: float = 0.0
-    """Up to so much more, each frame anew; the order stays."""
+    """The maximum random delay added to `delay_s` for each frame. Jitter does not reorder frames."""
     breaks: float = 0.0
-    """The chance that a frame breaks its connection."""
+    """The probability that a frame breaks its connection."""
     stalls: float = 0.0
-    """The chance that a frame, and all behind it, waits for a lost packet to be sent again."""
+    """The probability that a frame and all frames behind it wait `stall_s` seconds, as for a TCP retransmission."""
     stall_s: float = 0.3
     reorders: float = 0.0
-    """The chance that later frames overtake this one."""
+    """The probability that a frame is held back so that later frames overtake it."""
     doubles: float = 0.0
-    """The chance that it comes twice."""
+    """The probability that a frame is delivered twice."""
 
 
 NORMAL = LinkConditions()
+"""The conditions of a link without any fault."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProxyAddresses:
-    """Where a node is dialled by the others, and where it listens itself."""
+    """The two peer addresses of a node: `peer` is its proxy, which others dial, and `listen` is the node itself."""
 
     peer: HostPort
     listen: HostPort
 
 
 def links_between(group: Sequence[str], others: Sequence[str]) -> list[Link]:
-    """Every link from one group to the other, in both directions."""
+    """Return every link between two groups of nodes, in both directions."""
     return [pair for a in group for b in others for pair in ((a, b), (b, a))]
 
 
 class LinkProxies:
-    """The proxies of one cluster. Everything runs on the event loop that start() was called on."""
+    """The proxies for all peer links of one cluster. Use them only from the event loop on which `start` was called."""
 
     def __init__(self, addresses: Mapping[str, ProxyAddresses], rng: random.Random | None = None) -> None:
         self._addresses = dict(addresses)
         self.rng = rng or random.Random()
-        """What chances are taken from."""
+        """The source of randomness for delays, stalls, breaks, reordering and duplication."""
         self._cut: set[Link] = set()
         self._conditions: dict[Link, LinkConditions] = {}
         self._open: dict[Link, set[asyncio.WriteTransport]] = {}
         self._servers: list[asyncio.Server] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self.counters: Counter[str] = Counter()
-        """What has happened to frames and connections so far, by word: refused, broken, held, delayed, ..."""
+        """How many frames or connections each effect has hit so far, under keys such as "refused" and "delayed"."""
 
     async def start(self) -> None:
-        """Listens at every peer address. Raises OSError."""
+        """Start a proxy on every node's peer address. Raise OSError if an address cannot be bound."""
         for name, address in self._addresses.items():
             self._servers.append(await self._listen(name, address))
 
     async def close(self) -> None:
-        """Ends everything."""
+        """Stop all proxies and close their connections."""
         for server in self._servers:
             server.close()
         for task in list(self._tasks):
@@ -112,14 +115,14 @@ class LinkProxies:
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=CLOSE_WITHIN_S)
 
-    # -- what happens to links -------------------------------------------------------------------------------------
+    # -- Controlling links -----------------------------------------------------------------------------------------
 
     def cut(self, sources: Iterable[str], targets: Iterable[str]) -> None:
-        """From now on nobody of the one group reaches anybody of the other, in either direction."""
+        """Cut all links between two groups of nodes, in both directions."""
         self.cut_pairs(links_between(list(sources), list(targets)))
 
     def cut_pairs(self, pairs: Iterable[Link]) -> None:
-        """From now on the first of each pair can't connect to the second. What is open breaks."""
+        """Refuse new connections from the first node of each pair to the second, and break the existing ones."""
         pairs = set(pairs)
         self._cut |= pairs
         for pair in pairs:
@@ -128,24 +131,24 @@ class LinkProxies:
                 self.counters["broken"] += 1
 
     def change(self, pairs: Iterable[Link], **conditions: object) -> None:
-        """From now on the weather on the way from the first of each pair to the second is like this in addition."""
+        """Set the given fields of `LinkConditions` on each link. The other fields keep their values."""
         for pair in pairs:
             self._conditions[pair] = replace(self._conditions.get(pair, NORMAL), **conditions)  # type: ignore[arg-type]
 
     def reconnect(self, pairs: Iterable[Link]) -> None:
-        """Connections between these come about again; the weather stays."""
+        """Allow connections on links that were cut. Their other conditions, such as delays, stay in effect."""
         self._cut -= set(pairs)
 
     def heal(self) -> None:
-        """All links work again as links should."""
+        """Reconnect all links and restore normal conditions on them."""
         self._cut.clear()
         self._conditions.clear()
 
     def pairs(self) -> list[Link]:
-        """All there are."""
+        """Return all links of the cluster, in both directions."""
         return [(a, b) for a in self._addresses for b in self._addresses if a != b]
 
-    # -- what passes -----------------------------------------------------------------------------------------------
+    # -- Forwarding frames -----------------------------------------------------------------------------------------
 
     async def _listen(self, target: str, address: ProxyAddresses) -> asyncio.Server:
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -155,7 +158,7 @@ class LinkProxies:
             try:
                 with contextlib.suppress(OSError, EOFError, ValueError, msgspec.MsgspecError):
                     await self._serve(target, reader, writer)
-            except asyncio.CancelledError:  # close(); a handler that ends cancelled is logged as a fault
+            except asyncio.CancelledError:  # From close(). asyncio would log a cancelled handler as an error.
                 pass
             finally:
                 self._tasks.discard(task)
@@ -190,12 +193,12 @@ class LinkProxies:
             node_writer.transport.abort()
 
     def conditions(self, pair: Link) -> LinkConditions:
-        """As it is now."""
+        """Return the current simulated conditions of one link."""
         return self._conditions.get(pair, NORMAL)
 
 
 class _Direction:
-    """The frames of one direction of one connection, from where they come in to where they leave."""
+    """Forwards the frames of one direction of a proxied connection, and applies the link's conditions to them."""
 
     def __init__(
         self, links: LinkProxies, pair: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -205,15 +208,16 @@ class _Direction:
         self._reader = reader
         self._writer = writer
         self._queue: asyncio.PriorityQueue[tuple[float, int, bytes]] = asyncio.PriorityQueue(QUEUED_MAX)
-        """(when it leaves, its number, the frame)."""
+        """The frames waiting to be sent, as (due time, sequence number, frame)."""
         self._count = 0
         self._last_due_s = 0.0
         self._now_s = asyncio.get_running_loop().time
 
     async def run(self, first: bytes | None = None) -> None:
-        """Until either end is gone, or the weather breaks the connection.
+        """Forward frames until either side disconnects or a simulated fault breaks the connection.
 
-        first: the Hello that was read already, which makes it the direction of requests.
+        `first` is the Hello frame that the proxy has already read. It is given only for the direction that carries
+        requests.
         """
         with contextlib.suppress(OSError, EOFError, _Broken):
             async with asyncio.TaskGroup() as group:
@@ -227,7 +231,7 @@ class _Direction:
                     sender.cancel()
 
     async def _receive(self, frame: bytes, is_request: bool) -> None:
-        """Decides when the frame leaves, and how often."""
+        """Queue a frame for sending, and apply the link's delays, reordering, duplication and connection breaks."""
         conditions = self._links.conditions(self._pair)
         counters = self._links.counters
         draw = self._links.rng.random
@@ -243,7 +247,7 @@ class _Direction:
             due_s += conditions.stall_s
             counters["stalled"] += 1
         due_s = max(due_s, self._last_due_s)
-        is_past_handshake = self._count >= HANDSHAKE_FRAMES  # the handshake has an order
+        is_past_handshake = self._count >= HANDSHAKE_FRAMES  # Handshake frames must stay in order.
         if is_past_handshake and conditions.reorders and draw() < conditions.reorders:
             counters["reordered"] += 1
             await self._push(due_s + draw() * REORDER_DELAY_S, frame)
@@ -267,7 +271,7 @@ class _Direction:
             if self._links.conditions(self._pair).is_held:
                 self._links.counters["held"] += 1
                 wait_s = POLL_EVERY_S
-            if wait_s > 0:  # in its place again, for others may overtake it meanwhile
+            if wait_s > 0:  # Requeue the frame, because another frame may become due before it.
                 self._queue.put_nowait((due_s, number, frame))
                 await asyncio.sleep(min(wait_s, POLL_EVERY_S))
                 continue
@@ -276,20 +280,20 @@ class _Direction:
 
 
 class _Broken(Exception):
-    """The weather has broken the connection."""
+    """A simulated fault has broken the proxied connection."""
 
 
 async def _read_frame(reader: asyncio.StreamReader) -> bytes:
-    """One frame with its length in front. Raises EOFError at the end, ValueError for what is no frame."""
+    """Read one frame, including its length prefix. Raise EOFError at end of stream and ValueError if it is too long."""
     header = await reader.readexactly(LENGTH_BYTES)
     length = int.from_bytes(header, "big")
     if length > FRAME_BYTES_MAX:
-        raise ValueError("no frame is that long")
+        raise ValueError("Invalid frame: its length exceeds the maximum frame size.")
     return header + await reader.readexactly(length)
 
 
 def duplicable_part(frame: bytes) -> bytes | None:
-    """The frame without what must not come twice; None when nothing is left of it."""
+    """Return a copy of a request frame with only the requests that are safe to duplicate, or None if it has none."""
     requests = decode_requests(frame[LENGTH_BYTES:])
     items = [(number, request) for number, request in requests.items if isinstance(request, DUPLICABLE)]
     if not items:

@@ -1,7 +1,7 @@
-"""Members that change, by the routes that an operator has: a node joins, leaves, or dies and is replaced.
+"""Faults that change the membership through the admin API: a node joins, leaves, or dies and is replaced.
 
-Those that come and go are the cluster's guests, so that the other faults go on meanwhile with the victims that they
-have drawn. An operator's request may fail for them; it is made again until the members are as they should be.
+Only the cluster's spare nodes join and leave, so concurrent faults can keep the victims that they planned. Those faults
+can make an admin request fail, so each request is retried until the membership is as intended.
 """
 
 from __future__ import annotations
@@ -16,13 +16,15 @@ from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.fault import Fault
 
 CHANGE_TIMEOUT_S = 180.0
-"""A change takes a second or two, and waits for nodes that other faults have hurt."""
+"""The time limit for one membership change. A change takes a second or two, but must wait for nodes that are down."""
 POLL_EVERY_S = 0.2
+"""The interval at which the progress of a membership change is polled."""
 IDLE_STATES = frozenset({"none", "done", "aborted"})
+"""The states reported by /v1/cluster/progress when no membership change is running."""
 
 
 class _MembershipFault(Fault):
-    """It is over when begin() returns, and its members stay as they are until the next one."""
+    """Base class of the membership faults. `begin` completes the change, which stays in effect until the next one."""
 
     max_duration_s = 1.0
 
@@ -34,7 +36,7 @@ class _MembershipFault(Fault):
         return self.evidence
 
     async def end(self) -> None:
-        """Nothing is taken back."""
+        """Do nothing, because a membership change is not undone."""
 
     async def _join(self, name: str) -> str:
         await self._cluster.start(name)
@@ -44,12 +46,15 @@ class _MembershipFault(Fault):
         return await self._change("leave", {"name": name}, self._cluster.joined - {name})
 
     async def _change(self, step: str, body: Mapping[str, str], joined: set[str]) -> str:
-        """Until just these guests are members; what was seen of it. Raises ClusterFailed."""
+        """Request a membership change, and retry until exactly the spare nodes in `joined` are members.
+
+        Return a description of the new membership. Raise ClusterFailed on timeout.
+        """
         cluster = self._cluster
         end_s = time.monotonic() + CHANGE_TIMEOUT_S
-        status = "no node answered"
+        status = "no node responded"
         if joined == cluster.joined:
-            return "nothing had to change"
+            return "the membership was already as intended"
         for node in itertools.cycle(self._rng.sample(cluster.names, len(cluster.names))):
             try:
                 progress, overview = (
@@ -59,7 +64,7 @@ class _MembershipFault(Fault):
                 members = sorted(member["name"] for member in overview["members"])
                 cluster.epoch = max(cluster.epoch, overview["epoch"])
                 if progress["state"] not in IDLE_STATES or progress["epoch"] < cluster.epoch:
-                    status = "; ".join([f"to {node} it is {progress['state']}", *progress["waits_for"]])
+                    status = "; ".join([f"{node} reports the state {progress['state']}", *progress["waits_for"]])
                 elif set(members) == {*cluster.names, *joined}:
                     cluster.joined = joined
                     return f"the members were {'+'.join(members)} in epoch {cluster.epoch}"
@@ -71,20 +76,20 @@ class _MembershipFault(Fault):
                 break
             await asyncio.sleep(POLL_EVERY_S)
         raise ClusterFailed(
-            f"`{step} {' '.join(body.values())}` was not done within {CHANGE_TIMEOUT_S:.0f} s: {status}"
+            f"`{step} {' '.join(body.values())}` did not finish within {CHANGE_TIMEOUT_S:.0f} s: {status}"
         )
 
     async def _commit(self, node: str, step: str, body: Mapping[str, str]) -> str:
-        """Stages, looks and commits; how far that came. Raises KvstoreError."""
+        """Stage a membership change and commit it if it is safe. Return a status message, or raise KvstoreError."""
         plan = await self._cluster.admin_request(node, f"/{step}", body)
         if step == "leave" and not all(member["is_alive"] for member in plan["members"] if member["role"] == "leaves"):
-            return "who leaves would be given up for dead, with the weak writes that only it has"
+            return "the leaving node appears to be down, and removing it would lose weak writes that only it has"
         await self._cluster.admin_request(node, "/commit", {"plan_id": plan["id"]})
-        return "it was committed"
+        return "the change was committed"
 
 
 class JoinFault(_MembershipFault):
-    """A node is admitted: a new one, or one that has left, on the folder that it had."""
+    """Adds a node to the cluster: either a new node, or one that left earlier and still has its data directory."""
 
     name = "join"
 
@@ -97,7 +102,7 @@ class JoinFault(_MembershipFault):
 
 
 class LeaveFault(_MembershipFault):
-    """A member hands on all that it has, and goes on running."""
+    """Removes a member gracefully. The node hands over its data and keeps running."""
 
     name = "leave"
 
@@ -112,14 +117,14 @@ class LeaveFault(_MembershipFault):
 
 
 class ReplaceFault(_MembershipFault):
-    """A member is killed and another takes its place; then the dead one wakes up, and must count for nothing."""
+    """Kills a member, replaces it with another node, and restarts the old node, which the cluster must then ignore."""
 
     name = "replace"
     loses_a_disk = True
 
     def plan(self) -> str:
         self._replacement = self._cluster.spares[1]
-        return f"kill -9 {self._spare}, {self._replacement} replaces it, and it wakes up"
+        return f"kill -9 {self._spare}, replace it with {self._replacement}, then restart {self._spare}"
 
     async def begin(self) -> None:
         await self._cluster.start(self._replacement)

@@ -1,4 +1,4 @@
-"""Faults of the network between the nodes: cut, one way, slow, lossy, doubling and reordering (see links.py)."""
+"""Network faults between nodes: partitions, delays, packet loss, duplication and reordering (see links.py)."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from kvstore.tools.verify.faults.links import NORMAL, links_between
 
 
 class _PartitionFault(Fault):
-    """Two groups don't hear each other."""
+    """Base class of the faults that cut all links between two groups of nodes."""
 
     min_duration_s = 1.5
 
     def _plan_partition(self, group: Sequence[str], others: Sequence[str]) -> str:
-        """From whom whom; to be cut in both directions. Guests are among the others."""
+        """Plan a two-way partition between `group` and `others`, and describe it. Spare nodes side with `others`."""
         self._pairs = links_between(group, others)
         self._cut = links_between(group, [*others, *self._cluster.spares])
         return f"cut {'+'.join(group)} from {'+'.join(others)}"
@@ -30,7 +30,7 @@ class _PartitionFault(Fault):
 
 
 class IsolateFault(_PartitionFault):
-    """One node hears nobody."""
+    """Cuts one node off from all other nodes."""
 
     name = "isolate"
 
@@ -39,7 +39,7 @@ class IsolateFault(_PartitionFault):
 
 
 class HalvesFault(_PartitionFault):
-    """Two groups, as equal as can be."""
+    """Partitions the cluster into two groups of nearly equal size."""
 
     name = "halves"
 
@@ -50,28 +50,28 @@ class HalvesFault(_PartitionFault):
 
 
 class BridgeFault(_PartitionFault):
-    """Two groups that hear only one node in common: everybody sees a majority, and not the same one."""
+    """Splits the cluster into two groups plus one node that reaches both, so each group sees its own majority."""
 
     name = "bridge"
 
     def plan(self) -> str:
         middle, *rest = self._rng.sample(self._cluster.names, len(self._cluster.names))
-        return f"{self._plan_partition(*_split_in_half(rest))}, {middle} hears all"
+        return f"{self._plan_partition(*_split_in_half(rest))}, while {middle} reaches both sides"
 
 
 def _split_in_half(names: Sequence[str]) -> tuple[list[str], list[str]]:
-    """The first half is the smaller one."""
+    """Split the names into two sorted halves. If their number is odd, the first half is the smaller one."""
     return sorted(names[: len(names) // 2]), sorted(names[len(names) // 2 :])
 
 
 class OneWayFault(Fault):
-    """What one node sends arrives nowhere; what others send arrives there."""
+    """Holds back all messages that one node sends, while that node still receives the messages of the others."""
 
     name = "one-way"
     min_duration_s = 2.0
 
     def plan(self) -> str:
-        return f"nothing that {self._pick_victim()} sends arrives"
+        return f"block all messages sent by {self._pick_victim()}"
 
     async def begin(self) -> None:
         self._hold(True)
@@ -85,16 +85,17 @@ class OneWayFault(Fault):
 
 
 class _LinkFault(Fault):
-    """All links, in a way that is counted frame by frame."""
+    """Base class of the faults that degrade all links. The evidence is the proxies' count of affected frames."""
 
     min_duration_s = 1.5
     effect: str
-    """What it does, in words."""
+    """The description of the fault that is shown to the user."""
     counter: str
-    """As links.py counts it."""
+    """The key in `LinkProxies.counters` that counts the frames affected by this fault."""
     counter_label: str
-    """What that is, in words."""
+    """The words that follow the number of affected frames in the fault's evidence."""
     conditions: Mapping[str, float]
+    """The fields of `LinkConditions` that the fault sets, with their values."""
 
     def plan(self) -> str:
         return self.effect
@@ -113,11 +114,11 @@ class _LinkFault(Fault):
 
 
 class SlowLinksFault(_LinkFault):
-    """Every frame is late, each by another time."""
+    """Delays every frame between nodes by a random time."""
 
     name = "slow"
     counter = "delayed"
-    counter_label = "frames came late"
+    counter_label = "frames were delayed"
 
     def plan(self) -> str:
         delay_ms = self._rng.choice((20, 50, 100))
@@ -126,30 +127,30 @@ class SlowLinksFault(_LinkFault):
 
 
 class LossyLinksFault(_LinkFault):
-    """Frames wait for lost packets to be sent again, and connections break."""
+    """Simulates packet loss: some frames stall as if waiting for a retransmission, and some connections break."""
 
     name = "lossy"
     counter = "stalled"
-    counter_label = "frames waited for a lost packet"
+    counter_label = "frames were stalled by simulated packet loss"
     effect = "all links lossy: 2 % of frames wait 0.3 s, 0.2 % break the connection"
     conditions = {"stalls": 0.02, "stall_s": 0.3, "breaks": 0.002}  # noqa: RUF012 - never changed
 
 
 class DuplicateFault(_LinkFault):
-    """Frames come twice."""
+    """Delivers some frames between nodes twice."""
 
     name = "duplicate"
     counter = "doubled"
-    counter_label = "frames came twice"
-    effect = "20 % of frames come twice"
+    counter_label = "frames were duplicated"
+    effect = "20 % of frames are duplicated"
     conditions = {"doubles": 0.2}  # noqa: RUF012
 
 
 class ReorderFault(_LinkFault):
-    """Frames overtake one another."""
+    """Delivers some frames between nodes out of order."""
 
     name = "reorder"
     counter = "reordered"
-    counter_label = "frames were overtaken"
-    effect = "20 % of frames are overtaken by later ones"
+    counter_label = "frames were reordered"
+    effect = "20 % of frames are reordered"
     conditions = {"reorders": 0.2}  # noqa: RUF012

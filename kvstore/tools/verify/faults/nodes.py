@@ -1,4 +1,4 @@
-"""Faults of single nodes: processes that are killed, paused or started anew, disks that fail, clocks that are off."""
+"""Faults that affect individual nodes: killed, paused and restarted processes, failing disks and wrong clocks."""
 
 from __future__ import annotations
 
@@ -13,21 +13,27 @@ if IS_POSIX:  # `verify --endpoints` imports this module on Windows too, but inj
     import resource
 
 READY_TIMEOUT_S = 20.0
-"""Before a folder is lost: as long as a clock may be wrong that another fault has set."""
+"""How long the wipe fault waits for all nodes to be ready. It must outlast a concurrent clock fault."""
 FILE_BYTES_MAX = 16 << 10
-"""Below what a database and its log have from the start: the next write fails."""
+"""The file size limit that makes a node's next write fail. Its database and log are larger than this from the start."""
 JUMPS_MS = (2_000, -2_000, 4_000, 30_000, -30_000, 3_600_000, -3_600_000)
-"""Within the allowed offset (5 s by default), where the node goes on, and far beyond it, where it must not."""
+"""The possible clock jumps.
+
+Some are within the allowed clock offset (5 s by default), so the node keeps serving. The others are far beyond it, so
+the node must reject requests.
+"""
 DRIFT_MS_MAX = 4_000
+"""A drifting clock stops drifting at this offset, which is below the default allowed offset of 5 s."""
 DRIFT_STEP_MS = 50
+"""The amount by which a drifting clock's offset grows in each step."""
 DRIFT_STEP_S = 0.1
-"""Half a second a second: a hundred thousand times what quartz does."""
+"""The interval between drift steps. The drift is 0.5 s per second, about 100,000 times that of a quartz clock."""
 DETECTABLE_OFFSET_S = 0.3
-"""Heartbeats tell offsets more finely than that."""
+"""A measured clock offset above this is evidence of a clock fault. Heartbeats measure offsets more precisely."""
 
 
 class KillFault(Fault):
-    """kill -9, and a start on what is on the disk."""
+    """Kills a node with SIGKILL, and later restarts it with its existing data directory."""
 
     name = "kill"
 
@@ -42,10 +48,10 @@ class KillFault(Fault):
 
 
 class PauseFault(Fault):
-    """SIGSTOP and SIGCONT: the process holds its connections, says nothing, and goes on as if no time had passed."""
+    """Freezes a node with SIGSTOP and later resumes it. The node's connections stay open, but it does not respond."""
 
     name = "pause"
-    min_duration_s = 2.5  # a heartbeat that is late once proves nothing to the others
+    min_duration_s = 2.5  # Peers do not suspect a node after just one late heartbeat.
 
     def plan(self) -> str:
         return f"SIGSTOP {self._pick_victim()}"
@@ -58,14 +64,14 @@ class PauseFault(Fault):
 
 
 class RollingRestartFault(Fault):
-    """SIGTERM to one node after another, each once the one before is ready again, as an operator would."""
+    """Restarts all nodes gracefully with SIGTERM, one at a time, and waits for each to be ready before the next."""
 
     name = "restart"
 
     def plan(self) -> str:
         self.victims = tuple(self._rng.sample(self._cluster.names, len(self._cluster.names)))
         self._drained: list[str] = []
-        return f"SIGTERM and start again {', '.join(self.victims)}"
+        return f"rolling restart of {', '.join(self.victims)}"
 
     async def begin(self) -> None:
         for name in self.victims:
@@ -77,25 +83,25 @@ class RollingRestartFault(Fault):
 
     async def observe(self) -> str | None:
         all_drained = len(self._drained) == len(self.victims)
-        return f"{', '.join(self._drained)} drained and ended" if all_drained else None
+        return f"{', '.join(self._drained)} shut down cleanly" if all_drained else None
 
     async def end(self) -> None:
-        """All of it is done already."""
+        """Do nothing, because `begin` has already restarted every node."""
 
 
 class WipeFault(Fault):
-    """A node is killed and its folder wiped: it comes back as one that has forgotten all it promised."""
+    """Kills a node, erases its data directory and restarts it, so that the node must recover from total state loss."""
 
     name = "wipe"
     loses_a_disk = True
 
     def plan(self) -> str:
-        if self._cluster.is_on_small_disk(self._pick_victim()):  # a mount can't be removed, and others do as well
+        if self._cluster.is_on_small_disk(self._pick_victim()):  # Avoid the mounted disk; any other node will do.
             self._set_victim(self._cluster.names[0])
-        return f"kill -9 {self._victim} and lose its folder"
+        return f"kill -9 {self._victim} and wipe its data directory"
 
     async def begin(self) -> None:
-        """Only while all are well: two nodes that have forgotten are more than a majority of three can do without."""
+        """Wipe the victim once all nodes are ready. Three nodes cannot tolerate state loss on two of them at once."""
         try:
             await self._cluster.wait_ready(within_s=READY_TIMEOUT_S)
         except ClusterFailed as failed:
@@ -110,14 +116,14 @@ class WipeFault(Fault):
         return f"{self._victim} came back as a new incarnation" if now not in {None, self._before} else None
 
     async def end(self) -> None:
-        """It learns anew by itself."""
+        """Do nothing, because the wiped node recovers its state from its peers by itself."""
 
     async def _incarnation(self) -> str | None:
         return (await self._cluster.member(self._victim, self._victim)).get("incarnation")
 
 
 class DiskFullFault(Fault):
-    """The small disk of the last node is filled up. See SmallDisk for how it comes to have one."""
+    """Fills the disk of the last node, whose data directory is on a `SmallDisk`."""
 
     name = "disk-full"
     min_duration_s = 1.5
@@ -127,12 +133,12 @@ class DiskFullFault(Fault):
 
     async def begin(self) -> None:
         if (disk := self._cluster.small_disk) is None:
-            raise FaultUnavailable("no node has a disk of its own")
+            raise FaultUnavailable("skipped because no node has a small disk that can be filled")
         self._disk = disk
         self._disk.fill()
 
     async def observe(self) -> str | None:
-        self._disk.fill()  # anew: a node whose disk is full makes room
+        self._disk.fill()  # Fill the disk again, because a node frees space when its disk is full.
         is_full = await self._cluster.metric(self._victim, "kvstore_disk_full")
         return f"{self._victim} was read-only" if is_full else None
 
@@ -141,7 +147,7 @@ class DiskFullFault(Fault):
 
 
 class DiskErrorFault(Fault):
-    """Writes to the disk fail (a limit on the size of files is set from outside): the node must end, not go on."""
+    """Makes a node's disk writes fail by lowering its file size limit. The node is expected to exit."""
 
     name = "disk-fails"
     min_duration_s = 1.0
@@ -151,29 +157,29 @@ class DiskErrorFault(Fault):
 
     async def begin(self) -> None:
         if not hasattr(resource, "prlimit"):
-            raise FaultUnavailable("limits of other processes can't be set on this system")
+            raise FaultUnavailable("skipped because this system cannot set another process's file size limit")
         if self._cluster.processes[self._victim].pid is None:
-            raise FaultUnavailable(f"{self._victim} does not run")
+            raise FaultUnavailable(f"skipped because {self._victim} is not running")
         self._limit_files(FILE_BYTES_MAX)
 
     async def observe(self) -> str | None:
         process = self._cluster.processes[self._victim]
-        return None if process.pid is not None else f"{self._victim} ended: {await process.wait_for_exit()}"
+        return None if process.pid is not None else f"{self._victim} stopped: {await process.wait_for_exit()}"
 
     async def end(self) -> None:
-        """It is started again, on a disk that works; if it did not end, its limit goes."""
+        """Restart the node if it has exited, or lift its file size limit if it is still running."""
         self._limit_files(None)
         await self._cluster.start(self._victim)
 
     def _limit_files(self, size: int | None) -> None:
-        """None: to what the system allows."""
+        """Set the victim's file size limit to `size` bytes, or to the system's hard limit if `size` is None."""
         if (pid := self._cluster.processes[self._victim].pid) is not None:
             _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
             resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard if size is None else size, hard))
 
 
 class ClockJumpFault(Fault):
-    """A wall clock is suddenly off, and later right again."""
+    """Makes a node's wall clock jump forward or backward, and later corrects it."""
 
     name = "clock-jump"
     min_duration_s = 2.5
@@ -187,12 +193,13 @@ class ClockJumpFault(Fault):
         self._cluster.set_clock_offset(self._victim, self._jump_ms)
 
     async def observe(self) -> str | None:
-        """A peer has measured that the clock is off."""
+        """Describe the clock offset that a peer has measured for the victim, or return None if no peer has seen one."""
         for observer in self._cluster.others(self._victim):
             offset_s = await self._cluster.metric(observer, f'kvstore_clock_offset_seconds{{peer="{self._victim}"}}')
             if offset_s is not None and abs(offset_s) > DETECTABLE_OFFSET_S:
                 refused = await self._cluster.metric(self._victim, "kvstore_clock_refused")
-                return f"{observer} measured {offset_s:+.1f} s" + (f"; {self._victim} stood back" if refused else "")
+                reaction = f"; {self._victim} marked itself unhealthy" if refused else ""
+                return f"{observer} measured a clock offset of {offset_s:+.1f} s{reaction}"
         return None
 
     async def end(self) -> None:
@@ -200,7 +207,7 @@ class ClockJumpFault(Fault):
 
 
 class ClockDriftFault(ClockJumpFault):
-    """A wall clock runs too fast or too slow, until it is set right."""
+    """Makes a node's wall clock run too fast or too slow, and later corrects it."""
 
     name = "clock-drift"
     _drifting: asyncio.Task[None] | None = None
@@ -208,7 +215,7 @@ class ClockDriftFault(ClockJumpFault):
     def plan(self) -> str:
         victim = self._pick_victim()
         self._sign = self._rng.choice((1, -1))
-        return f"clock of {victim} runs {'fast' if self._sign > 0 else 'slow'} by half"
+        return f"clock of {victim} runs 50 % too {'fast' if self._sign > 0 else 'slow'}"
 
     async def begin(self) -> None:
         self._drifting = asyncio.ensure_future(self._drift())

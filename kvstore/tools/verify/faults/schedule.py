@@ -1,9 +1,15 @@
-"""Which fault acts when: drawn from a seed before anything begins, and told.
+"""The fault schedule, which is derived from a seed before the run starts and decides when each fault is injected.
 
-Three lanes run side by side. In the first, nodes are hurt, one fault at a time and each healed before the next, for
-three nodes can do without one. In the second, links and clocks are made worse. In the third, members change. Each fault
-comes once before any comes again, as far as there is time. Each change of members comes in any case; they hold other
-faults up, which then have half as much time again.
+Three lanes of faults run concurrently:
+
+1. Outages of nodes and network partitions. The cluster recovers from each before the next begins, because three nodes
+   tolerate only one failure.
+2. Degraded links and clocks.
+3. Membership changes.
+
+Within a lane, every fault runs once before any fault runs again, as far as time allows. Each kind of membership change
+runs at least once, even after the time is up. Membership changes delay other faults, so in a run that has them the
+other lanes get 50 % more time.
 """
 
 from __future__ import annotations
@@ -43,6 +49,7 @@ DEGRADATIONS: tuple[type[Fault], ...] = (
 )
 MEMBERSHIP_CHANGES: tuple[type[Fault], ...] = (members.JoinFault, members.LeaveFault, members.ReplaceFault)
 KINDS = {kind.name: kind for kind in (*OUTAGES, *DEGRADATIONS, *MEMBERSHIP_CHANGES)}
+"""All fault classes, by the name used in `--faults`."""
 GROUPS = {
     "partition": ("isolate", "halves", "bridge", "one-way"),
     "clock": ("clock-jump", "clock-drift"),
@@ -51,26 +58,31 @@ GROUPS = {
     "all": tuple(KINDS),
     "none": (),
 }
+"""Names in `--faults` that stand for several faults."""
 ACTIVE_SHARE = 0.45
-"""Of its part of the time a fault acts for so much; then the cluster heals."""
+"""The average fraction of its time slot during which a fault is active. The cluster recovers in the remainder."""
 LONGEST_S = 5.0
+"""The upper limit on the average duration of a fault, so that a long run has many faults instead of long ones."""
 GAP_S = 0.7
+"""The minimum pause before each fault in a lane."""
 SPARE_S = 60.0
-"""The faults of a lane are spread over all of a run but so much, or a long one would end in peace."""
+"""A lane's faults are spread over the run's duration minus this time, so that a long run has faults until its end."""
 MEMBERSHIP_CHANGES_MAX = 600
-"""Three of them use up four slots at most, of the 1,024 that a cluster ever has."""
+"""The most membership changes in a run. Three changes use up to four of the 1,024 node ids a cluster can ever have."""
 RECOVERY_TIMEOUT_S = 60.0
-"""Who was hurt is ready again, or the next fault comes all the same."""
+"""How long to wait for the victims of an outage to become ready. After that, the next fault starts anyway."""
 OBSERVE_EVERY_S = 0.25
+"""The interval at which an active fault is polled for evidence of its effect."""
 EXTRA_OBSERVATIONS = 12
-"""After its time, for a fault that was not seen yet: some are slow to show."""
+"""How many more times a fault without evidence is polled after its planned duration. Some effects show up late."""
 SLOW_S = 0.2
+"""An operation counts as slow only if it takes longer than this many seconds."""
 SLOW_FACTOR = 5
-"""A call is slowed that takes longer than this, and than so many times what is usual."""
+"""An operation counts as slow only if it takes more than this many times the median latency."""
 
 
 class FaultSchedule:
-    """The faults of one run."""
+    """Plans the faults of one verification run and injects them at the right times."""
 
     def __init__(self, cluster: FaultyCluster, kinds: Collection[str], time_s: float, seed: int) -> None:
         self._cluster = cluster
@@ -84,7 +96,7 @@ class FaultSchedule:
         self._failures: list[str] = []
 
     async def run(self, print_line: Callable[[str], None]) -> list[str]:
-        """All of it. Which nodes did not come back, in words; then its lane has ended early."""
+        """Inject all planned faults. Return a message for each time that the cluster failed to recover."""
         end_s = time.monotonic() + self.time_s
         async with asyncio.TaskGroup() as group:
             for lane in self._lanes:
@@ -92,12 +104,12 @@ class FaultSchedule:
         return self._failures
 
     def unobserved_kinds(self) -> list[str]:
-        """Kinds that were wished for and never began, or never were seen to act."""
+        """Return the names of the requested faults that never ran or never had an observed effect."""
         acted = {fault.name for fault in self.faults if fault.had_effect}
         return [kind for kind in self._kinds if kind not in acted]
 
     def count_affected(self, timings: Sequence[OperationTiming]) -> None:
-        """Counts what calls felt of each fault."""
+        """Store in each fault how many operations failed or were slow while it was active."""
         latencies = sorted(timing.end_s - timing.start_s for timing in timings if timing.outcome is Outcome.OK)
         limit_s = max(SLOW_S, SLOW_FACTOR * latencies[len(latencies) // 2]) if latencies else SLOW_S
         for fault in self.faults:
@@ -114,7 +126,7 @@ class FaultSchedule:
             fault.slow_operations = sum(timing.end_s - timing.start_s > limit_s for timing in overlapping)
 
     def _plan_lane(self, lane: Sequence[type[Fault]], seed: int) -> list[Fault]:
-        """Each kind once, in any order, and again while there is time."""
+        """Plan one lane: each requested fault once in random order, repeated until the run's duration is filled."""
         chosen = [kind for kind in lane if kind.name in self._kinds]
         rng = random.Random(f"{seed}/{','.join(kind.name for kind in chosen)}")
         planned: list[Fault] = []
@@ -135,13 +147,13 @@ class FaultSchedule:
                 continue
             overtime_s = self.time_s / 2 if self.changes_members else 0
             if time.monotonic() > end_s + overtime_s and type(fault) not in MEMBERSHIP_CHANGES:
-                fault.skip_reason = "there was no time left"
+                fault.skip_reason = "skipped because there was no time left"
                 continue
             try:
                 async with self._disk_loss_lock if fault.loses_a_disk else contextlib.nullcontext():
                     await self._run_one(fault)
                     print_line(
-                        f"{fault.description}: {fault.evidence or fault.skip_reason or 'nothing was seen of it'}"
+                        f"{fault.description}: {fault.evidence or fault.skip_reason or 'no effect was observed'}"
                     )
                     if type(fault) in OUTAGES and fault.skip_reason is None:
                         await self._wait_for_recovery(fault)
@@ -168,20 +180,20 @@ class FaultSchedule:
             fault.end_s = time.monotonic()
 
     async def _wait_for_recovery(self, fault: Fault) -> None:
-        """Who was hurt is ready before the next is hurt, unless links and clocks keep it from that."""
+        """Wait until a fault's victims are ready. Give up after a timeout, since other faults may keep them unready."""
         try:
             await self._cluster.wait_ready(fault.victims, RECOVERY_TIMEOUT_S)
         except NodeExited:
             raise
         except ClusterFailed:
-            pass  # the liveness phase is what judges
+            pass  # The liveness check at the end of the run reports nodes that stay unready.
 
 
 def parse_fault_kinds(text: str) -> list[str]:
-    """The kinds that `kill,partition,...` names, in the order of KINDS. Raises ValueError."""
+    """Return the fault names that a list such as "kill,partition" selects. Raise ValueError for an unknown name."""
     chosen: set[str] = set()
     for word in filter(None, (part.strip() for part in text.split(","))):
         if word not in KINDS and word not in GROUPS:
-            raise ValueError(f"{word!r} is no fault; there are {', '.join((*KINDS, *GROUPS))}")
+            raise ValueError(f"Unknown fault {word!r}. Choose from: {', '.join((*KINDS, *GROUPS))}")
         chosen |= set(GROUPS.get(word, (word,)))
     return [kind for kind in KINDS if kind in chosen]

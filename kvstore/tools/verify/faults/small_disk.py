@@ -1,4 +1,4 @@
-"""X."""
+"""A small private file system for one node, which the disk-full fault can fill without root privileges."""
 
 from __future__ import annotations
 
@@ -13,31 +13,36 @@ from pathlib import Path
 from kvstore.tools.local.node_process import die_with_parent_hook
 
 DISK_BYTES_MIN = 48 << 20
+"""The base size of the small disk, which holds a node's initial files."""
 DISK_BYTES_PER_STEP = 2 << 10
+"""The space added for each workload step of the run, so that the workloads alone do not fill the disk."""
 DISK_BYTES_MAX = 512 << 20
+"""The upper limit on the size of the small disk, which is held in memory."""
 READY = b"mounted\n"
+"""The line that the helper process prints once it has mounted the disk."""
 TOOLS = ("unshare", "nsenter", "setpriv", "mount", "sh")
+"""The programs that are needed to mount the disk and to run a node on it."""
 
 
 class SmallDisk:
-    """A disk of a few megabytes that a node may have as its folder, without rights: a tmpfs in a user namespace.
+    """A small tmpfs, mounted in a user namespace, that serves as one node's data directory.
 
-    A process that does nothing holds the namespaces, so that the disk outlives the node that is killed on it. The node
-    enters them; we reach its files through /proc/PID/root. It needs Linux with user namespaces, and unshare, nsenter
-    and setpriv of util-linux.
+    An idle helper process keeps the namespaces alive, so that the data survives when the node is killed. The node runs
+    inside the namespaces, and this process reaches the files through /proc/PID/root. This requires Linux with user
+    namespaces, and unshare, nsenter and setpriv from util-linux.
     """
 
     def __init__(self, directory: Path, steps: int) -> None:
-        """steps: of the run, which must not fill it by themselves."""
+        """Size the disk so that a run of `steps` workload steps does not fill it. Call `mount` before using it."""
         self._bytes = min(DISK_BYTES_MIN + steps * DISK_BYTES_PER_STEP, DISK_BYTES_MAX)
         self.directory = directory
-        """Where it is mounted, for who is inside."""
+        """The mount point, as seen by processes inside the namespace."""
         self._holder: asyncio.subprocess.Process | None = None
 
     async def mount(self) -> None:
-        """Raises OSError, which says why it can't be had here."""
+        """Start the helper process and mount the disk. Raise OSError if this system does not support that."""
         if missing := [tool for tool in TOOLS if shutil.which(tool) is None]:
-            raise OSError(f"there is no {missing[0]} here")
+            raise OSError(f"the program {missing[0]} is not installed")
         self.directory.mkdir(parents=True, exist_ok=True)
         script = 'mount -t tmpfs -o size="$1" kvstore "$2" && echo mounted && exec setpriv --pdeathsig KILL sleep inf'
         self._holder = await asyncio.create_subprocess_exec(
@@ -53,36 +58,36 @@ class SmallDisk:
         assert self._holder.stderr is not None
         if await self._holder.stdout.readline() != READY:
             stderr = (await self._holder.stderr.read()).decode(errors="replace").strip()
-            raise OSError(f"a disk can't be mounted in a user namespace here: {stderr}")
+            raise OSError(f"cannot mount a tmpfs in a user namespace: {stderr}")
 
     def wrap_command(self, command: list[str]) -> list[str]:
-        """The command, run where the disk is mounted; it dies with us all the same."""
+        """Return a command line that runs `command` inside the disk's namespaces and still dies with this process."""
         assert self._holder is not None
         enter = ["nsenter", "--preserve-credentials", "--user", "--mount", "--target", str(self._holder.pid), "--"]
         return [*enter, "setpriv", "--pdeathsig", "KILL", "--", *command]
 
     @property
     def external_path(self) -> Path:
-        """The folder as we reach it."""
+        """The path through which processes outside the namespace reach the disk."""
         assert self._holder is not None
         return Path(f"/proc/{self._holder.pid}/root{self.directory}")
 
     def fill(self, leave: int = 256 << 10) -> None:
-        """Fills it but for about so many bytes. Raises OSError for anything but a disk that is full."""
+        """Fill the disk until about `leave` bytes are free. Raise OSError for any error other than a full disk."""
         with self._ballast.open("ab") as ballast:
             while (size := shutil.disk_usage(self.external_path).free - leave) > 0:
                 try:
                     os.posix_fallocate(ballast.fileno(), os.fstat(ballast.fileno()).st_size, size)
                 except OSError as error:
-                    if error.errno != errno.ENOSPC:  # else the node was quicker: there is less room than that
+                    if error.errno != errno.ENOSPC:  # On ENOSPC the node took some space meanwhile, so try again.
                         raise
 
     def empty(self) -> None:
-        """There is room again."""
+        """Free the space that `fill` took."""
         self._ballast.unlink(missing_ok=True)
 
     async def close(self) -> None:
-        """It is gone, with all that is on it."""
+        """Stop the helper process, which discards the disk and its contents."""
         if self._holder is not None and self._holder.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 self._holder.kill()

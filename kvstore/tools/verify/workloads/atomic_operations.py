@@ -1,8 +1,8 @@
-"""Changes that the nodes work out, and that must not be done twice.
+"""Workloads for atomic operations that the nodes evaluate, and that must not be applied twice.
 
-incr      counters with a limit; each increment is told a sum of its own
-repeat    one request under one idempotency key, to several nodes at once and again later; some of the keys are
-          request ids
+- incr: Increments counters that have an upper limit. Each increment must return a different sum.
+- repeat: Sends one request with one idempotency key to several nodes at once, and again later. Some of the idempotency
+  keys are request ids.
 """
 
 from __future__ import annotations
@@ -23,31 +23,36 @@ from kvstore.tools.verify.workloads.worker import Completion, RotatingKeyWorkloa
 from kvstore.values import Append, Incr, Value, Written
 
 READ_SHARE = 0.1
+"""The fraction of the incr workload's steps that read the counter."""
 BY_MAX = 5
+"""The largest amount that one increment adds."""
 SUM_MAX = 450
-"""Reached shortly before the next counter's turn."""
+"""The upper limit of a counter. A counter reaches it shortly before the workload moves on to the next key."""
 BURST_SHARE = 0.1
+"""The fraction of steps that send several increments at once, which the client combines into one HTTP request."""
 BURST_CALLS = 4
-"""The share of steps that make several increments at once, which the client sends in a shared request."""
+"""The number of concurrent increments in a burst."""
 REQUEST_ID_SHARE = 0.5
+"""The fraction of single-key requests that use a request id as their idempotency key."""
 REQUEST_ID_REPLAY_S = 10.0
-"""The share of single-key requests whose key is a request id, and for how long those are repeated. A busy key keeps a
-request in its log for twice as long."""
+"""How long a request with a request id may be replayed. A busy key keeps the request in its log for twice as long."""
 CLOCK_TIMEOUT_S = 0.5
+"""The timeout of the request that reads a node's clock in order to create a request id."""
 REPLAY_SHARE = 0.5
-"""The share of steps that repeat an earlier request."""
+"""The fraction of steps that replay an earlier request."""
 REPLAYABLE_MAX = 20
+"""How many of its most recent requests a worker keeps for replay."""
 REPLAY_S = 300.0
-"""A worker's last requests come again, for half of the time that nodes promise."""
+"""How long a request with an ordinary idempotency key may be replayed. Nodes keep its record for twice as long."""
 
 
 class IncrementWorkload(RotatingKeyWorkload):
-    """Increments of one round each, alone or in shared requests. The checker finds any that is applied twice."""
+    """Runs atomic increments, singly or in bursts. The counter checker detects an increment that is applied twice."""
 
     name = "incr"
 
     async def step(self, worker: WorkloadClient) -> None:
-        """Counts, or looks where the counter stands."""
+        """Read the current counter, increment it once, or send a burst of increments."""
         key = self.next_key()
         draw = worker.rng.random()
         if draw < READ_SHARE:
@@ -64,27 +69,33 @@ class IncrementWorkload(RotatingKeyWorkload):
         await worker.call(OperationKind.INCREMENT, key, request, lambda total: {"sum": total}, value=by, max=SUM_MAX)
 
     async def read_key(self, worker: WorkloadClient, key: str) -> Completion[Any]:
-        """Where it stands."""
+        """Read the counter named `key`."""
         return await read_counter(worker, key)
 
 
 @dataclass(frozen=True)
 class _ReplayableRequest:
+    """A request that the workload can send repeatedly with the same idempotency key."""
+
     key: str
     idempotency_key: str
     send: Callable[..., Awaitable[Any]]
-    """Takes a client, and the idempotency key by name."""
+    """Sends the request. It takes a client and the keyword argument `idempotency_key`."""
 
 
 class IdempotencyWorkload(RotatingKeyWorkload):
-    """Appends to a list, which is judged as a set; and other writes to a key beside it, judged by their answers."""
+    """Sends each request several times with the same idempotency key.
+
+    Some requests append to a list, which is checked as a set, so a second application shows up as a duplicate element.
+    The other requests write a second key, and only their responses are compared.
+    """
 
     name = "repeat"
     share = 0.2
     picks_node = True
 
     async def step(self, worker: WorkloadClient) -> None:
-        """A new request, or one of before."""
+        """Send a new request twice at the same time, or replay an earlier request."""
         now_s = asyncio.get_running_loop().time()
         rng = worker.rng
         before = worker.memory.get("sent", [])[-REPLAYABLE_MAX:]
@@ -117,7 +128,7 @@ class IdempotencyWorkload(RotatingKeyWorkload):
             await self._send_twice(worker, request)
 
     async def read_key(self, worker: WorkloadClient, key: str) -> Completion[Any]:
-        """Reads the list."""
+        """Read the list stored in `key`, and record the operation as a read of a set."""
         request = partial(worker.client.get, key, consistency="strong")
         return await worker.call(
             OperationKind.READ_ALL, key, request, lambda found: {"value": [] if found is None else found.text.split()}
@@ -137,10 +148,12 @@ class IdempotencyWorkload(RotatingKeyWorkload):
 
     async def _add(self, worker: WorkloadClient, request: _ReplayableRequest) -> None:
         if not await self._send_twice(worker, request):
-            raise OutcomeUnknown("No try was acknowledged, and a later one may be.")
+            raise OutcomeUnknown(
+                "Unknown outcome: neither attempt was acknowledged, but a later replay may be applied."
+            )
 
     async def _send_twice(self, worker: WorkloadClient, request: _ReplayableRequest) -> bool:
-        """Two tries, which may meet at one node; whether any was acknowledged."""
+        """Send two concurrent attempts of a request, possibly to the same node. Return True if either succeeded."""
         members = worker.rng.sample([*self._members.clients] * 2, 2)
         attempts = (self._attempt(worker.fork(), request, member) for member in members)
         return any(completion.is_ok for completion in await asyncio.gather(*attempts))
@@ -159,7 +172,7 @@ class IdempotencyWorkload(RotatingKeyWorkload):
 
 
 def _comparable_result(result: object) -> object:
-    """Without the numbers of replicas, which may change."""
+    """Convert a result for the history. Replica counts are omitted, because they may differ in a replay."""
     match result:
         case list():
             return [*map(_comparable_result, result)]

@@ -1,4 +1,4 @@
-"""Transactions: transfers between accounts, and audits that read all of them at once."""
+"""The bank workload, which tests transactions with transfers between accounts and audits that read all accounts."""
 
 from __future__ import annotations
 
@@ -12,17 +12,21 @@ from kvstore.tools.verify.workloads.worker import Completion, RotatingKeyWorkloa
 from kvstore.values import Append, Compare, Get, Incr, Put, TxnStep
 
 ACCOUNTS = "abcde"
+"""The one-letter names of a bank's accounts. There are few, so that transfers often conflict."""
 AMOUNT_MAX = 60
+"""The largest transfer. It is large enough that transfers often hit the limit BALANCE_MIN."""
 BALANCE_MIN = -100
-"""Accounts begin without a value, which is 0, and have so much credit."""
+"""The lowest allowed balance. It is negative because accounts start as absent keys, which count as 0."""
 AUDIT_SHARE = 0.1
+"""The fraction of steps that are audits instead of transfers."""
 COMPARE_SHARE = 0.4
+"""The fraction of transfers that read the balances and write them conditionally, instead of using increments."""
 IDEMPOTENT_SHARE = 0.5
-"""Shares: of steps; of transfers; of transfers that have an idempotency key, and are sent again while unknown."""
+"""The fraction of transfers that have an idempotency key, so that the client retries them after an unknown outcome."""
 
 
 class BankWorkload(RotatingKeyWorkload):
-    """Each account has a book, to which the transfers from it append their names."""
+    """Runs transfers and audits. Each transfer also appends its name to the ledger key of its source account."""
 
     name = "bank"
     share = 0.3
@@ -30,7 +34,7 @@ class BankWorkload(RotatingKeyWorkload):
     backoff_steps = 8
 
     async def step(self, worker: WorkloadClient) -> None:
-        """A transfer or an audit."""
+        """Run one transfer or one audit."""
         bank = self.next_key()
         rng = worker.rng
         if rng.random() < AUDIT_SHARE:
@@ -44,7 +48,7 @@ class BankWorkload(RotatingKeyWorkload):
         await worker.call(OperationKind.TRANSFER, bank, request, **fields)
 
     async def read_key(self, worker: WorkloadClient, key: str) -> Completion[Any]:
-        """An audit."""
+        """Audit the bank named `key` by reading all its balances and ledgers in one transaction."""
         return await worker.call(OperationKind.AUDIT, key, partial(_audit, worker, key), dict, min=BALANCE_MIN)
 
 
@@ -59,7 +63,10 @@ async def _transfer(worker: WorkloadClient, name: str, source: str, target: str,
 async def _plan_compare_and_put(
     worker: WorkloadClient, changes: Mapping[str, int]
 ) -> tuple[Sequence[TxnStep], Sequence[Compare]] | None:
-    """Puts over what is read now; None where that can't be read, or does not cover it."""
+    """Read the balances, and return the puts and comparisons of a conditional transfer.
+
+    Return None if a read fails or the transfer would overdraw an account.
+    """
     puts = []
     compare = []
     for key, by in changes.items():

@@ -1,4 +1,7 @@
-"""What workloads need beyond reads and writes, tried once before a run: a history of refusals proves nothing."""
+"""Probes that find out, before a run, which workloads an engine or a file store supports.
+
+An unsupported workload must be skipped, because a history in which every request is rejected proves nothing.
+"""
 
 from __future__ import annotations
 
@@ -37,10 +40,14 @@ PROBES: Mapping[str, Callable[[AsyncClient, str], Awaitable[object]]] = {
     "session": lambda client, key: client.session().get(key, consistency="weak"),
     "watch": _watch,
 }
+"""For each workload, a request that uses the feature it needs beyond plain reads and writes."""
 
 
 async def unsupported_workloads(store: Store, workloads: Iterable[str], prefix: str) -> dict[str, str]:
-    """The workloads that the store refuses, and why. Touches keys with the prefix. Raises NotAllowed."""
+    """Return the workloads that the store does not support, each with the reason.
+
+    The probes write keys under `prefix`. Raise NotAllowed if the credentials do not permit a probe.
+    """
     refusals: dict[str, str] = {}
     async with AsyncClient(store) as client:
         for name in (name for name in workloads if name in PROBES):
@@ -48,9 +55,9 @@ async def unsupported_workloads(store: Store, workloads: Iterable[str], prefix: 
                 await client.put(f"{prefix}trial/write", "0")
                 await PROBES[name](client, f"{prefix}trial/{name}")
             except Unsupported as refusal:
-                refusals[name] = f"the store refuses ({refusal.detail.rstrip('.')})"
+                refusals[name] = f"not supported by the store ({refusal.detail.rstrip('.')})"
             except NotAllowed:
                 raise
-            except KvstoreError:  # trouble that may pass
+            except KvstoreError:  # The error may be temporary, so the workload is not skipped.
                 continue
     return refusals

@@ -1,10 +1,12 @@
-"""Reads and writes of keys by several clients.
+"""Workloads that read and write plain keys.
 
-register      strong ones alone; each key must look like one register
-mixed         strong, weak and eventual ones; the strong ones stay linearizable around the others
-convergence   weak and eventual ones through all nodes, on both sides of any cut; in the end, equal replicas
-counter       clients count up by compare-and-set; no increment is lost, none is done twice
-set           unique elements, a key each, added at every level; what was acknowledged is there in the end
+- register: Strong operations only. Each key must be linearizable.
+- mixed: Strong, weak and eventual operations on the same keys. The strong operations must stay linearizable.
+- convergence: Weak and eventual operations through all nodes, on both sides of any partition. All replicas must be
+  equal in the end.
+- counter: Increments by compare-and-set. No increment may be lost or applied twice.
+- set: Unique elements, stored as one key each, are added at every consistency level. Every acknowledged element must be
+  present in the end.
 """
 
 from __future__ import annotations
@@ -22,15 +24,21 @@ from kvstore.values import Consistency, Value, Written
 
 WEAK_LEVELS: tuple[Consistency, ...] = ("weak", "eventual")
 KEYS_AT_ONCE = 3
+"""The number of keys that a workload uses at a time. It is small, so that workers contend for them."""
 READ_FIRST_SHARE = 0.7
-"""Who does not look before it compares and sets compares with something old, and mostly must not win."""
+"""The fraction of compare-and-sets that read the key first. The others expect an old value and should usually fail."""
 CONVERGENCE_TIMEOUT_S = 60.0
-"""Once the network is whole. Anti-entropy looks every few seconds; hints and read repair are quicker."""
+"""How long replicas may take to converge after healing. Anti-entropy runs every few seconds, and hints are faster."""
 POLL_EVERY_S = 0.5
+"""The interval at which replicas are compared while waiting for them to converge."""
 
 
 class RegisterWorkload(Workload):
-    """A few keys at a time, and others after a while: a search for an order grows with the calls on one key."""
+    """Runs strong reads, puts, deletes and compare-and-sets on a few keys at a time.
+
+    The workload regularly moves on to new keys, because the cost of the linearizability search grows with the number of
+    operations on a key.
+    """
 
     name = "register"
     weights: Mapping[OperationKind, float] = {
@@ -39,13 +47,13 @@ class RegisterWorkload(Workload):
         OperationKind.PUT: 0.2,
         OperationKind.DELETE: 0.05,
     }
-    """What a step does."""
+    """The probability of each kind of operation in a step."""
     calls_per_key = 60
-    """On a key."""
+    """The average number of steps on a key before the workload moves on to new keys."""
     _calls = 0
 
     async def step(self, worker: WorkloadClient) -> None:
-        """One call."""
+        """Run one randomly chosen operation on one of the current keys."""
         key = self._next_key(worker)
         (kind,) = worker.rng.choices(list(self.weights), list(self.weights.values()))
         level: Consistency = worker.rng.choice(WEAK_LEVELS) if kind.startswith("weak-") else "strong"
@@ -60,7 +68,7 @@ class RegisterWorkload(Workload):
                 await delete(worker, key, level)
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
-        """Reads every key once more."""
+        """Yield a strong read of every key that the workload may have used."""
         return (read(worker, key) for key in self._all_keys())
 
     def _next_key(self, worker: WorkloadClient) -> str:
@@ -68,17 +76,17 @@ class RegisterWorkload(Workload):
         return self._key(self._calls - 1, worker.rng.randrange(KEYS_AT_ONCE))
 
     def _key(self, calls: int, index: int) -> str:
-        """After so many calls."""
+        """Return the name of the key with the given index among the keys in use after `calls` steps."""
         return f"{self._prefix}{self.name}-{calls // (KEYS_AT_ONCE * self.calls_per_key)}-{index}"
 
     def _all_keys(self) -> list[str]:
-        """Every one that may have been drawn so far."""
+        """Return every key that the workload may have used so far."""
         generations = range(0, self._calls + 1, KEYS_AT_ONCE * self.calls_per_key)
         return [self._key(calls, index) for calls in generations for index in range(KEYS_AT_ONCE)]
 
 
 class MixedWorkload(RegisterWorkload):
-    """All levels on the same keys."""
+    """Runs strong, weak and eventual operations on the same keys."""
 
     name = "mixed"
     weights = {  # noqa: RUF012 - never changed
@@ -92,7 +100,7 @@ class MixedWorkload(RegisterWorkload):
 
 
 class ConvergenceWorkload(RegisterWorkload):
-    """Everybody writes without asking anybody."""
+    """Runs weak and eventual operations through every node, and finally records what each replica holds."""
 
     name = "convergence"
     weights = {OperationKind.WEAK_PUT: 0.7, OperationKind.WEAK_DELETE: 0.1, OperationKind.WEAK_READ: 0.2}  # noqa: RUF012
@@ -101,12 +109,12 @@ class ConvergenceWorkload(RegisterWorkload):
 
     def __init__(self, prefix: str, members: MemberClients) -> None:
         super().__init__(prefix, members)
-        assert members.nodes is not None, "only nodes show their replicas"
+        assert members.nodes is not None, "The convergence workload needs kvstore nodes, because it inspects replicas."
         self._nodes = members.nodes
 
     async def finish(self, worker: WorkloadClient) -> bool:
-        """Waits until the replicas are equal, a while at most; then each node is asked what they hold."""
-        if self._is_inspected:  # by another worker: once is enough
+        """Wait, up to a timeout, for the replicas to converge. Then record their versions as reported by each node."""
+        if self._is_inspected:  # Another worker has already inspected the replicas.
             return True
         self._is_inspected = True
         await self._wait_equal()
@@ -138,7 +146,7 @@ class ConvergenceWorkload(RegisterWorkload):
         return len(versions) == 1 and "unreachable" not in versions
 
     async def _replica_versions(self, key: str, endpoint: str) -> dict[str, Any]:
-        """Replica -> the version that it holds; nothing when the node does not answer."""
+        """Ask one node which version of `key` each replica holds. Return {} if the request fails."""
         query = {"key": key, "versions": "true"}
         try:
             page = await self._nodes.get_json("/v1/cluster/partitions", query, only=endpoint)
@@ -152,7 +160,7 @@ async def _version_fields(version: Any) -> dict[str, Any]:
 
 
 async def read(worker: WorkloadClient, key: str, level: Consistency = "strong") -> Completion[Value | None]:
-    """Of a strong read the worker remembers what it saw, for its next compare-and-set."""
+    """Read a key and record the operation. The worker remembers a strong read's result for its next compare-and-set."""
     kind = OperationKind.READ if level == "strong" else OperationKind.WEAK_READ
     completion = await worker.call(
         kind, key, lambda: worker.client.get(key, consistency=level), read_fields, level=level
@@ -163,23 +171,24 @@ async def read(worker: WorkloadClient, key: str, level: Consistency = "strong") 
 
 
 async def put(worker: WorkloadClient, key: str, value: str, level: Consistency = "strong") -> Completion[Written]:
-    """A blind write."""
+    """Write a key unconditionally and record the operation."""
     kind = OperationKind.PUT if level == "strong" else OperationKind.WEAK_PUT
     request = partial(worker.client.put, key, value, **worker.write_options(level))
     return await worker.call(kind, key, request, write_fields, value=value, level=level)
 
 
 async def delete(worker: WorkloadClient, key: str, level: Consistency) -> Completion[Written]:
-    """The same, of nothing."""
+    """Delete a key unconditionally and record the operation."""
     kind = OperationKind.DELETE if level == "strong" else OperationKind.WEAK_DELETE
     request = partial(worker.client.delete, key, **worker.write_options(level))
     return await worker.call(kind, key, request, write_fields, level=level)
 
 
 async def compare_and_set(worker: WorkloadClient, key: str, value: str) -> Completion[Written]:
-    """Over what the worker saw last, mostly just now; where it saw nothing, the key must be absent.
+    """Write a key if it still has the value that the worker last read, or is absent if the worker has read no value.
 
-    Values are unique, so "still this version" and "still this value" are the same.
+    The request compares versions, but the history records the expected value. The two are equivalent, because written
+    values are unique.
     """
     if worker.rng.random() < READ_FIRST_SHARE:
         await read(worker, key)
@@ -190,28 +199,30 @@ async def compare_and_set(worker: WorkloadClient, key: str, value: str) -> Compl
 
 
 def write_fields(written: Written) -> dict[str, str]:
-    """A write's answer as histories have it."""
+    """Return the fields to record in the history for a successful write."""
     return {"version": written.version}
 
 
 def read_fields(value: Value | None) -> dict[str, str | None]:
-    """A read's answer as histories have it."""
+    """Return the fields to record in the history for a successful read."""
     return {"value": None, "version": None} if value is None else {"value": value.text, "version": value.version}
 
 
 COUNTERS = 2
+"""The number of counters. It is small, so that increments often conflict."""
 COUNTER_READ_SHARE = 0.3
+"""The fraction of steps that read a counter instead of incrementing it."""
 ATTEMPTS_MAX = 30
-"""Against other clients; then the last conflict says that nothing was added."""
+"""The most compare-and-set attempts for one increment. After that, the increment is recorded as a conflict."""
 
 
 class CounterWorkload(Workload):
-    """A few counters, each of which must be between what was acknowledged and what was tried."""
+    """Increments a few counters by compare-and-set, and reads them."""
 
     name = "counter"
 
     async def step(self, worker: WorkloadClient) -> None:
-        """Counts, or looks where a counter stands."""
+        """Increment or read one randomly chosen counter."""
         key = self._key(worker.rng.randrange(COUNTERS))
         if worker.rng.random() < COUNTER_READ_SHARE:
             await read_counter(worker, key)
@@ -219,7 +230,7 @@ class CounterWorkload(Workload):
             await worker.call(OperationKind.INCREMENT, key, lambda: increment(worker.client, key), value=1)
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
-        """Looks at each once more."""
+        """Yield a read of each counter."""
         return (read_counter(worker, self._key(number)) for number in range(COUNTERS))
 
     def _key(self, number: int) -> str:
@@ -227,7 +238,7 @@ class CounterWorkload(Workload):
 
 
 async def read_counter(worker: WorkloadClient, key: str) -> Completion[Value | None]:
-    """Looks where a counter stands."""
+    """Read a counter and record the operation. An absent key counts as 0."""
     request = partial(worker.client.get, key, consistency="strong")
     return await worker.call(
         OperationKind.COUNT, key, request, lambda found: {"value": 0 if found is None else int(found.text)}
@@ -235,7 +246,7 @@ async def read_counter(worker: WorkloadClient, key: str) -> Completion[Value | N
 
 
 async def increment(client: AsyncClient, key: str) -> None:
-    """Adds one. Raises what the client raises; a conflict at the last try, OutcomeUnknown at the first."""
+    """Add 1 to a counter by compare-and-set. Retry after a conflict, but raise any other error immediately."""
     for attempts_left in range(ATTEMPTS_MAX, 0, -1):
         found = await client.get(key, consistency="strong")
         number = 1 if found is None else int(found.text) + 1
@@ -249,16 +260,16 @@ async def increment(client: AsyncClient, key: str) -> None:
 
 LEVELS: tuple[Consistency, ...] = ("strong", "weak", "eventual")
 SET_READ_SHARE = 0.02
-"""How often a strong set is read while it grows; the others promise nothing before the end."""
+"""The fraction of steps that read the strong set. The other sets guarantee nothing until the end of the run."""
 
 
 class SetWorkload(Workload):
-    """A set for each level."""
+    """Adds unique elements to three sets, one for each consistency level."""
 
     name = "set"
 
     async def step(self, worker: WorkloadClient) -> None:
-        """Adds an element to one of the sets."""
+        """Add an element to one of the sets, or occasionally read the strong set."""
         if worker.rng.random() < SET_READ_SHARE:
             await self._read(worker, "strong")
             return
@@ -269,7 +280,7 @@ class SetWorkload(Workload):
         await worker.call(OperationKind.ADD, name, request, write_fields, value=element, level=level)
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
-        """Reads all sets, by strong listings: of what was written weakly they show what has arrived anywhere."""
+        """Yield a read of each set. Each is a strong listing, which also returns the weak writes that arrived."""
         return (self._read(worker, level) for level in LEVELS)
 
     def _set(self, level: str) -> str:

@@ -1,7 +1,8 @@
-"""Locks and votes, by several clients.
+"""Workloads for locks and votes.
 
-lock    they take turns, write under their fences, and now and then sleep through their lease
-vote    they propose at the same moment; one wins, for ever, and everyone is told the same
+- lock: Workers compete for locks, write with their fencing tokens, and sometimes sleep until their lease has expired.
+- vote: Workers propose candidates concurrently. One candidate must win permanently, and all workers must see the same
+  winner.
 """
 
 from __future__ import annotations
@@ -15,22 +16,26 @@ from kvstore.tools.verify.workloads.worker import Completion, FinalReads, Worklo
 from kvstore.values import Decision, Fence, LockLease
 
 LOCKS = 2
+"""The number of locks. It is small, so that workers compete for them."""
 LEASE_S = 2.0
+"""The TTL of a lock lease. It is short, so that leases can expire many times in one run."""
 WAIT_S = 1.0
-"""For the lock, at most; who waits longer has nothing to do meanwhile."""
+"""How long a worker waits for a lock. It is short, because a waiting worker produces no other operations."""
 SLEEP_SHARE = 0.05
+"""The fraction of lock holders that simulate a long pause, and then write with their expired fencing token."""
 SLEEP_S = 1.6 * LEASE_S
-"""How often a holder is like one that is paused for longer than its lease, and writes once it is awake."""
+"""How long a lock holder's simulated pause lasts. It is longer than the lease."""
 RENEW_SHARE = 0.3
+"""The probability that a lock holder that does not pause renews its lease."""
 
 
 class LockWorkload(Workload):
-    """A few locks, each of which guards a key by fences."""
+    """Competes for a few locks. Each lock protects one key by means of fencing tokens."""
 
     name = "lock"
 
     async def step(self, worker: WorkloadClient) -> None:
-        """Takes a lock, writes under it, gives it back."""
+        """Acquire a lock, write the protected key with the fencing token, and release the lock."""
         number = worker.rng.randrange(LOCKS)
         owner = f"p{worker.process}"
         lock = f"{self._prefix}lock-{number}"
@@ -65,19 +70,20 @@ class LockWorkload(Workload):
 
 
 CANDIDATES = 4
-"""Proposals for each vote."""
+"""The number of proposals in each vote."""
 READ_SHARE = 0.25
+"""The fraction of the vote workload's steps that read a result instead of proposing a candidate."""
 
 
 class VoteWorkload(Workload):
-    """One vote after another. Votes can't be deleted: their names hold the run's id, and they stay."""
+    """Runs one vote after another. Votes cannot be deleted, so they remain after the run under the run's prefix."""
 
     name = "vote"
 
     _proposals = 0
 
     async def step(self, worker: WorkloadClient) -> None:
-        """Proposes, or asks who won."""
+        """Propose a candidate in the current vote, or read the result of a random vote."""
         if self._proposals and worker.rng.random() < READ_SHARE:
             await self._read_result(worker, worker.rng.randrange(self._count))
             return
@@ -93,7 +99,7 @@ class VoteWorkload(Workload):
         )
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
-        """Asks who won, vote by vote."""
+        """Yield a read of the result of every vote."""
         return (self._read_result(worker, number) for number in range(self._count))
 
     def _vote_name(self, number: int) -> str:

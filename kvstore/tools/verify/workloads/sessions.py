@@ -1,4 +1,4 @@
-"""Sessions: weak writes and reads of one client, each at any node, with the header that the last answer gave."""
+"""The session workload: weak reads and writes, each sent to a random node with the latest KV-Session header."""
 
 from __future__ import annotations
 
@@ -17,16 +17,17 @@ from kvstore.tools.verify.workloads.worker import Workload, WorkloadClient
 from kvstore.values import Consistency
 
 WRITE_SHARE = 0.3
+"""The fraction of steps that write instead of reading."""
 
 
 class SessionWorkload(Workload):
-    """All share a few keys, so that each sees more than it wrote."""
+    """Runs one session per worker. The workers share a few keys, so each also reads the writes of the others."""
 
     name = "session"
     picks_node = True
 
     async def step(self, worker: WorkloadClient) -> None:
-        """One call."""
+        """Send one weak or eventual read or write to a random member, as part of the worker's session."""
         key = f"{self._prefix}session-{worker.rng.randrange(KEYS_AT_ONCE)}"
         level = worker.rng.choice(WEAK_LEVELS)
         member = worker.rng.choice(list(self._members.clients))
@@ -50,7 +51,7 @@ class SessionWorkload(Workload):
 async def _send_with_client(
     client: AsyncClient, worker: WorkloadClient, key: str, value: str | None, level: Consistency
 ) -> dict[str, Any]:
-    """Writes the value; reads where it is None."""
+    """Write `value`, or read the key if `value` is None, through a session of the Python client."""
     session = client.session(worker.memory.get(HEADER), consistency=level)
     try:
         return read_fields(await session.get(key)) if value is None else write_fields(await session.put(key, value))
@@ -61,7 +62,10 @@ async def _send_with_client(
 async def _send_with_header(
     nodes: Nodes, member: str, worker: WorkloadClient, key: str, value: str | None, level: Consistency
 ) -> dict[str, Any]:
-    """The same, but the node keeps the session up to date, as it does for programs without our client."""
+    """Write `value`, or read the key if `value` is None, with a plain HTTP request.
+
+    The node updates the session header, as it does for programs that do not use the Python client.
+    """
     headers = {HEADER: worker.memory.get(HEADER, NEW)}
     if value is None:
         request = Request("GET", key_path(key), {"consistency": level}, headers, only=member)

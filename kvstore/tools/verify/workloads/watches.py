@@ -1,7 +1,8 @@
-"""Watches: each client watches the keys that all write, and in the end it must know what they hold.
+"""The watch workload: each worker watches the keys that the workers write, and must receive their final states.
 
-It watches twice. The client library goes from node to node, and owes the last states. But it would hide a step back,
-so a node's stream is also read as it comes, each connection as a watcher of its own.
+Each worker has two watches. One uses the client library, which fails over between nodes and must deliver the final
+state of each key. The library would hide events that arrive out of order, so the second watch reads a node's raw event
+stream. Each raw connection is recorded as a separate watcher.
 """
 
 from __future__ import annotations
@@ -26,15 +27,17 @@ from kvstore.tools.verify.workloads.worker import WorkloadClient
 from kvstore.values import Compare, Put, Value
 
 TRANSACTION_SHARE = 0.3
+"""The fraction of steps that write in a transaction."""
 REJECTED_SHARE = 0.5
-"""Shares: of steps; of those."""
+"""The fraction of transactions that have a false condition. Their writes must not produce a watch event."""
 DELIVERY_TIMEOUT_S = 30.0
-"""Once nobody writes any more."""
+"""How long a watch may take to deliver the final states after the writes have stopped."""
 RETRY_S = 0.2
+"""The pause before reconnecting a watch, or before checking again whether a watch has caught up."""
 
 
 class WatchWorkload(RegisterWorkload):
-    """Keys change often, for each has one last state only."""
+    """Writes keys while watching them. It moves on to new keys often, because each key tests only one final state."""
 
     name = "watch"
     weights = {OperationKind.PUT: 0.4, OperationKind.CAS: 0.2, OperationKind.DELETE: 0.2, OperationKind.WEAK_PUT: 0.2}  # noqa: RUF012
@@ -43,14 +46,14 @@ class WatchWorkload(RegisterWorkload):
     group_size = 3
 
     def background_tasks(self, worker: WorkloadClient) -> Iterable[Coroutine[Any, Any, None]]:
-        """Its two watches; only nodes have a stream of their own."""
+        """Yield a watch through the client library and, for kvstore nodes, a watch on the raw event stream."""
         prefix = self._prefix + self.name
         yield _watch_with_client(worker, prefix)
         if self._members.nodes is not None:
             yield _watch_raw_stream(worker, self._members.nodes, prefix)
 
     async def step(self, worker: WorkloadClient) -> None:
-        """One write."""
+        """Run one write, either directly or in a transaction."""
         if worker.rng.random() < TRANSACTION_SHARE:
             key = self._next_key(worker)
             value = worker.new_value()
@@ -59,7 +62,9 @@ class WatchWorkload(RegisterWorkload):
             await super().step(worker)
 
     async def finish(self, worker: WorkloadClient) -> bool:
-        """Reads each key until the watch knows the same, a while at most."""
+        """Read each key until the worker's watch has delivered the same value or the timeout passes, and record the
+        read.
+        """
         end_s = time.monotonic() + DELIVERY_TIMEOUT_S
         while "watch" not in worker.memory:
             if time.monotonic() > end_s:
@@ -85,11 +90,11 @@ class WatchWorkload(RegisterWorkload):
 
 
 async def _transact(worker: WorkloadClient, key: str, value: str) -> None:
-    """A put that another key may refuse, when its own is locked already."""
+    """Write a key in a transaction whose condition on another key may fail after the written key is already locked."""
     compare = [Compare(f"{key}/never", exists=worker.rng.random() < REJECTED_SHARE)]
     try:
         await worker.client.txn([Put(key, value)], compare)
-    except ConditionFailed as refusal:  # no conflict, which would say something of this key
+    except ConditionFailed as refusal:  # Record a failure: a conflict would imply an observation of this key.
         raise NotApplied(refusal.detail, code=refusal.code, status=refusal.status, **refusal.fields) from refusal
 
 
@@ -110,7 +115,7 @@ async def _watch_raw_stream(worker: WorkloadClient, nodes: Nodes, prefix: str) -
     while True:
         watcher = worker.fork().process
         endpoint = worker.rng.choice(worker.endpoints)
-        with suppress(KvstoreError, aiohttp.ClientError, OSError, ValueError, KeyError):  # a reset has no key
+        with suppress(KvstoreError, aiohttp.ClientError, OSError, ValueError, KeyError):  # A reset event has no "key".
             async with nodes.stream(endpoint, target, {"Accept": EVENT_STREAM}, SILENCE_S) as response:
                 async for line in response.content:
                     if line.startswith(b"data:"):

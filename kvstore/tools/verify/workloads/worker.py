@@ -1,15 +1,15 @@
-"""A worker: one client of the cluster that does one call at a time and writes down what became of it.
+"""The base classes of all workloads, and the worker: a client that runs one operation at a time and records it.
 
-Most workers keep to one node each, so that a node that shows old things is found out and a node that is away is
-felt; the others fail over as applications do. Some workers use the client's defaults, so their writes have request
-ids and are retried after a lost response. The rest retry only what was surely not applied. In both cases the error
-that the client raises says all that is known:
+Most workers are pinned to one node, so that stale reads on a node are detected and a node's outage is noticed. The
+other workers fail over, as applications do. Some workers use the client's defaults, so their writes have request ids
+and are retried after a lost response. The rest retry only requests that were certainly not applied. In both cases the
+error that the client raises determines the recorded outcome:
 
-    KvstoreError                            recorded as
-    ConditionFailed, LockHeld, LockLost     conflict, if a node itself said that nothing was applied
-    other NotApplied                        fail, if a node said so, or nothing was ever sent
-    anything, of a read                     fail: a read changes nothing
-    anything else                           unknown: the call stays open, and its process is never used again
+    Error                                   Outcome
+    ConditionFailed, LockHeld, LockLost     conflict, if the response confirms that nothing was applied
+    any other NotApplied                    fail, if the response confirms it or the request was never sent
+    any error of a read                     fail, because a read changes nothing
+    any other error                         unknown; the operation stays open and the worker gets a new process id
 """
 
 from __future__ import annotations
@@ -49,45 +49,46 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class OperationTiming:
-    """How one call went, for who wants to know what a fault did."""
+    """The timing and outcome of one operation, used to measure how a fault affected clients."""
 
     start_s: float
     end_s: float
     node: str | None
-    """The only node that was asked; None where any would do."""
+    """The node that the worker is pinned to, or None if the worker fails over between nodes."""
     outcome: Outcome
 
 
 @dataclass
 class RunJournal:
-    """What all workers write into."""
+    """The state that all workers of a run share: the history recorder, operation timings and a number sequence."""
 
     recorder: Recorder
     timings: list[OperationTiming] = field(default_factory=list)
     unknown: int = 0
-    """How many of them ended so."""
+    """The number of operations whose outcome is unknown."""
     numbers: Iterator[int] = field(default_factory=lambda: count(1))
-    """None comes twice: for processes, and for values."""
+    """A source of unique numbers, used for process ids and for written values."""
 
 
 @dataclass(frozen=True, slots=True)
 class Completion(Generic[T]):
-    """What a call came to."""
+    """The outcome of a recorded operation and, if it succeeded, the client's return value."""
 
     outcome: Outcome
     result: T | None = None
 
     @property
     def is_ok(self) -> bool:
-        """Whether it was done."""
+        """True if the operation succeeded."""
         return self.outcome is Outcome.OK
 
 
 FinalReads = Iterable[Awaitable[Completion[Any]]]
+"""The reads that a worker runs one after another at the end of a run."""
 
 
 class WorkloadClient:
-    """One client, with one call in flight at most."""
+    """A worker: one client of a workload. It runs one operation at a time and records each in the history."""
 
     def __init__(
         self,
@@ -102,10 +103,18 @@ class WorkloadClient:
         credentials: Credentials = NO_CREDENTIALS,
         idempotent: bool = False,
     ) -> None:
-        """endpoints: whom to ask, in this order; node: the name of the only one, None where there are several.
+        """Create a worker with its own connection to the store.
 
-        weak_copies: on so many disks is what is written at a level other than strong, and must not be lost. None
-        leaves that to the store. idempotent: whether strong writes get idempotency keys, as they do by default.
+        Args:
+            journal: Where the worker records its operations.
+            workload: The workload's name, which is recorded with each operation.
+            endpoints: The addresses to send requests to, in order of preference.
+            node: The name of the node that the worker is pinned to, or None if it fails over.
+            rng: The worker's source of randomness.
+            timeout_s: The timeout of each request.
+            weak_copies: The write quorum of weak and eventual writes, or None for the store's default.
+            credentials: The token and TLS settings for the store.
+            idempotent: Whether strong writes get idempotency keys, as they do with the client's defaults.
         """
         self._journal = journal
         self._workload = workload
@@ -117,27 +126,27 @@ class WorkloadClient:
         self.client = AsyncClient(self.store)
         self.endpoints = endpoints
         self.last_failed = False
-        """Whether its last call failed, or is unknown."""
+        """True if the worker's last operation failed or had an unknown outcome."""
         self.memory: dict[str, Any] = {}
-        """What the workload wants to remember of this worker."""
+        """Per-worker state that the workload keeps between steps."""
 
     def new_value(self) -> str:
-        """One that is written once, so that whoever reads it knows who wrote it."""
+        """Return a value that is unique in the run, so that a read identifies the write that it saw."""
         return str(next(self._journal.numbers))
 
     def fork(self) -> WorkloadClient:
-        """The same client as another process, for a call at the same time."""
+        """Return a worker with the same connection but a new process id, for running a concurrent operation."""
         forked = copy.copy(self)
         forked.process = next(self._journal.numbers)
         return forked
 
     def record_event(self, watcher: int, key: str, value: str | None, version: str) -> None:
-        """Records an event that has come to that process."""
+        """Record in the history that the process `watcher` received a watch event."""
         call = self._journal.recorder.begin(watcher, OperationKind.EVENT, key, workload=self._workload, watcher=watcher)
         self._journal.recorder.end(call, Outcome.OK, value=value, version=version)
 
     def write_options(self, level: Consistency) -> dict[str, Any]:
-        """How the client writes at that level."""
+        """Return the client's keyword arguments for a write at the given consistency level."""
         return {"consistency": level, "w": None if level == "strong" else self._weak_copies}
 
     async def call(
@@ -148,7 +157,11 @@ class WorkloadClient:
         result_fields: Callable[[T], dict[str, Any]] = lambda result: {},
         **fields: Any,
     ) -> Completion[T]:
-        """Makes the request and records it: `fields` with its invocation, `tell(result)` with its success."""
+        """Run `request` and record it in the history as one operation.
+
+        `fields` are recorded with the invocation. If the request succeeds, `result_fields(result)` is recorded with the
+        completion. An error of the store is recorded as the outcome instead of being raised.
+        """
         journal = self._journal
         process = self.process
         origin_fields = {"workload": self._workload, **({} if self.node is None else {"node": self.node})}
@@ -162,10 +175,10 @@ class WorkloadClient:
             outcome, completion_fields = Outcome.OK, result_fields(result)
         except KvstoreError as raised:
             outcome, completion_fields = classify_error(raised, kind)
-        except (KeyError, ValueError, TypeError) as error:  # an answer that is none of the API's
+        except (KeyError, ValueError, TypeError) as error:  # The response does not match the API.
             outcome = Outcome.FAIL if kind in READS else Outcome.UNKNOWN
-            completion_fields = {"error": f"strange answer: {error!r}"}
-        finally:  # cancelled, or a fault of ours: nobody knows
+            completion_fields = {"error": f"invalid response: {error!r}"}
+        finally:  # After a cancellation or a bug in the workload, the outcome is recorded as unknown.
             journal.recorder.end(call, outcome, **completion_fields)
             journal.timings.append(OperationTiming(start_s, time.monotonic(), self.node, outcome))
             self.last_failed = outcome in (Outcome.FAIL, Outcome.UNKNOWN)
@@ -176,14 +189,14 @@ class WorkloadClient:
 
 
 def classify_error(error: KvstoreError, kind: OperationKind) -> tuple[Outcome, dict[str, Any]]:
-    """What the error proves, and what else it says. Whatever it does not prove is unknown."""
+    """Return the outcome that an error proves, and the fields to record. Without proof, the outcome is unknown."""
     fields: dict[str, Any] = {"error": error.code}
     if kind in READS:
         return Outcome.FAIL, fields
     if isinstance(error, OutcomeUnknown) or not isinstance(error, NotApplied):
         return Outcome.UNKNOWN, fields
     if error.status is not None and error.fields.get("outcome") != "not-applied":
-        return Outcome.UNKNOWN, fields  # a status alone proves nothing: who knows who sent it
+        return Outcome.UNKNOWN, fields  # A status code alone is no proof, because a proxy may have sent it.
     if isinstance(error, CONFLICTS):
         if "version" in error.fields:
             fields["version"] = error.fields["version"]
@@ -193,69 +206,73 @@ def classify_error(error: KvstoreError, kind: OperationKind) -> tuple[Outcome, d
 
 @dataclass(frozen=True)
 class MemberClients:
-    """For workloads that choose whom a call goes to."""
+    """Connections to the individual members of a store, for workloads that choose a member for each request."""
 
     clients: Mapping[str, AsyncClient]
-    """By address, without a password: each asks that member only."""
+    """A client for each member that talks only to that member. The keys are the addresses without credentials."""
     nodes: Nodes | None
-    """For what only kvstore's own nodes show; None for an engine or a file."""
+    """The HTTP connection to kvstore nodes, for raw and admin requests. None for an engine or a file."""
 
 
 class Workload(ABC):
-    """Steps while faults act, final looks once all is well again."""
+    """Base class of the workloads. Workers repeat `step` during the run, and call `finish` after faults are healed."""
 
     name: str
+    """The workload's name in the `--workload` option."""
     share = 1.0
-    """Of the rate, beside other workloads: less where a step takes many rounds."""
+    """The workload's weight when the total rate is divided. It is lower if a step needs many round trips."""
     group_size: int | None = None
-    """So many workers share their keys, and further ones get others; None: all do."""
+    """How many workers share one set of keys. Further workers get other keys. None means that all workers share."""
     backoff_steps = 0
-    """About so many steps are left out after a call in vain: a cluster that only times out proves nothing."""
+    """About how many steps a worker skips after a failure, since a history with only timeouts proves nothing."""
     picks_node = False
-    """Whether it chooses a node for each call, so that no worker keeps to one."""
+    """True if the workload chooses a node for each request, so that its workers are not pinned to a node."""
 
     def __init__(self, prefix: str, members: MemberClients) -> None:
-        """prefix: of all names that it touches."""
+        """Create a workload whose keys, locks and votes all have names that start with `prefix`."""
         self._prefix = prefix
         self._members = members
 
     @abstractmethod
     async def step(self, worker: WorkloadClient) -> None:
-        """One call or a few. Never raises for what a cluster may do."""
+        """Run one operation or a few related ones. Errors of the store are recorded in the history, never raised."""
 
     def background_tasks(self, worker: WorkloadClient) -> Iterable[Coroutine[Any, Any, None]]:
-        """What runs all the while, and is cancelled after the final looks."""
+        """Return coroutines that run alongside a worker's steps and are cancelled after the final reads."""
         return ()
 
     async def finish(self, worker: WorkloadClient) -> bool:
-        """Everything is healed: the final looks of one worker. False, and no more of them, when one has no answer."""
+        """Run one worker's final reads after all faults are healed. Stop and return False if a read fails."""
         for read in self.final_reads(worker):
             if not (await read).is_ok:
                 return False
         return True
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
-        """One call after another."""
+        """Return the reads that `finish` runs one after another to capture the final state."""
         return ()
 
 
 class RotatingKeyWorkload(Workload):
-    """One key at a time, and another after a while: what is read of it, and what is unknown, stays little."""
+    """A workload that uses one key at a time and regularly moves on to a new key.
+
+    This keeps both the size of a value and the number of unknown outcomes per key small.
+    """
 
     steps_per_key = 200
     _steps = _finished = 0
 
     def next_key(self) -> str:
-        """For one more step."""
+        """Count one step and return the key that the step should use."""
         self._steps += 1
         return self._key((self._steps - 1) // self.steps_per_key)
 
     @abstractmethod
     async def read_key(self, worker: WorkloadClient, key: str) -> Completion[Any]:
-        """Reads it."""
+        """Read the state of `key` and record the read in the history."""
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
-        """At each key once, by whichever worker is free."""
+        """Yield one read for each key that was used. The workers share the keys, so each key is read only once."""
         while self._finished * self.steps_per_key < self._steps:
             self._finished += 1
             yield self.read_key(worker, self._key(self._finished - 1))

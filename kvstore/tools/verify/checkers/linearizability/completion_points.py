@@ -1,13 +1,6 @@
-"""What is known before the search for an order: its steps, and what can be said of them without trying.
+"""Precomputed tables that tell the linearizability search which steps are in flight at each completion.
 
-* Moments: between two completions, what is in flight and what it may lead to.
-* Waiting: who waits for a state, and whether leaving it now is leaving it for good (6. in search.py).
-* Contradictions that are seen without a search. Where one change alone can have led to a state in time for those who
-  met it, all of those and the change stand in one stretch of the order, with nothing of another state between. So from
-  the first completion among them to the last invocation, the stretch's *zone*, the state stood (Gibbons and Korach,
-  "Testing shared memories", 1997): two zones do not overlap; no operation of another state begins and ends inside a
-  zone; nobody met the state before the change was invoked. Among many operations at once a search would go through all
-  orders of the others before it knows that much.
+Sets of steps are stored as bit masks. A *position* is an index into the definite steps sorted by completion.
 """
 
 from __future__ import annotations
@@ -19,55 +12,58 @@ from typing import Final, NamedTuple
 from kvstore.tools.verify.checkers.linearizability.steps import UNOBSERVED, State, Step
 
 LOOKAHEAD_READS: Final = 4
-"""How many reads ahead are looked at: the next few say nearly all that later ones do."""
+"""How many upcoming reads the search compares an appended text with. Looking further ahead rarely prunes more."""
 
 
 class CompletionPoint(NamedTuple):
-    """One completion: what may be done before it, and what must be."""
+    """The steps that are in flight just before one completion. The search may linearize any of them at this point."""
 
     completing: int
-    """The bit of the operation that completes here."""
+    """The bit of the step that completes here. The search must linearize that step before it moves on."""
     exact_observers: Mapping[State, int]
-    """Bits of the observers in flight that accept this state alone."""
+    """For each state, the bits of the observers in flight that accept only that state."""
     observers: tuple[tuple[int, frozenset[State]], ...]
-    """The other observers."""
+    """The bit and the accepted states of each observer in flight that does not accept exactly one state."""
     changes: tuple[InFlightChange, ...]
-    """Definite ones in flight, the one that completes soonest first."""
+    """The definite changes in flight, ordered by completion."""
     sources: Mapping[State, int]
-    """Bits of those that lead to this state."""
+    """For each state, the bits of the definite changes in flight that write that state."""
     unobserved: int
-    """Bits of blind changes to UNSEEN among them."""
+    """The bits of the blind definite changes in flight that write the state UNOBSERVED."""
     available: int
-    """Bits of the optional changes that were invoked before."""
+    """The bits of the optional changes that were invoked before this completion."""
     resets: int
-    """Bits of changes among `changes` that leave a state of their own, whatever they met."""
+    """The bits of the definite changes in flight that replace the register's value instead of appending to it."""
     upcoming_reads: tuple[tuple[int, str, int], ...]
-    """Texts that are read here or later with no reset invoked from now on: (bit of the read or 0, text, the
-    place of its completion)."""
+    """In a history with appends, the next reads that complete before another replacing write is invoked.
+
+    Each entry has the read's bit (0 if it is not in flight yet), the text that it returned, and the position of its
+    completion.
+    """
 
 
 class InFlightChange(NamedTuple):
-    """A definite change in flight."""
+    """A definite change that has been invoked but has not completed at some completion point."""
 
     bit: int
     position: int
-    """Of its completion, in the order of all."""
+    """The position of the change's completion among all completions."""
     effect_id: int
-    """The same for all that do the same thing."""
+    """A number shared by all changes that accept the same states and write the same state."""
     step: Step
 
 
 class SlottedStep(NamedTuple):
-    """A definite operation, at the place of its completion."""
+    """A definite step, with the bit that represents it in the search's bit masks while it is in flight."""
 
     bit: int
     first_point: int
-    """The first moment in which it is in flight."""
+    """The index of the first completion point at which the step is in flight."""
     step: Step
 
 
 def group_by_effect(optional: Sequence[Step]) -> list[tuple[Step, int]]:
-    """One of each that do the same thing, and the bits of all of those."""
+    """Group optional changes that have the same effect. Return one step of each group with the group's bit mask."""
     effects: dict[tuple[object, ...], tuple[Step, int]] = {}
     for index, step in enumerate(optional):
         effect = _effect(step)
@@ -82,7 +78,11 @@ def _effect(step: Step) -> tuple[object, ...]:
 def build_completion_points(
     definite: Sequence[Step], optional: Sequence[Step], appends: bool
 ) -> tuple[list[CompletionPoint], list[SlottedStep]]:
-    """A moment for each completion, in order. A bit is free again for others once its operation has completed."""
+    """Return a CompletionPoint and a SlottedStep for each definite step, both in completion order.
+
+    A step's bit is reused after the step completes, so the bit masks grow with concurrency and not with the length of
+    the history.
+    """
     completing = sorted(definite, key=lambda step: step.completed or 0)
     position_of = {step.invoked: position for position, step in enumerate(completing)}
     effects: dict[tuple[object, ...], int] = {}
@@ -143,7 +143,7 @@ def build_completion_points(
 def _upcoming_reads(
     definite: Sequence[Step], optional: Sequence[Step], completing: Sequence[Step]
 ) -> dict[int, list[tuple[Step, str, int]]]:
-    """For each completion the reads, that completion's or later ones', before which nothing resets the text."""
+    """Map each completion to the next reads that complete before another replacing write is invoked."""
     if any(step.appends is None for step in optional):
         return {}
     resets = sorted(step.invoked for step in definite if step.target is not None)

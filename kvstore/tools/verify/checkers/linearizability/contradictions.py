@@ -1,4 +1,17 @@
-"""X."""
+"""Detection of linearizability violations that can be found without a search.
+
+Suppose that only one change can have written a state in time for the steps that observed it. Then the change and those
+observers are consecutive in every linearization, with no step of another state between them. So the register held the
+state from the first completion among them until the last invocation among them. That interval is the state's *zone*
+(Gibbons and Korach, "Testing shared memories", 1997). Three rules follow:
+
+- Two zones do not overlap.
+- No operation on another state begins and ends inside a zone.
+- No observer of the state completes before the change is invoked.
+
+With many concurrent operations, a search would try all orders of the unrelated operations before it noticed that one of
+these rules is broken.
+"""
 
 from __future__ import annotations
 
@@ -11,29 +24,31 @@ from kvstore.tools.verify.checkers.linearizability.steps import NEVER, State, St
 
 
 class Contradiction(NamedTuple):
-    """Operations that can't all be as they were told."""
+    """A set of operations whose recorded results cannot all be correct."""
 
     position: int
-    """The place of the completion by which there is surely no order."""
+    """The position of the completion by which the history is certainly not linearizable."""
     invoked: frozenset[int]
-    """The operations, by their invocations."""
+    """The contradicting operations, identified by the positions of their invocations."""
 
 
 class _Zone(NamedTuple):
+    """An interval of event positions during which the register must have held one particular state."""
+
     begin: int
     end: int
     position: int
-    """The place of the latest completion that it rests on."""
+    """The position of the latest completion that the zone is derived from."""
     invoked: frozenset[int]
-    """What it rests on."""
+    """The operations that the zone is derived from, identified by the positions of their invocations."""
 
 
 def find_contradiction(
     completing: Sequence[Step], optional: Sequence[Step], initial_states: Collection[State]
 ) -> Contradiction | None:
-    """The one that is seen earliest; None: none is seen, and a search must tell.
+    """Return the earliest contradiction that the zone rules reveal, or None if only a search can decide.
 
-    completing: the definite operations, in the order of their completions.
+    `completing` holds the definite steps in completion order.
     """
     needs: dict[State, list[int]] = defaultdict(list)
     sources: dict[State, list[Step]] = defaultdict(list)
@@ -69,7 +84,7 @@ def find_contradiction(
 def _build_zone(
     observed: Sequence[int], change: Step | None, completing: Sequence[Step], completions: Sequence[int]
 ) -> _Zone:
-    """change: None where the register began so."""
+    """Return the zone of a state, given its observers and the change that wrote it (None for the initial state)."""
     last = max(observed, key=lambda position: completing[position].invoked)
     end = completing[last].invoked
     if change is None:
@@ -85,7 +100,10 @@ def _build_zone(
 def _operations_inside_zones(
     zones: Mapping[State, _Zone], completing: Sequence[Step], completions: Sequence[int]
 ) -> list[Contradiction]:
-    """Of each zone one, a blind change rather than what itself rests on a state: that is easier to explain."""
+    """Return a contradiction for each zone that contains a whole operation on another state.
+
+    A blind change is preferred to an operation that depends on a state, because it is easier to explain.
+    """
     found = []
     for state, zone in zones.items():
         within: Step | None = None

@@ -1,34 +1,38 @@
-"""Is there an order? Wing and Gong's search for the order of one register's operations, with Lowe's memory.
+"""The search for a linearization of one register's operations, by Wing and Gong's algorithm with Lowe's memoization.
 
-Herlihy and Wing (1990): each operation takes effect at one moment between its invocation and its completion. The
-search (Wing, Gong 1993) builds an order from the front; Lowe (2017) remembers each (operations done, state) that it
-has been at, for the way there does not matter. Seven things keep it small, and each only leaves out what can't help.
-Below, an *order* is one of all that is left to do, that explains every answer; "definite" is what surely happened.
+A history is linearizable (Herlihy and Wing, 1990) if each operation can be taken to happen at one instant between its
+invocation and its completion. The search (Wing and Gong, 1993) builds a linearization from the front and backtracks. It
+remembers each pair of linearized operations and register state that it has visited (Lowe, 2017), because the path to
+such a configuration does not matter. steps.py defines the terms definite, optional, change, observer and blind.
 
-1. *A window.* What is done is told by the number of completions passed and a bit for each operation in flight, not
-   by a bit for each operation: a history with little concurrency takes linear time, however long it is.
-2. *An observer that agrees with the state is done at once.* Take an order in which it comes later, and move it here:
-   it changes nothing, and it has been invoked. So only changes are tried.
-3. *A change that never completed is tried only where the next to be done needs it.* It is optional. In an order where
-   the next change over it is blind, and nobody looks in between, it can be left out. So it can be assumed to stand
-   right before somebody who accepts its state and has been invoked: a definite one, or another optional change that
-   is itself needed. Where texts are appended to, this does not hold, and all are tried.
-4. *Of two ways to the same place the one that used fewer optional changes can do all that the other can.* Those that
-   do the same thing are used in the order of their invocation, so one way's are a subset of the other's or neither's.
-5. *A change that no observer ever accepts* is done for nothing where the state is of that kind already, or right
-   before a blind change: nobody can tell. (States that the same observers accept are one state: translation.py.)
-6. *A state is not left while somebody waits for it whom no other change can serve in time.* Whoever accepts this state
-   alone must meet it before it completes; if no change to it is left that is invoked by then, this is the last chance.
-   So an operation of another state that completes before the last of those was invoked can't be done any more.
-   Where values are unique a wrong turn is so noticed where it is taken. What contradicts itself whatever the turns is
-   seen before the search begins (`contradiction` in moments.py).
-7. *Of changes in flight that do the same thing the one that completes soonest goes first:* where it has gone later,
-   that one and the one in its place can change places.
+Seven optimizations keep the search small. None of them can discard the only linearization.
 
-What is left is tried in the order of urgency: first the change that itself, or a reader of whose state, completes
-soonest.
+1. *Sliding window.* A configuration stores the number of completions passed and one bit per operation in flight,
+   instead of one bit per operation. A history with little concurrency therefore takes linear time, however long it is.
+2. *An observer that accepts the current state is linearized at once.* In a linearization that has the observer later,
+   it can be moved here, because it changes nothing and has already been invoked. So the search branches only on
+   changes.
+3. *An optional change is tried only when another step needs its state.* If a blind change overwrites an optional change
+   before any step observes it, the optional change can be dropped. So an optional change can be assumed to come
+   directly before an invoked step that accepts its state: a definite step, or another optional change that is itself
+   needed. This does not hold for appends, so in a history with appends all optional changes are tried.
+4. *Of two paths to one configuration, the path that used a subset of the other's optional changes is at least as good.*
+   Optional changes with the same effect are used in invocation order, so that equivalent paths have comparable sets.
+5. *A change whose state no step accepts is linearized without branching*, either when the register is already in such a
+   state or directly before a blind change. No observer can tell the difference. (translation.py merges states that the
+   same steps accept.)
+6. *A state is not overwritten while a pending step needs it and no other change can restore it in time.* A step that
+   accepts only this state must see the state before the step completes. If no remaining change to the state is invoked
+   by then, overwriting the state makes that step impossible. When written values are unique, the search thus notices a
+   wrong choice as soon as it makes it. Contradictions that do not depend on any choice are found before the search
+   starts (contradictions.py).
+7. *Among changes in flight with the same effect, the one that completes first is linearized first.* In a linearization
+   that has it later, the two changes can be swapped.
 
-Whoever uses a search gives it steps as long as they like: it stops and goes on where it was.
+The remaining choices are tried in order of urgency. A change is most urgent if it, or an observer of its state,
+completes soonest.
+
+The search is resumable: the caller runs it for any number of steps at a time.
 """
 
 from __future__ import annotations
@@ -46,29 +50,32 @@ from kvstore.tools.verify.checkers.linearizability.state_demand import StateDema
 from kvstore.tools.verify.checkers.linearizability.steps import NEVER, UNOBSERVED, State, Step, steps_leading_to
 
 OPTIONAL_PENALTY: Final = 0.5
-"""An optional change is used after a definite one that helps the same."""
+"""Added to the urgency of an optional change, so that it is tried after a definite change that is equally urgent."""
 
 _Configuration = tuple[int, State, int, int]
-"""(completions passed, state, bits done of those in flight, bits of optional changes used)."""
+"""A node of the search tree: (completions passed, state, linearized steps in flight, optional changes used).
+
+The last two items are bit masks.
+"""
 
 
 class _Transition(NamedTuple):
-    """Where a change leads."""
+    """The result of linearizing one more change in a configuration of the search."""
 
     urgency: float
-    """The place of the first completion that it helps: lower is more urgent."""
+    """The position of the first completion that needs this change. Lower values are tried first."""
     position: int
-    """Of its own completion."""
+    """The position of the change's own completion, or NEVER for an optional change."""
     target: State
     done: int
     used: int
 
 
 class Search:
-    """The search over one register's operations."""
+    """A resumable depth-first search for a linearization of one register's steps."""
 
     def __init__(self, steps: Iterable[Step], initial: Iterable[State]) -> None:
-        """initial: the state at the beginning, or several if it is one of them and not known which."""
+        """Prepare the search. `initial` holds every state that the register may have at the start."""
         ordered = sorted(steps, key=lambda step: step.invoked)
         optional = [step for step in ordered if step.completed is None and step.is_change]
         definite = [step for step in ordered if step.completed is not None]
@@ -80,16 +87,19 @@ class Search:
         self._stack: list[_Configuration] = []
         self.completions = [entry.step.completed or 0 for entry in slotted]
         self.steps = 0
-        """How many places were visited."""
+        """The number of configurations expanded so far."""
         self.furthest = 0
-        """How many completions were passed, or looked ahead to. The next one is not explained, if the answer is no."""
+        """The most completions that the search has passed or looked ahead to.
+
+        If the history is not linearizable, the completion at this position is the one that cannot be explained.
+        """
         self.is_linearizable: bool | None = None
         initial_states = list(initial)
         contradiction_found = (
             None if self._appends else find_contradiction([entry.step for entry in slotted], optional, initial_states)
         )
         self.suspects: frozenset[int] = frozenset() if contradiction_found is None else contradiction_found.invoked
-        """Operations that contradict one another, by their invocations, where that is seen without a search."""
+        """The invocation positions of operations that contradict each other, if that was found without searching."""
         if contradiction_found is not None:
             self.is_linearizable = False
             self.furthest = contradiction_found.position
@@ -98,7 +108,7 @@ class Search:
             self._visit(0, state, 0, 0)
 
     def run(self, steps: int) -> bool | None:
-        """Searches on, for so many steps at most. Whether there is an order; None: not known yet."""
+        """Search for at most `steps` more steps. Return whether a linearization exists, or None if undecided."""
         end = self.steps + steps
         while self.is_linearizable is None:
             if not self._stack:
@@ -112,11 +122,11 @@ class Search:
 
     @property
     def stuck_at(self) -> int:
-        """When the answer is no: the order of the completion that nothing explains."""
+        """The event position of the completion that cannot be explained. Valid only if no linearization exists."""
         return self.completions[self.furthest]
 
     def _visit(self, passed: int, state: State, done: int, used: int) -> None:
-        """Does what costs nothing here, passes the completions of what is done, and keeps the place for later."""
+        """Advance a configuration as far as possible without branching, then prune it or push it on the stack."""
         points = self._points
         while True:
             if passed == len(points):
@@ -144,7 +154,7 @@ class Search:
         self._stack.append((passed, state, done, used))
 
     def _expand(self, configuration: _Configuration) -> None:
-        """Reaches every place that a change leads to, and what is most urgent last: it is gone on with first."""
+        """Visit each configuration that one more change leads to. The most urgent is pushed last, so it is next."""
         passed, state, _, _ = configuration
         transitions = sorted(
             self._transitions(configuration),
@@ -197,7 +207,7 @@ class Search:
         return step.target if step.appends is None else f"{state}{step.appends}"
 
     def _needed_states(self, point: CompletionPoint, done: int, free: int) -> set[State]:
-        """The states that somebody waits for. `free`: the optional changes that are left."""
+        """Return the states that some pending step accepts. `free` is the bit mask of unused optional changes."""
         needed: set[State] = {state for state, bits in point.exact_observers.items() if bits & ~done}
         for bit, accepts in point.observers:
             if not done & bit:
@@ -212,7 +222,7 @@ class Search:
         return needed
 
     def _is_dead_end(self, point: CompletionPoint, state: State, done: int) -> bool:
-        """Texts only grow until the next reset: one that is read later must begin with what is there."""
+        """Return True if an upcoming read does not start with the current text, which appends can only extend."""
         if point.resets & ~done:
             return False
         for bit, text, position in point.upcoming_reads:

@@ -1,4 +1,7 @@
-"""X."""
+"""An index of the steps that need each register state, which the search uses to prune and order its choices.
+
+See optimization 6 in search.py.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,14 @@ from kvstore.tools.verify.checkers.linearizability.completion_points import Comp
 from kvstore.tools.verify.checkers.linearizability.steps import NEVER, State, Step
 
 LOOK_BACK: Final = 16
-"""How many of those that wait for a state are looked at: the last to complete are nearly always the last invoked."""
+"""How many of the steps that need a state are examined. The last to complete are nearly always the last invoked."""
 
 
 class StateDemand:
-    """For each state who accepts it alone, and which changes lead to it: is leaving it now leaving it for good?"""
+    """Tracks, for each register state, the steps that accept only that state and the changes that write it.
+
+    The linearizability search uses this to tell whether overwriting a state would make a later step impossible.
+    """
 
     def __init__(
         self, slotted: Sequence[SlottedStep], optional: Sequence[Step], points: Sequence[CompletionPoint]
@@ -42,7 +48,10 @@ class StateDemand:
                 self._optional_sources[step.target] |= 1 << index
 
     def blocking_position(self, passed: int, state: State, done: int, used: int) -> int | None:
-        """The place of the latest invoked of those that must meet the state before it is left; None: it may be left."""
+        """Return the position of a pending step that needs `state` and that no other change can serve in time.
+
+        If there are several such steps, the one invoked last is chosen. None means that the state may be overwritten.
+        """
         positions = self._positions.get(state)
         if positions is None or self._points[passed].sources.get(state, 0) & ~done:
             return None
@@ -59,7 +68,7 @@ class StateDemand:
         return found
 
     def first_position(self, passed: int, state: State, done: int) -> int:
-        """The place of the first completion of those that wait for the state, or beyond all."""
+        """Return the position of the first pending step that needs `state`, or the number of steps if there is none."""
         positions = self._positions.get(state, ())
         for index in range(bisect_left(positions, passed), len(positions)):
             entry = self._slotted[positions[index]]
@@ -68,7 +77,7 @@ class StateDemand:
         return len(self._slotted)
 
     def _next_source(self, passed: int, state: State, used: int) -> int:
-        """When the next change to this state is invoked, of those that are not in flight."""
+        """Return when the next change to `state` is invoked, ignoring definite changes already in flight."""
         sources = self._sources.get(state, ())
         index = bisect_right(sources, self._completions[passed])
         invoked_at = sources[index] if index < len(sources) else NEVER

@@ -1,4 +1,9 @@
-"""X."""
+"""The input of the linearizability search: operations reduced to the states that they accept and produce.
+
+A step is *definite* if it certainly took effect between its invocation and its completion. A step is *optional* if it
+may take effect at any time after its invocation, or never. A *change* writes a state, and an *observer* only reads the
+state. A change is *blind* if it accepts any previous state.
+"""
 
 from __future__ import annotations
 
@@ -7,32 +12,35 @@ from typing import Final, NamedTuple
 
 State = Hashable
 UNOBSERVED: Final = -1
-"""The state that no observer accepts: every change to such a state leads here."""
+"""The single state that stands for all register states that no operation accepts."""
 NEVER: Final = 2**62
-"""Later than every event."""
+"""A position that is later than every event in a history."""
 
 
 class Step(NamedTuple):
-    """One operation, as the search sees it."""
+    """One operation, reduced to what the linearizability search needs to know."""
 
     invoked: int
     completed: int | None
-    """None: it may take effect at any time after its invocation, or never."""
+    """The position of the completion. None for an optional step, which may take effect at any later time or never."""
     accepts: frozenset[State] | None = None
-    """The states that it can meet. None: any."""
+    """The register states in which the step can take effect. None means any state."""
     target: State | None = None
-    """The state that it leaves. None: it only observes."""
+    """The register state after the step. None if the step only observes or appends."""
     appends: str | None = None
-    """Instead of a target: what it puts behind the text that is there."""
+    """For an append, which has no fixed target: the text that is added to the register's current text."""
 
     @property
     def is_change(self) -> bool:
-        """Whether it leaves another state than it met."""
+        """True if the step writes to the register, False if it only observes the register."""
         return self.target is not None or self.appends is not None
 
 
 def steps_leading_to(steps: Iterable[Step], needed: set[State]) -> list[Step]:
-    """Those that lead to a needed state, at once or by others of them. What they accept is needed, too."""
+    """Return the steps that lead to a state in `needed`, directly or by enabling another such step.
+
+    The states that the returned steps accept are added to `needed` in place.
+    """
     found: list[Step] = []
     left = list(steps)
     while useful := [step for step in left if step.target in needed]:

@@ -1,22 +1,27 @@
-"""One key's reads, puts, deletes, compare-and-sets and appends, translated for the search.
+"""Translation of one key's reads, puts, deletes, compare-and-sets and appends into steps for the search.
 
-A state of a key is a write of it: its value and the version that was told of it. What an operation accepts is the set
-of states that agree with all that it said:
+A state of the key corresponds to a write: it consists of the written value and the version that the write returned. An
+operation accepts the states that agree with everything recorded about the operation:
 
-* a read, the states with its value, and with its version if it told one;
-* a compare-and-set that was done, those with the expected value or version;
-* a conflict, those with what it saw instead, and not with what was expected. A conflict that saw nothing: all others.
+- A read accepts the states that have its value and, if it returned a version, that version.
+- A successful compare-and-set accepts the states that have the expected value or version.
+- A conflict accepts the states that have the value or version it saw and not the expected one. If the conflict did not
+  report what it saw, it accepts every state except the expected one.
 
-So the model goes by values where only values were told, and by versions where those were. By values alone two writes
-of one value are the same state, and a reader may have read either: workloads write unique values, or record versions.
-A write whose version nobody knows may be the one with a version that no acknowledged write has. It is not tied to the
-first read that shows such a version, so of several such writes of one value a mistake between them can go unseen.
+So states are compared by version where versions were recorded, and by value otherwise. Without versions, two writes of
+the same value produce the same state and a read may have seen either, so workloads should write unique values or record
+versions. A write whose version is unknown may match any version that no acknowledged write has. Such a write is not
+bound to the first read that returns such a version, so a mix-up between several such writes of the same value can go
+undetected.
 
-Optional, at any time after their invocation, once or never: what is unknown, and every weak write, whatever was said
-of it. Left out: what is proved not done, reads without an answer, and optional changes that are of no use, for no
-definite operation accepts their state, nor does any other optional change that is of use. That is sound: take an order
-with such changes. What follows one of them, up to the next blind change, would have to accept its state, so it is of no
-use either. Leave all of them out: up to that blind change the state is what it was before, and nobody looks.
+Operations with an unknown outcome, and all weak writes even if acknowledged, become optional steps: they take effect
+once at any time after their invocation, or never.
+
+Three kinds of operation are dropped: operations that certainly failed, reads without a response, and useless optional
+changes. An optional change is useless if neither a definite operation nor a useful optional change accepts its state.
+Dropping useless changes is sound. In a linearization that contains one, every step after it and before the next blind
+change must accept its state, so those steps are useless too. If all of them are removed, the register keeps its earlier
+state until that blind change, and no step observes the difference.
 """
 
 from __future__ import annotations
@@ -45,31 +50,32 @@ WRITES: Final = frozenset(
 WEAK: Final = frozenset((OperationKind.WEAK_PUT, OperationKind.WEAK_DELETE))
 KINDS: Final = frozenset((*WRITES, OperationKind.READ, OperationKind.APPEND))
 STRONG: Final = KINDS - WEAK - {OperationKind.FENCED_PUT}
-"""What promises an order."""
+"""The kinds of operation that must be linearizable. The search runs only if a history has one of them."""
 
 
 @dataclass(frozen=True)
 class _RawState:
-    """A state, before those that nobody can tell apart are made one."""
+    """A key's value and version, before states that no operation can tell apart are merged."""
 
     value: State
     version: Any
-    """UNSET when nobody told."""
+    """UNSET if the history does not record the version."""
 
 
 _ANY: Final = object()
-"""In place of a version, for all of them."""
+"""A wildcard version in the keys of a `_StateIndex`."""
 _StateIndex = dict[tuple[Any, Any], list[tuple[_RawState, int]]]
-"""States by value and version; UNSET in place of a value for all of them."""
+"""Maps (value, version) to the matching states and their ids. UNSET is the wildcard value, _ANY the wildcard version.
+"""
 
 
 class _Unique:
-    """A value or version that is none of those in the history. It equals itself alone."""
+    """A placeholder that equals only itself. It stands for a value or version that does not occur in the history."""
 
 
 @dataclass(frozen=True)
 class _Observation:
-    """What an observer says of the state it met."""
+    """What an operation's result implies about the key's state at that instant. UNSET fields imply nothing."""
 
     value: Any = UNSET
     version: Any = UNSET
@@ -78,12 +84,12 @@ class _Observation:
 
 
 class Translation:
-    """One key's operations, as steps of a search."""
+    """One key's operations, converted into the steps and initial states of a linearizability search."""
 
     def __init__(
         self, operations: Sequence[Operation], initial: Any = None, *, any_initial_state: bool = False
     ) -> None:
-        """any_beginning: the key may have held anything at the beginning, instead of `initial`."""
+        """Translate the operations. With `any_initial_state`, the key may start with any value instead of `initial`."""
         self.operations = [operation for operation in operations if is_relevant(operation)]
         self._is_text = any(operation.kind == OperationKind.APPEND for operation in self.operations)
         if self._is_text:
@@ -123,11 +129,11 @@ class Translation:
         ]
 
     def search(self) -> Search:
-        """A new search."""
+        """Create a new search over the translated steps."""
         return Search(self.steps, self.initial_states)
 
     def _possible_initial_states(self) -> Iterable[_RawState]:
-        """What a key may have held before the first operation: what somebody claims to have seen, or something else."""
+        """Yield the states that the key may have started in: each observed state, and one that nothing observes."""
         yield _RawState(_Unique(), _Unique())
         for operation in self.operations:
             observation = _observation_of(operation)
@@ -140,7 +146,7 @@ class Translation:
                 yield _RawState(value, None if value is None else observation.version)
 
     def _unobserved_text_changes(self) -> list[Operation]:
-        """Changes whose text is in none that was accepted: before the next one of those, a reset wiped it out."""
+        """Return the changes whose text appears in no observed value, so they were overwritten before any read."""
         accepted = [str(state) for step in self.steps for state in step.accepts or ()]
         unobserved = []
         for operation, step in zip(self.operations, self.steps, strict=True):
@@ -153,7 +159,7 @@ class Translation:
         return unobserved
 
     def _possible_initial_texts(self) -> set[State]:
-        """The same for texts: the beginning of a text that is read, or something else."""
+        """Return the texts that the key may have started with: each prefix of an observed text, and one other text."""
         read = [str(state) for step in self.steps for state in step.accepts or ()]
         return {"\0", *(text[:length] for text in read for length in range(len(text) + 1))}
 
@@ -172,7 +178,7 @@ class Translation:
             return None
         versions = [_ANY] if observation.version is UNSET else [observation.version]
         if observation.version is not UNSET and observation.version not in self._known_versions:
-            versions.append(UNSET)  # nobody knows the version of those
+            versions.append(UNSET)  # A write whose version was not recorded may have this version.
         candidates = (entry for version in versions for entry in index.get((observation.value, version), ()))
         return frozenset(number for raw_state, number in candidates if self._matches(raw_state, observation))
 
@@ -198,7 +204,7 @@ class Translation:
 
 
 def simplify(steps: Sequence[Step], initial_states: Iterable[State]) -> tuple[list[Step], set[State]]:
-    """Without changes that are of no use, and with one state for all those that the same observers accept."""
+    """Drop useless optional changes, and merge states that the same steps accept. Return steps and initial states."""
     definite = [step for step in steps if step.completed is not None]
     optional = [step for step in steps if step.completed is None and step.accepts != frozenset((step.target,))]
     needed: set[State] = {state for step in definite for state in step.accepts or ()}
@@ -223,7 +229,7 @@ def simplify(steps: Sequence[Step], initial_states: Iterable[State]) -> tuple[li
 
 
 def is_relevant(operation: Operation) -> bool:
-    """Whether the operation constrains a register, or may change it."""
+    """Return True if the operation may have changed the register or reveals something about its state."""
     if operation.kind not in KINDS or operation.outcome is Outcome.FAIL:
         return False
     if operation.kind == OperationKind.READ:
@@ -236,7 +242,7 @@ def is_relevant(operation: Operation) -> bool:
 
 
 def is_optional(operation: Operation) -> bool:
-    """Whether it takes effect at some time after its invocation, or never."""
+    """Return True if the operation may take effect at any time after its invocation, or never."""
     return operation.kind in WEAK or operation.is_open
 
 
@@ -245,12 +251,12 @@ def _completed(operation: Operation) -> int | None:
 
 
 def _is_observer(operation: Operation) -> bool:
-    """Whether it changes nothing, and only tells what it met."""
+    """Return True if the operation only observed the register, as a read or a conflict does."""
     return operation.kind == OperationKind.READ or operation.outcome is Outcome.CONFLICT
 
 
 def has_observation(operation: Operation) -> bool:
-    """Whether it tells anything of what it met."""
+    """Return True if the operation's completion recorded a value or a version."""
     return operation.result is not UNSET or operation.version is not UNSET
 
 
@@ -275,7 +281,7 @@ def _observation_of(operation: Operation) -> _Observation | None:
 
 
 def _observed_state(operation: Operation) -> tuple[Any, Any]:
-    """(value, version) that was told; an absent key has neither."""
+    """Return the value and version that an operation observed. For an absent key they are None and UNSET."""
     value = operation.result if operation.result is UNSET else _comparable(operation.result)
     if operation.result is None or (operation.result is UNSET and operation.version is None):
         return _comparable(None), UNSET
@@ -291,14 +297,14 @@ def _values_of_versions(operations: Iterable[Operation]) -> dict[Any, State]:
 
 
 def _comparable(value: Any) -> State:
-    """The value as something that can be compared: 1, true and "1" differ."""
+    """Return a hashable form of a JSON value in which 1, true and "1" are all different."""
     if value is None or isinstance(value, str):
         return value
     return orjson.dumps(value, option=orjson.OPT_SORT_KEYS)
 
 
 def _text_step(operation: Operation) -> Step:
-    """Where texts are appended to, a state is the text. Versions are not looked at."""
+    """Translate an operation on a key that has appends. The state is the key's text, and versions are ignored."""
     completed = _completed(operation)
     if operation.kind == OperationKind.READ or operation.outcome is Outcome.CONFLICT:
         return Step(operation.invoked, completed, frozenset((_text(operation.result),)))

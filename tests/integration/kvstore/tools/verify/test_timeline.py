@@ -68,7 +68,7 @@ def test_lanes_bars_and_the_few_that_can_t_be_ordered(tmp_path: Path) -> None:
         """
         const text = selector => [...document.querySelectorAll(selector)].map(element => element.textContent);
         const boxes = [...document.querySelectorAll('.op')].map(op => op.getBoundingClientRect());
-        return {title: document.title, lanes: text('.who'), shown: text('.op.shown'),
+        return {title: document.title, lanes: text('.process'), shown: text('.op.shown'),
           rows: text('tbody td:first-child'), open: text('.op.open'),
           narrow: boxes.filter(box => box.width < 40 || box.height < 20).length,
           cut: [...document.querySelectorAll('.op')].filter(op => op.scrollWidth > op.clientWidth + 1).length};
@@ -91,7 +91,8 @@ def test_the_keyboard_goes_everywhere(tmp_path: Path) -> None:
     told = in_browser(
         """
         const first = document.querySelector('.op[tabindex="0"]'), seen = [];
-        const at = () => seen.push([document.activeElement.textContent, document.querySelector('.told').textContent]);
+        const at = () => seen.push([document.activeElement.textContent,
+          document.querySelector('.description').textContent]);
         first.focus(); at();
         for (const key of ['n', 'n', 'ArrowUp', 'End', 'Home', 'p']) {
           document.activeElement.dispatchEvent(new KeyboardEvent('keydown', {key, bubbles: true})); at();
@@ -119,7 +120,8 @@ def test_views_can_be_changed(tmp_path: Path) -> None:
         const buttons = [...document.querySelectorAll('.choice button')];
         const click = name => buttons.find(button => button.textContent === name).click();
         const seen = () => [...document.querySelectorAll('.op')].filter(op => op.offsetParent !== null).length;
-        const before = seen(); click('only these 3'); const only = seen(); click('all around'); const after = seen();
+        const before = seen(); click('only these 3'); const only = seen();
+        click('all operations'); const after = seen();
         const style = document.createElement('style'); style.textContent = '.op { transition: none !important; }';
         document.head.append(style);
         const lefts = () => [...document.querySelectorAll('.op')].map(op => op.getBoundingClientRect().left);

@@ -38,13 +38,13 @@ def test_a_set_keeps_what_was_acknowledged() -> None:
 @pytest.mark.parametrize(
     ("calls", "says"),
     [
-        ([add(1), read_all()], "element 1 of set 's' was lost"),
-        ([add(1, "unknown"), read_all(1), read_all()], "was lost"),
-        ([add(1), read_all(), read_all(1)], "known, then absent from a read, then there again"),
-        ([read_all(7)], "element 7, which nobody had added"),
-        ([add(3, "fail"), read_all(3)], "which nobody had added"),
+        ([add(1), read_all()], "Set 's' lost element 1"),
+        ([add(1, "unknown"), read_all(1), read_all()], "lost element"),
+        ([add(1), read_all(), read_all(1)], "missing from a read after it was added, and then reappeared"),
+        ([read_all(7)], "element 7, which no client had added"),
+        ([add(3, "fail"), read_all(3)], "which no client had added"),
         ([add(1), read_all(1, 1)], "more than once"),
-        ([add(1, level="weak"), read_all(level="weak")], "was lost"),
+        ([add(1, level="weak"), read_all(level="weak")], "lost element"),
     ],
 )
 def test_a_set_that_loses_or_invents(calls: list[list[dict[str, Any]]], says: str) -> None:
@@ -93,7 +93,7 @@ def test_a_counter_out_of_bounds(number: int, says: str) -> None:
 def test_a_counter_does_not_go_back() -> None:
     judgement = counters.check(in_a_row(increment(1, 1, "unknown"), count(1), count(0)))
 
-    assert "went back" in what(judgement)
+    assert "decreased" in what(judgement)
 
 
 def test_a_counter_may_go_down_where_that_was_asked_for() -> None:
@@ -141,9 +141,9 @@ def test_a_lock_goes_from_hand_to_hand() -> None:
             "was held by process 1 (fence 10) and process 2 (fence 11) at once",
         ),
         ([acquire(1, 10, 0.0), renew(1, 10, 1.5), acquire(2, 11, 2.5)], "at once, from 2.600 to 3.500 s"),
-        ([acquire(1, 10, 0.0), renew(1, 10, 1.0, "conflict")], "cut short"),
-        ([acquire(1, 10, 0.0), acquire(2, 9, 3.0)], "under fence 9 after it had been under 10"),
-        ([acquire(1, 10, 0.0), acquire(2, 10, 3.0)], "granted twice under fence 10"),
+        ([acquire(1, 10, 0.0), renew(1, 10, 1.0, "conflict")], "ended early"),
+        ([acquire(1, 10, 0.0), acquire(2, 9, 3.0)], "with fence 9 after the higher fence 10"),
+        ([acquire(1, 10, 0.0), acquire(2, 10, 3.0)], "granted twice with fence 10"),
         ([acquire(1, 10, 0.0, permits=2), acquire(2, 11, 0.2, permits=2), acquire(3, 12, 0.4, permits=2)], "at once"),
     ],
 )
@@ -168,7 +168,7 @@ def test_fenced_writes_go_by_the_fence() -> None:
     wrong = in_a_row(fenced(1, 10), fenced(2, 11), fenced(1, 10))
 
     assert locks.check(right).verdict is Verdict.VALID
-    assert "took a write under fence 10 of lock 'l' after it had taken one under 11" in what(locks.check(wrong))
+    assert "accepted a write with the stale fence 10 of lock 'l' after fence 11" in what(locks.check(wrong))
 
 
 def vote(process: int, candidate: str, winner: str | None, outcome: str = "ok") -> list[dict[str, Any]]:
@@ -179,9 +179,9 @@ def vote(process: int, candidate: str, winner: str | None, outcome: str = "ok") 
     ("calls", "says"),
     [
         ([vote(1, "a", "a"), vote(2, "b", "b")], "more than one winner: 'a' and 'b'"),
-        ([vote(1, "a", "z")], "won by 'z', whom nobody had proposed"),
-        ([vote(1, "a", None, "fail"), vote(2, "b", "a")], "proved to have failed"),
-        ([vote(1, "a", "a"), one(3, "result", "v", told_value=None)], "decided, and later it was not"),
+        ([vote(1, "a", "z")], "won by 'z', which no client had proposed"),
+        ([vote(1, "a", None, "fail"), vote(2, "b", "a")], "reported as failed"),
+        ([vote(1, "a", "a"), one(3, "result", "v", told_value=None)], "a later read reported no winner"),
     ],
 )
 def test_a_vote_that_is_none(calls: list[list[dict[str, Any]]], says: str) -> None:
@@ -206,7 +206,7 @@ def weak_put(version: str, outcome: str = "ok") -> list[dict[str, Any]]:
     ("calls", "says"),
     [
         ([weak_put("10"), inspect("n1", "10"), inspect("n2", None)], "n1: version 10; n2: no version"),
-        ([weak_put("10"), inspect("n1", "20"), inspect("n2", "20")], "which nobody wrote"),
+        ([weak_put("10"), inspect("n1", "20"), inspect("n2", "20")], "which no client wrote"),
         ([weak_put("0a"), weak_put("10"), inspect("n1", "0a"), inspect("n2", "0a")], "was lost to an older one"),
     ],
 )
@@ -231,9 +231,9 @@ BOTH = ("monotonic-reads", "read-your-writes")
 @pytest.mark.parametrize(
     ("calls", "says"),
     [
-        ([session_read("11", *BOTH), session_read("10", *BOTH)], "after it had read 11"),
-        ([session_read("11", *BOTH), session_read(None, *BOTH)], "after it had read 11"),
-        ([weak_put("11"), session_read("10", *BOTH)], "after it had written 11"),
+        ([session_read("11", *BOTH), session_read("10", *BOTH)], "after it had read version 11"),
+        ([session_read("11", *BOTH), session_read(None, *BOTH)], "after it had read version 11"),
+        ([weak_put("11"), session_read("10", *BOTH)], "after it had written version 11"),
     ],
 )
 def test_a_session_that_goes_back(calls: list[list[dict[str, Any]]], says: str) -> None:
@@ -285,12 +285,12 @@ def at_once(*calls: list[dict[str, Any]]) -> list[dict[str, Any]]:
 @pytest.mark.parametrize(
     ("calls", "says"),
     [
-        ([transfer("x"), audit("", 0, 0)], "was lost"),
-        ([transfer("x", "conflict"), audit("x", -5, 5)], "nobody had added"),
-        ([transfer("x", "unknown"), audit("x", 0, 0)], "books come to {'a': -5, 'b': 5}"),
+        ([transfer("x"), audit("", 0, 0)], "lost element"),
+        ([transfer("x", "conflict"), audit("x", -5, 5)], "no client had added"),
+        ([transfer("x", "unknown"), audit("x", 0, 0)], "ledger add up to {'a': -5, 'b': 5}"),
         ([transfer("x"), transfer("y"), audit("xy", -10, 10)], "below -5"),
-        ([at_once(transfer("x"), transfer("y"), audit("x", -5, 5), audit("y", -5, 5))], "no one order"),
-        ([at_once(summed(1, 2, 2), summed(2, 3, 3))], "neither has the other"),
+        ([at_once(transfer("x"), transfer("y"), audit("x", -5, 5), audit("y", -5, 5))], "not serializable"),
+        ([at_once(summed(1, 2, 2), summed(2, 3, 3))], "neither one's sum includes the other"),
         ([summed(1, 5, 5), summed(2, 5, 10)], "above its limit"),
     ],
 )

@@ -141,7 +141,7 @@ def test_a_last_line_that_was_cut_short_is_left_out_and_told(example: str, tmp_p
     cut = read_history(tmp_path / "cut", form)
     assert calls(cut) == calls(read_history(tmp_path / "whole", form))
     assert cut.notes == judge(cut, initial=INITIAL_VALUES[form]).notes[:1]
-    assert f"the last event, in line {len(lines)}, is cut short" in cut.notes[0]
+    assert f"the last event, on line {len(lines)}, is truncated" in cut.notes[0]
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_the_nemesis_is_no_client(form: str, line: str, tmp_path: Path) -> None:
     (tmp_path / "history").write_text(f"{line}\n{line}\n")
 
     history = read_history(tmp_path / "history", form)
-    assert (len(history), history.notes) == (0, ("2 events of the nemesis, which is no client, were left out",))
+    assert (len(history), history.notes) == (0, ("2 events of Jepsen's nemesis (its fault injector) were ignored",))
 
 
 INVOKED = '{"process": 1, "type": "invoke", "key": "k", '
@@ -164,41 +164,49 @@ INVOKED = '{"process": 1, "type": "invoke", "key": "k", '
 @pytest.mark.parametrize(
     ("form", "text", "says"),
     [
-        ("etcd", "INFO  jepsen.util - 0 :invoke :swap 1", "line 1: 'swap' is no operation"),
-        ("etcd", "INFO  jepsen.util - 0 :invoke :cas 1", "is no event, which looks like INFO  jepsen.util - 1 :invoke"),
-        ("etcd", "INFO  jepsen.util - 0 :ok :write 1", "line 1: process 0 completes a call that it did not invoke"),
-        ("etcd", "\n\nINFO  jepsen.core - hello", "line 3: 'INFO  jepsen.core - hello' is no event"),
-        ("kv", '{:process 0, :type :invoke, :f :swap, :key "0"}', "line 1: 'swap' is no operation"),
+        ("etcd", "INFO  jepsen.util - 0 :invoke :swap 1", "line 1: unknown operation 'swap'"),
+        ("etcd", "INFO  jepsen.util - 0 :invoke :cas 1", "expected a line like INFO  jepsen.util - 1 :invoke"),
+        (
+            "etcd",
+            "INFO  jepsen.util - 0 :ok :write 1",
+            "line 1: process 0 completes an operation that it did not invoke",
+        ),
+        ("etcd", "\n\nINFO  jepsen.core - hello", "line 3: invalid event 'INFO  jepsen.core - hello'"),
+        ("kv", '{:process 0, :type :invoke, :f :swap, :key "0"}', "line 1: unknown operation 'swap'"),
         (
             "kv",
             '{:process 0, :type :invoke, :f :put, :key "0", :value [1 2]}',
-            "is no event, which looks like {:process 1",
+            "expected a line like {:process 1",
         ),
-        ("kv", "{:process 0, :type :invoke, :f :get}", "line 1: this event has no key"),
-        ("jsonl", "[1]", "line 1: '1' is no event, which looks like {"),
-        ("jsonl", "{", "line 1: '{' is no event"),
-        ("jsonl", f'{INVOKED}"op": "read"}}\n{{"process": 1, type: "ok"}}\n', 'line 2: \'{"process": 1, type'),
-        ("jsonl", f'{INVOKED}"op": "put", "value": NaN}}', "is no event"),
-        ("jsonl", '{"process": 1, "type": "done"}', "line 1: 'done' is no type of event: there are invoke, ok,"),
-        ("jsonl", '{"type": "ok"}', "line 1: this event has no process"),
-        ("jsonl", '{"process": 1, "type": "invoke", "op": "put"}', "line 1: this event has no key"),
-        ("jsonl", f'\n{INVOKED}"op": "wirte", "value": 1}}', "line 2: 'wirte' is no operation: did you mean write?"),
-        ("jsonl", f'{INVOKED}"op": "put", "vlaue": 1}}', "line 1: this event has no value; is it 'vlaue'?"),
-        ("jsonl", f'{INVOKED}"op": "cas", "value": [1, 2]}}', "line 1: this event has no expected or expected_version"),
-        ("jsonl", f'{INVOKED}"op": "increment", "value": "1"}}', 'line 1: value is "1", and must be a number'),
+        ("kv", "{:process 0, :type :invoke, :f :get}", "line 1: missing field key"),
+        ("jsonl", "[1]", "line 1: invalid event '1': expected a line like {"),
+        ("jsonl", "{", "line 1: invalid event '{'"),
+        (
+            "jsonl",
+            f'{INVOKED}"op": "read"}}\n{{"process": 1, type: "ok"}}\n',
+            'line 2: invalid event \'{"process": 1, type',
+        ),
+        ("jsonl", f'{INVOKED}"op": "put", "value": NaN}}', "invalid event"),
+        ("jsonl", '{"process": 1, "type": "done"}', "line 1: unknown event type 'done': expected one of invoke, ok,"),
+        ("jsonl", '{"type": "ok"}', "line 1: missing field process"),
+        ("jsonl", '{"process": 1, "type": "invoke", "op": "put"}', "line 1: missing field key"),
+        ("jsonl", f'\n{INVOKED}"op": "wirte", "value": 1}}', "line 2: unknown operation 'wirte': did you mean write?"),
+        ("jsonl", f'{INVOKED}"op": "put", "vlaue": 1}}', "line 1: missing field value; is 'vlaue' a typo?"),
+        ("jsonl", f'{INVOKED}"op": "cas", "value": [1, 2]}}', "line 1: missing field expected or expected_version"),
+        ("jsonl", f'{INVOKED}"op": "increment", "value": "1"}}', 'line 1: invalid value "1": must be a number'),
         (
             "jsonl",
             f'{INVOKED}"op": "acquire", "ttl": "soon"}}',
-            'line 1: ttl is "soon", and must be a number of seconds',
+            'line 1: invalid ttl "soon": must be a number of seconds',
         ),
         (
             "jsonl",
             f'{INVOKED}"op": "read"}}\n{{"process": 1, "type": "ok"}}',
-            "line 2: this event has no value or version",
+            "line 2: missing field value or version",
         ),
         ("jsonl", f'{INVOKED}"op": "read-all", "level": "STRONG"}}', "must be one of strong, weak, eventual"),
         ("jsonl", f'{INVOKED}"op": "read", "claims": ["monotonic"]}}', "must be a list of monotonic-reads and"),
-        ("jsonl", f'{INVOKED}"op": "read", "at": "noon"}}', 'line 1: at is "noon", and must be a number'),
+        ("jsonl", f'{INVOKED}"op": "read", "at": "noon"}}', 'line 1: invalid at "noon": must be a number'),
     ],
 )
 def test_what_is_no_history_is_refused_with_its_line(form: str, text: str, says: str, tmp_path: Path) -> None:
@@ -215,7 +223,7 @@ def test_a_process_has_one_call_in_flight() -> None:
     recorder = Recorder(lambda: 0.0)
     call = recorder.begin(1, OperationKind.PUT, "k", value="a")
 
-    with pytest.raises(HistoryError, match="another of its own is in flight"):
+    with pytest.raises(HistoryError, match="before its previous one has completed"):
         recorder.begin(1, OperationKind.READ, "k")
     recorder.ok(call)
     recorder.begin(1, OperationKind.READ, "k")

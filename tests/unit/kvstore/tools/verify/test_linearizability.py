@@ -197,7 +197,7 @@ def test_what_nobody_wrote_is_told_as_such() -> None:
     (finding,) = registers.check(judged, explain=explain_register).findings
 
     assert len(finding.operations) == 1
-    assert "nobody had written that" in finding.message
+    assert "no client had written that" in finding.message
 
 
 @pytest.mark.parametrize("outcome", ["ok", "unknown"])
