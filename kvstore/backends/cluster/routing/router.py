@@ -106,7 +106,7 @@ class Router:
                 self._loop.call_soon_threadsafe(self._start_refresh)
         return None if table is None else table.endpoint_for(route)
 
-    # -- results of requests ----- ----------------------------------------------------------------------------------
+    # -- results of requests ----------------------------------------------------------------------------------------
 
     def note_response(self, endpoint: str, headers: Mapping[str, str]) -> None:
         """Check a response's headers against the routing table, and schedule an early refresh if they disagree."""
