@@ -90,22 +90,26 @@ def test_a_limited_token_sees_its_own_keys_as_text_until_it_is_revoked(page: Pag
     with page.expect_response(re.compile("whoami")) as refusal:
         sign_in(page, "wrong")
     assert "Basic" not in refusal.value.all_headers()["www-authenticate"]
-    expect(page.get_by_role("alert")).to_contain_text("wrong, revoked or expired")
+    expect(page.get_by_role("alert")).to_contain_text("invalid, revoked or expired")
     sign_in(page, token)
-    expect(card(page, "Locks: not allowed")).to_be_visible()
+    expect(card(page, "Locks: permission denied")).to_be_visible()
     assert token not in page.url + json.dumps(page.context.storage_state())
 
-    for key, shown in {ODD_KEY: MARKUP, "app/binary": "ff 00 01", "app/large": "€The first 64 KiB of 879 KiB"}.items():
+    for key, shown in {
+        ODD_KEY: MARKUP,
+        "app/binary": "ff 00 01",
+        "app/large": "€Showing the first 64 KiB of 879 KiB",
+    }.items():
         follow(page, "Keys")
         expect(page.locator("td a")).to_have_text([ODD_KEY, "app/binary", "app/large"])
         follow(page, key)
         expect(card(page, "has a value")).to_contain_text([shown] * 3)
 
     follow(page, "Keys")
-    page.get_by_label("Keys that begin with").fill("app/b")
+    page.get_by_label("Key prefix").fill("app/b")
     page.keyboard.press("Enter")
     expect(page.locator("td a")).to_have_text(["app/binary"])
-    expect(page.get_by_label("Keys that begin with")).to_be_focused()
+    expect(page.get_by_label("Key prefix")).to_be_focused()
 
     wait_until(lambda: ask(cluster, "DELETE", "/v1/tokens/app").status < 500, "the token to be revoked")
     follow(page, "Keys")
@@ -163,20 +167,20 @@ def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(pa
 
         ask(cluster, "PUT", "/v1/locks/nightly", {"token": token})
         follow(page, "Overview")
-        expect(card(page, "Clients wait for 1 lock")).to_contain_text("renews its lease on time")
+        expect(card(page, "Clients are waiting for 1 lock")).to_contain_text("renews its lease on time")
     cluster.heal()
 
 
 def test_levels_are_tried_while_nodes_are_away(page: Page, cluster: Links) -> None:
     sign_in(page)
-    follow(page, "Try the levels")
+    follow(page, "Consistency levels")
     cluster.cut(["n1"], ["n2", "n3"])
     wait_until(lambda: ask(cluster, "GET", "/readyz").status == 503, "n1 to miss the others")
-    for level, outcome in (("strong", "failed"), ("weak", "done")):
+    for level, outcome in (("strong", "failed"), ("weak", "ok")):
         page.get_by_role("button", name=f"Write {level}").press("Enter")
         expect(page.get_by_role("status")).to_have_text(f"{level} write: {outcome}")
     expect(card(page, "n1 has a value")).to_contain_text("hello")
-    expect(card(page, "does not answer")).to_have_count(2)
+    expect(card(page, "is unreachable")).to_have_count(2)
     follow(page, "Requests")
 
     def write_and_look() -> None:  # the page forgets after ten seconds
@@ -196,5 +200,5 @@ def test_a_join_is_followed_to_its_end_where_no_token_is_needed(browser: Browser
         page.goto(cluster.url("n1", "/ui/#placement"))
         expect(page.locator(".strip").first.locator(".first")).to_have_count(64)
         until_ok(lambda: ask(cluster, "POST", "/v1/cluster/commit"))
-        expect(card(page, "The last change is done: join n2")).to_be_visible()
+        expect(card(page, "Last membership change done: join n2")).to_be_visible()
         expect(page.locator(".strip").last.locator(".first")).to_have_count(32)

@@ -1,51 +1,52 @@
-// A change of members as it moves. Admins see its progress, others only that partitions move.
+// Shows a membership change. Administrators see its progress, and other callers see only how many partitions move.
 
-import { get, prefixesOf } from "./api.js";
+import { get, permittedPrefixes } from "./api.js";
 import { badge, card, code, h, note, p } from "./dom.js";
 import { count, percent, size } from "./format.js";
 
-const FORWARD = ["admitting", "joint", "streaming", "switched", "done"];
-const BACK = ["returning", "aborted"];
-const AT_REST = ["none", "done", "aborted"];
+const COMMIT_PHASES = ["admitting", "joint", "streaming", "switched", "done"];
+const ABORT_PHASES = ["returning", "aborted"];
+const IDLE_STATES = ["none", "done", "aborted"];
 
-const isAdmin = (caller) => prefixesOf(caller, "admin").includes("");
+const isAdmin = (caller) => permittedPrefixes(caller, "admin").includes("");
 
-/** Nothing where none is under way. */
-export async function changeUnderWay(caller) {
-  if (!isAdmin(caller)) return outline();
+/** Return a card for the membership change in progress, or false if there is none. */
+export async function changeInProgress(caller) {
+  if (!isAdmin(caller)) return summaryCard();
   const progress = await get("/v1/cluster/progress");
-  return !AT_REST.includes(progress.state) && progressCard(progress);
+  return !IDLE_STATES.includes(progress.state) && progressCard(progress);
 }
 
-/** The one under way, or else how the last one ended; and who waits to join. */
+/** Show the current membership change or the result of the last one, and the nodes that are waiting to join. */
 export async function latestChange(caller) {
   const { candidates } = await get("/v1/cluster");
   const progress = isAdmin(caller) && (await get("/v1/cluster/progress"));
-  const change = progress ? progress.state !== "none" && progressCard(progress) : await outline();
+  const change = progress ? progress.state !== "none" && progressCard(progress) : await summaryCard();
   return [
-    change || note("No change of members is under way."),
-    candidates.map(({ name }) => p(`${name} waits to be admitted: `, code(`kvstore cluster join ${name}`))),
+    change || note("No membership change is in progress."),
+    candidates.map(({ name }) => p(`${name} is waiting to join: `, code(`kvstore cluster join ${name}`))),
   ];
 }
 
-async function outline() {
+async function summaryCard() {
   const { moving } = await get("/v1/cluster");
-  const body = [p(`${count(moving.length, "partition")} on the move.`), note("An admin's token shows how far it is.")];
-  return moving.length > 0 && card("warn", "Members are changing", body);
+  const body = [p(`Moving ${count(moving.length, "partition")}.`), note("Only an admin token can see progress.")];
+  return moving.length > 0 && card("warn", "Membership change in progress", body);
 }
 
 function progressCard({ state, steps, share_done, partitions, partitions_done, keys_copied, bytes_copied, waits_for }) {
-  if (AT_REST.includes(state)) return card("", `The last change is ${state}: ${steps.join(", ")}`);
+  if (IDLE_STATES.includes(state)) return card("", `Last membership change ${state}: ${steps.join(", ")}`);
+  const phases = ABORT_PHASES.includes(state) ? ABORT_PHASES : COMMIT_PHASES;
   const phase = (name) => (name === state ? badge("warn", name) : h("span", { className: "quiet" }, name));
   return card(
     "warn",
-    `Members are changing: ${steps.join(", ")}`,
-    p((BACK.includes(state) ? BACK : FORWARD).map((name, index) => [index > 0 && " → ", phase(name)])),
-    h("progress", { value: share_done, ariaLabel: "Share that has moved" }),
+    `Membership change in progress: ${steps.join(", ")}`,
+    p(phases.map((name, index) => [index > 0 && " → ", phase(name)])),
+    h("progress", { value: share_done, ariaLabel: "Fraction of the data that has been moved" }),
     p(
       `${percent(share_done)}: ${partitions_done} of ${count(partitions, "partition")}, `,
       `${count(keys_copied, "key")} and ${size(bytes_copied)} copied.`,
     ),
-    waits_for.map((what) => note(`Waiting: ${what}`)),
+    waits_for.map((reason) => note(`Waiting: ${reason}`)),
   );
 }

@@ -1,6 +1,6 @@
-// What pages are built of. Strings only ever become text nodes, so keys, values and owners can't bring markup.
+// Helpers that build DOM elements. Strings always become text nodes, so keys, values and owners cannot inject markup.
 
-/** Children may be nested lists; false, null and undefined among them are left out. */
+/** Create an element. Children may be nested arrays, and children that are false, null or undefined are skipped. */
 export function h(tag, properties, ...children) {
   const element = Object.assign(document.createElement(tag), properties);
   element.append(...children.flat(Infinity).filter((child) => child !== false && child != null));
@@ -15,16 +15,16 @@ export const cards = (...children) => h("div", { className: "cards" }, children)
 export const field = (label, input) => h("label", { className: "field" }, label, input);
 export const input = (properties) => h("input", { autocapitalize: "off", spellcheck: false, ...properties });
 
-/** A tone is "good", "warn", "bad" or "". It only stresses what the words say. */
+/** The tone of a badge or card is "good", "warn", "bad" or "". It sets a colour, which must only reinforce the text. */
 export const badge = (tone, text) => h("span", { className: `badge ${tone}` }, text);
 export const card = (tone, title, ...body) => h("section", { className: `card ${tone}` }, heading(title), body);
 
-export const address = (page, query) => `#${page}?${new URLSearchParams(query)}`;
-export const link = (page, query, ...children) => h("a", { href: address(page, query) }, children);
+export const pageUrl = (page, query) => `#${page}?${new URLSearchParams(query)}`;
+export const link = (page, query, ...children) => h("a", { href: pageUrl(page, query) }, children);
 
-/** A name that somebody else chose. Characters that are invisible, or turn the text around, are spelled out. */
+/** Show untrusted text, such as a key. Invisible and text-direction characters are shown as escape sequences. */
 export function literal(text) {
-  return h("bdi", {}, text.replace(/[\p{Cc}\p{Cf}]/gu, (one) => `\\u{${one.codePointAt(0).toString(16)}}`));
+  return h("bdi", {}, text.replace(/[\p{Cc}\p{Cf}]/gu, (character) => `\\u{${character.codePointAt(0).toString(16)}}`));
 }
 
 export function form(submit, ...children) {
@@ -46,13 +46,13 @@ export function table(columns, rows) {
   return h("div", { className: "table" }, h("table", {}, head, body));
 }
 
-/** Names with their values, without those that have none. */
-export function facts(byName) {
+/** Create a list of names and values, omitting the names that have no value. */
+export function propertyList(byName) {
   const known = Object.entries(byName).filter(([, value]) => value);
   return h("dl", {}, known.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
 }
 
-/** The share goes from 0 to 1. */
+/** Create a horizontal bar whose width is `share`, a fraction from 0 to 1. */
 export function bar(share, tone = "") {
   const element = h("span", { className: `bar ${tone}` });
   element.style.width = `${Math.round(share * 100)}%`;

@@ -1,13 +1,13 @@
-// Figures as people read them.
+// Formats numbers, times and sizes for display.
 
 export const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
 export const percent = (share) => `${Math.round(share * 100)}%`;
-export const moment = (rfc3339) => rfc3339.replace("T", " ").replace("Z", " UTC");
+export const timestamp = (rfc3339) => rfc3339.replace("T", " ").replace("Z", " UTC");
 export const millis = (ms) => (ms < 1000 ? `${number(ms)} ms` : `${number(ms / 1000)} s`);
 
-/** Of a duration as nodes write it: "1500ms", "600s". */
-export const secondsOf = (text) => parseInt(text, 10) / (text.endsWith("ms") ? 1000 : 1);
+/** Convert a duration in the API's format, such as "1500ms" or "600s", to seconds. */
+export const parseSeconds = (text) => parseInt(text, 10) / (text.endsWith("ms") ? 1000 : 1);
 
 export function duration(seconds) {
   const minutes = Math.floor(seconds / 60);
@@ -20,7 +20,7 @@ export function size(bytes) {
   return `${number(bytes / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
-/** Bytes that are no text, eight to a line. */
+/** Format binary data as hexadecimal, with eight bytes on each line. */
 export function hexDump(bytes) {
   const pairs = Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0"));
   return pairs.map((pair, index) => pair + (index % 8 === 7 ? "\n" : " ")).join("");

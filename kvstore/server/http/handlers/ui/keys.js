@@ -1,15 +1,15 @@
-// The browser of keys, with what each replica holds.
+// The key browser. It lists keys together with what each replica stores.
 
 import { get, timeout } from "./api.js";
-import { address, badge, card, code, field, form, h, input, link, literal, note, p, table } from "./dom.js";
+import { badge, card, code, field, form, h, input, link, literal, note, p, pageUrl, table } from "./dom.js";
 import { count, number, size } from "./format.js";
 import { agreement, STATES } from "./key.js";
 import { live } from "./live.js";
-import { Survey } from "./survey.js";
+import { ReplicaScan } from "./replica-scan.js";
 
-const PAGE = 100;
+const PAGE_SIZE = 100;
 const EMPTY_PAGES_MAX = 20;
-const SURVEY_STEP_MS = 3_000;
+const SCAN_STEP_MS = 3_000;
 const FINDINGS_MAX = 5;
 
 const keyLink = (key) => link("key", { key }, literal(key));
@@ -17,55 +17,57 @@ const keyLink = (key) => link("key", { key }, literal(key));
 export function keysPage({ prefix = "", after = "", different }) {
   const text = input({ type: "search", value: prefix });
   const only = input({ type: "checkbox", checked: different === "true" });
-  const search = () => (location.hash = address("keys", { prefix: text.value, different: only.checked }));
+  const search = () => (location.hash = pageUrl("keys", { prefix: text.value, different: only.checked }));
   only.onchange = search;
-  const survey = new Survey(prefix, SURVEY_STEP_MS);
+  const scan = new ReplicaScan(prefix, SCAN_STEP_MS);
   return [
     form(
       search,
-      field("Keys that begin with", text),
-      h("label", {}, only, " Only where replicas differ"),
+      field("Key prefix", text),
+      h("label", {}, only, " Only keys whose replicas differ"),
       h("button", {}, "Search"),
     ),
-    live("Keys", only.checked ? () => differing(survey) : () => listing(prefix, after)),
+    live("Keys", only.checked ? () => differing(scan) : () => listing(prefix, after)),
   ];
 }
 
-export async function replicaFindings(survey) {
-  const pass = await survey.advance();
+export async function replicaFindings(scan) {
+  const pass = await scan.advance();
   const finding = ({ key, replicas }) => {
-    const behind = replicas.filter((one) => one.behind).map((one) => one.name);
+    const behind = replicas.filter((replica) => replica.behind).map((replica) => replica.name);
     return p(keyLink(key), ` is out of date on ${behind.join(", ")}.`);
   };
   const more = p(link("keys", { different: true }, "Compare all keys"));
-  return verdict(pass, pass.keys.slice(0, FINDINGS_MAX).map(finding), more);
+  return resultCard(pass, pass.keys.slice(0, FINDINGS_MAX).map(finding), more);
 }
 
-async function differing(survey) {
-  const pass = await survey.advance();
+async function differing(scan) {
+  const pass = await scan.advance();
   const rest = pass.different - pass.keys.length;
-  return [verdict(pass), keyTable(pass.keys), rest > 0 && note(`And ${number(rest)} more: give a longer prefix.`)];
+  return [resultCard(pass), keyTable(pass.keys), rest > 0 && note(`${number(rest)} not shown. Use a longer prefix.`)];
 }
 
-function verdict({ different, compared, unheard, isWhole }, findings, more) {
-  const extent = note(`${count(compared, "key")} compared${isWhole ? "" : " so far"}. Looking repairs nothing.`);
-  const body = [findings, missing([...unheard]), extent, more];
+function resultCard({ different, compared, unresponsive, isComplete }, findings, more) {
+  const coverage = note(`${count(compared, "key")} compared${isComplete ? "" : " so far"}. Comparing does not repair.`);
+  const body = [findings, noResponse([...unresponsive]), coverage, more];
   if (different) return card("bad", `Replicas differ for ${count(different, "key")}`, body);
-  if (!isWhole) return card("", "Comparing replicas…", body);
-  return unheard.size ? card("warn", "Not all replicas answer", body) : card("good", "All replicas agree", body);
+  if (!isComplete) return card("", "Comparing replicas…", body);
+  if (unresponsive.size) return card("warn", "Some replicas did not respond", body);
+  return card("good", "All replicas agree", body);
 }
 
-const missing = (unheard) => unheard.length > 0 && p(`Nothing is known of the keys on ${unheard.join(", ")}.`);
+const noResponse = (nodes) =>
+  nodes.length > 0 && p(`No response from ${nodes.join(", ")}. Their keys were not compared.`);
 
 async function listing(prefix, after) {
   let page = { keys: [], next: after };
-  // A page is empty where all of its keys were deleted lately.
+  // A page can be empty if all of its keys were deleted recently.
   for (let pages = 0; pages < EMPTY_PAGES_MAX && !page.keys.length && "next" in page; pages++) {
-    page = await get("/v1/replicas", { prefix, after: page.next, limit: PAGE, timeout });
+    page = await get("/v1/replicas", { prefix, after: page.next, limit: PAGE_SIZE, timeout });
   }
   return [
-    missing(page.unheard),
-    keyTable(page.keys) || p(page.next ? "Only deleted keys on this page." : "No keys here."),
+    noResponse(page.unheard),
+    keyTable(page.keys) || p(page.next ? "Only deleted keys on this page." : "No keys found."),
     h(
       "p",
       { className: "row" },
@@ -77,16 +79,16 @@ async function listing(prefix, after) {
 
 function keyTable(keys) {
   if (!keys.length) return null;
-  const replicas = keys.reduce((most, one) => (one.replicas.length > most.length ? one.replicas : most), []);
+  const replicas = keys.reduce((most, entry) => (entry.replicas.length > most.length ? entry.replicas : most), []);
   const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
-  const row = (one) => [keyLink(one.key), agreement(one), ...one.replicas.toSorted(byName).map(copy)];
+  const row = (entry) => [keyLink(entry.key), agreement(entry), ...entry.replicas.toSorted(byName).map(replicaCell)];
   return table(["Key", "Replicas", ...replicas.map(() => "Replica")], keys.map(row));
 }
 
-function copy(replica) {
-  const held = "size" in replica ? size(replica.size) : STATES[replica.state];
+function replicaCell(replica) {
+  const summary = "size" in replica ? size(replica.size) : STATES[replica.state];
   return [
-    h("div", {}, h("b", {}, replica.name), ` ${held} `, replica.behind && badge("bad", "behind")),
+    h("div", {}, h("b", {}, replica.name), ` ${summary} `, replica.behind && badge("bad", "behind")),
     replica.version && h("small", { className: "quiet version" }, code(replica.version)),
   ];
 }

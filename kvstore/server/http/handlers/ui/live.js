@@ -1,4 +1,4 @@
-// Parts of a page that keep themselves up to date.
+// Regions of a page that refresh themselves periodically.
 
 import { card, h, note, p } from "./dom.js";
 
@@ -7,9 +7,12 @@ const REFRESH_MS = 2_000;
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const isPaused = () => document.hidden || document.getElementById("paused").checked;
 
-/** Shows what draw() gives, again and again until it leaves the page. That may have links, but no listeners. */
+/**
+ * Create a region that shows the result of draw() and redraws it until the region is removed from the page.
+ * The content may contain links but no event listeners, because its nodes are cloned and reused.
+ */
 export function live(subject, draw) {
-  const region = h("div", {}, note(`${subject}: asking…`));
+  const region = h("div", {}, note(`${subject}: loading…`));
   refresh(region, subject, draw);
   return region;
 }
@@ -22,8 +25,10 @@ async function refresh(region, subject, draw) {
       last = Object.assign(drawn.cloneNode(true), { className: "stale" });
       patch(region, [drawn]);
     } catch (problem) {
-      if (problem.status === 403) return patch(region, [card("", `${subject}: not allowed`, note(problem.message))]);
-      const warning = card("bad", `${subject}: not known now`, p(problem.message));
+      if (problem.status === 403) {
+        return patch(region, [card("", `${subject}: permission denied`, note(problem.message))]);
+      }
+      const warning = card("bad", `${subject}: unavailable`, p(problem.message));
       patch(region, last ? [warning, last.cloneNode(true)] : [warning]);
     }
     do await sleep(REFRESH_MS);
@@ -31,7 +36,7 @@ async function refresh(region, subject, draw) {
   } while (region.isConnected);
 }
 
-/** Replaces only what has changed, so that focus, selection and scrolling stay. */
+/** Update the children of an element, replacing only changed nodes so that focus, selection and scrolling are kept. */
 function patch(parent, children) {
   children.forEach((fresh, index) => {
     const old = parent.childNodes[index];

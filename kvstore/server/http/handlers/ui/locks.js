@@ -1,103 +1,110 @@
-// Locks: who holds each, for how long, and who waits.
+// The locks page and the overview's lock card. They show the holders and waiters of each lock.
 
 import { get, timeout } from "./api.js";
-import { address, badge, card, field, form, h, input, link, literal, note, p, table } from "./dom.js";
-import { count, duration, number, secondsOf } from "./format.js";
+import { badge, card, field, form, h, input, link, literal, note, p, pageUrl, table } from "./dom.js";
+import { count, duration, number, parseSeconds } from "./format.js";
 import { live } from "./live.js";
 
-/** A lock can only be stuck once somebody has waited this long for the same holders. */
+/** A lock is reported as stuck only after a client has waited this long for the same holders. */
 const STUCK_S = 5;
-/** Clients renew after a third of the lease. With less than this share left, a renewal is overdue. */
+/** Clients renew after a third of the lease. With less than this fraction left, a renewal is overdue. */
 const OVERDUE_SHARE = 0.4;
-/** With a lease this long, a dead holder would look healthy for minutes, so it has to have renewed once. */
+/** With a lease this long, a dead holder would look healthy for minutes, so it must have renewed at least once. */
 const LONG_LEASE_S = 300;
-const ASKED_MAX = 10_000;
+const FETCHED_MAX = 10_000;
 const SHOWN_MAX = 100;
 const FINDINGS_MAX = 3;
 
-/** For how long its line has not moved. A keeper of an older version only counts those who wait. */
-function standstill({ waiters, waiting, holders }) {
-  return waiters ? Math.min(waiting[0]?.waited ?? Infinity, ...holders.map((one) => one.held_for)) : -1;
+/** Return how many seconds a lock's queue has not advanced, or -1 without waiters. Older nodes only count waiters. */
+function blockedSeconds({ waiters, waiting, holders }) {
+  return waiters ? Math.min(waiting[0]?.waited ?? Infinity, ...holders.map((holder) => holder.held_for)) : -1;
 }
 
-/** Whether the holder may be dead. A leader that renews on time is healthy, however long its standbys wait. */
-function isSilent({ lease, expires_in, renewals }) {
-  const whole = secondsOf(lease);
-  return (expires_in !== null && expires_in < whole * OVERDUE_SHARE) || (!renewals && whole >= LONG_LEASE_S);
+/** Return true if a holder may be dead. A leader that renews on time is healthy, however long its standbys wait. */
+function mayBeDead({ lease, expires_in, renewals }) {
+  const leaseSeconds = parseSeconds(lease);
+  const isOverdue = expires_in !== null && expires_in < leaseSeconds * OVERDUE_SHARE;
+  return isOverdue || (!renewals && leaseSeconds >= LONG_LEASE_S);
 }
 
-const isStuck = (lock) => standstill(lock) >= STUCK_S && lock.holders.some(isSilent);
-const isLineUnknown = (lock) => lock.expires_in === null;
+const isStuck = (lock) => blockedSeconds(lock) >= STUCK_S && lock.holders.some(mayBeDead);
+const areWaitersUnknown = (lock) => lock.expires_in === null;
 
-/** The locks that are held, the most suspect first, and a sentence about how many they are. */
-async function held(prefix) {
+/** Fetch the locks that are held, with the most likely stuck ones first, and a sentence that gives their number. */
+async function fetchHeldLocks(prefix) {
   const locks = [];
   let after = "";
-  while (after !== undefined && locks.length < ASKED_MAX) {
+  while (after !== undefined && locks.length < FETCHED_MAX) {
     const page = await get("/v1/locks", { prefix, after, details: true, timeout });
     locks.push(...page.locks);
     after = page.next;
   }
-  locks.sort((a, b) => isStuck(b) - isStuck(a) || standstill(b) - standstill(a) || a.holders[0].fence - b.holders[0].fence);
-  return { locks, extent: `${count(locks.length, "lock")} held${after ? ", and more that were not looked at" : ""}.` };
+  locks.sort(
+    (a, b) =>
+      isStuck(b) - isStuck(a) || blockedSeconds(b) - blockedSeconds(a) || a.holders[0].fence - b.holders[0].fence,
+  );
+  return { locks, summary: `${count(locks.length, "lock")} held${after ? ", and more that were not loaded" : ""}.` };
 }
 
 export async function lockFindings() {
-  const { locks, extent } = await held("");
-  const [stuck, wanted] = [locks.filter(isStuck), locks.filter((lock) => lock.waiters)];
-  const named = wanted.length ? (stuck.length ? stuck : wanted).slice(0, FINDINGS_MAX) : locks.slice(0, 1);
-  const body = [named.map(finding), note(extent), p(link("locks", {}, "Who holds and who waits"))];
+  const { locks, summary } = await fetchHeldLocks("");
+  const stuck = locks.filter(isStuck);
+  const contended = locks.filter((lock) => lock.waiters);
+  const highlighted = contended.length ? (stuck.length ? stuck : contended).slice(0, FINDINGS_MAX) : locks.slice(0, 1);
+  const body = [highlighted.map(finding), note(summary), p(link("locks", {}, "Show holders and waiters"))];
   if (stuck.length) return card("bad", `${count(stuck.length, "lock")} may be stuck`, body);
-  if (locks.some(isLineUnknown)) return card("warn", "Not all nodes say who waits", body);
-  if (wanted.length) return card("good", `Clients wait for ${count(wanted.length, "lock")}`, body);
-  return card("good", "Nobody waits for a lock", body);
+  if (locks.some(areWaitersUnknown)) return card("warn", "Some nodes did not report their waiters", body);
+  if (contended.length) return card("good", `Clients are waiting for ${count(contended.length, "lock")}`, body);
+  return card("good", "No client is waiting for a lock", body);
 }
 
 function finding({ name, holders: [holder], waiting: [first], waiters }) {
-  const who = first ? [literal(first.owner), waiters > 1 && ` and ${number(waiters - 1)} more`] : number(waiters);
+  const others = waiters > 1 && ` and ${number(waiters - 1)} more`;
+  const waiterNames = first ? [literal(first.owner), others] : number(waiters);
   return p(
     link("locks", { prefix: name }, literal(name)),
     [" has been held by ", literal(holder.owner), ` for ${duration(holder.held_for)}.`],
-    holder.renewals > 0 && !isSilent(holder) && " The holder renews its lease on time.",
-    waiters > 0 && [" Waiting: ", who, "."],
+    holder.renewals > 0 && !mayBeDead(holder) && " The holder renews its lease on time.",
+    waiters > 0 && [" Waiting: ", waiterNames, "."],
   );
 }
 
 export function locksPage({ prefix = "" }) {
   const text = input({ type: "search", value: prefix });
-  const search = () => (location.hash = address("locks", { prefix: text.value }));
+  const search = () => (location.hash = pageUrl("locks", { prefix: text.value }));
   const draw = async () => {
-    const { locks, extent } = await held(prefix);
-    const cut = locks.length > SHOWN_MAX && ` These are the ${SHOWN_MAX} that were waited for, or held, longest.`;
-    return [note(extent, cut), locks.slice(0, SHOWN_MAX).map(lockCard)];
+    const { locks, summary } = await fetchHeldLocks(prefix);
+    const truncated = locks.length > SHOWN_MAX && ` Showing the ${SHOWN_MAX} with the longest waits or hold times.`;
+    return [note(summary, truncated), locks.slice(0, SHOWN_MAX).map(lockCard)];
   };
-  return [form(search, field("Locks that begin with", text), h("button", {}, "Search")), live("Locks", draw)];
+  return [form(search, field("Lock name prefix", text), h("button", {}, "Search")), live("Locks", draw)];
 }
 
-/** Nodes wait a little longer than the lease, for clocks that drift: more than all of it would puzzle. */
+/** Format the time left on a lease. Nodes add a margin for clock drift, so the value is capped at the lease length. */
 function leaseLeft({ lease, expires_in }) {
-  const whole = secondsOf(lease);
-  return `${expires_in === null ? "?" : duration(Math.min(expires_in, whole))} of ${duration(whole)}`;
+  const leaseSeconds = parseSeconds(lease);
+  return `${expires_in === null ? "?" : duration(Math.min(expires_in, leaseSeconds))} of ${duration(leaseSeconds)}`;
 }
 
 function lockCard(lock) {
-  const holder = (one) => [
-    literal(one.owner),
-    duration(one.held_for),
-    leaseLeft(one),
-    one.renewals ? count(one.renewals, "time") : "never",
-    literal(String(one.fence)),
+  const holderRow = (holder) => [
+    literal(holder.owner),
+    duration(holder.held_for),
+    leaseLeft(holder),
+    holder.renewals ? count(holder.renewals, "time") : "never",
+    literal(String(holder.fence)),
   ];
-  const waiter = (one, index) => [[`${index + 1}. `, literal(one.owner)], duration(one.waited), one.node];
+  const waiterRow = ({ owner, waited, node }, index) => [[`${index + 1}. `, literal(owner)], duration(waited), node];
   const unnamed = lock.waiters - lock.waiting.length;
   return card(
     isStuck(lock) ? "bad" : "",
     [literal(lock.name), " ", isStuck(lock) && badge("bad", "may be stuck")],
     lock.permits > 1 && p(`${lock.holders.length} of ${lock.permits} permits are taken.`),
-    table(["Holder", "Held for", "Lease left", "Renewed", "Fence"], lock.holders.map(holder)),
-    lock.waiting.length > 0 && table(["Waiter", "Has waited", "At node"], lock.waiting.map(waiter)),
-    isLineUnknown(lock) && note("The node that knows who waits has not answered in time."),
-    unnamed > 0 && note(`${count(unnamed, "waiter")} not named here.`),
-    isStuck(lock) && note("A holder has not renewed its lease. The lock passes on at a release, or when the lease ends."),
+    table(["Holder", "Held for", "Lease left", "Renewed", "Fencing token"], lock.holders.map(holderRow)),
+    lock.waiting.length > 0 && table(["Waiter", "Time waited", "Node"], lock.waiting.map(waiterRow)),
+    areWaitersUnknown(lock) && note("Timeout: the node that manages this lock did not report its waiters."),
+    unnamed > 0 && note(`${count(unnamed, "waiter")} not shown.`),
+    isStuck(lock) &&
+      note("A holder has not renewed its lease. The next waiter gets the lock when it is released or its lease ends."),
   );
 }

@@ -1,4 +1,4 @@
-// The frame: finds out who asks, and shows the page that the address names behind its #.
+// The console's entry point. It signs the user in and shows the page that the URL fragment names.
 
 import { get, token } from "./api.js";
 import { card, code, field, form, h, input, note, p } from "./dom.js";
@@ -10,47 +10,47 @@ import { overviewPage } from "./overview.js";
 import { placementPage } from "./placement.js";
 import { requestsPage } from "./requests.js";
 
-/** Each is drawn from the parameters in the address, and from what /v1/whoami says of the caller. */
+/** The pages by name. Each `draw` function receives the URL fragment's parameters and the response of /v1/whoami. */
 const PAGES = {
   overview: { title: "Overview", draw: overviewPage },
   requests: { title: "Requests", draw: requestsPage },
   keys: { title: "Keys", draw: keysPage },
   key: { title: "Replicas of a key", draw: keyPage, tab: "keys" },
   locks: { title: "Locks", draw: locksPage },
-  placement: { title: "Where keys live", draw: placementPage },
-  levels: { title: "Try the levels", draw: levelsPage },
+  placement: { title: "Key placement", draw: placementPage },
+  levels: { title: "Try consistency levels", draw: levelsPage },
 };
 
 const main = document.querySelector("main");
 const tabs = document.querySelectorAll("nav a");
-const where = document.getElementById("where");
+const connectionInfo = document.getElementById("where");
 const signOut = document.getElementById("sign-out");
 let caller = null;
 
-/** The focus goes to the title; after a search it stays at its place in the form. */
+/** Replace the page's content. Focus moves to the title, or stays on the same form control after a search. */
 function show(title, ...content) {
   const controls = () => [...main.querySelectorAll("form :is(input, button)")];
   const before = main.querySelector("h1")?.textContent;
-  const place = before === title ? controls().indexOf(document.activeElement) : -1;
+  const focusIndex = before === title ? controls().indexOf(document.activeElement) : -1;
   document.title = `${title} · kvstore console`;
   signOut.hidden = !token.get();
   main.replaceChildren(h("h1", { tabIndex: -1 }, title), h("div", {}, content));
-  if (before) (controls()[place] ?? main.querySelector("h1")).focus();
+  if (before) (controls()[focusIndex] ?? main.querySelector("h1")).focus();
 }
 
 function showPage() {
   const [, name, query] = location.hash.match(/^#?([^?]*)(.*)/);
   const known = Object.hasOwn(PAGES, name) ? name : "overview";
   const { title, draw, tab = known } = PAGES[known];
-  for (const one of tabs) one.ariaCurrent = one.hash === `#${tab}` ? "page" : null;
+  for (const link of tabs) link.ariaCurrent = link.hash === `#${tab}` ? "page" : null;
   show(title, draw(Object.fromEntries(new URLSearchParams(query)), caller));
 }
 
 function askForToken() {
-  const wasRefused = token.get() !== null;
+  const wasRejected = token.get() !== null;
   token.forget();
   caller = null;
-  where.textContent = "";
+  connectionInfo.textContent = "";
   const secret = input({ type: "password", required: true, autocomplete: "off", pattern: "[ -~]+" });
   const signIn = () => {
     token.set(secret.value.trim());
@@ -58,26 +58,27 @@ function askForToken() {
   };
   show(
     "Sign in",
-    p("This cluster asks for a token. It is kept in this tab, until you sign out or close it."),
-    wasRefused && h("p", { className: "card bad", role: "alert" }, "That token is wrong, revoked or expired."),
+    p("This cluster requires an access token. The token is stored in this tab until you sign out or close the tab."),
+    wasRejected && h("p", { className: "card bad", role: "alert" }, "The token is invalid, revoked or expired."),
     form(signIn, field("Token", secret), h("button", {}, "Sign in")),
-    note("This makes one: ", code("kvstore token create NAME --allow read --allow lock --allow write:sandbox/")),
+    note("To create a token, run ", code("kvstore token create NAME --allow read --allow lock --allow write:sandbox/")),
   );
   secret.focus();
 }
 
 async function start() {
   try {
-    const who = await get("/v1/whoami");
+    const identity = await get("/v1/whoami");
     const cluster = await get("/v1/cluster");
-    caller = who;
-    where.textContent = `cluster ${cluster.cluster_name}, seen from ${cluster.node}${who.name ? ` as ${who.name}` : ""}`;
+    caller = identity;
+    const signedInAs = identity.name ? `, signed in as ${identity.name}` : "";
+    connectionInfo.textContent = `cluster ${cluster.cluster_name}, node ${cluster.node}${signedInAs}`;
     showPage();
   } catch (problem) {
     if (problem.status === 401) return;
     const again = h("button", { onclick: start }, "Try again");
-    const hint = problem.status === 503 && token.get() && note("A node without a majority takes only the root token.");
-    show("Not available", card("bad", "This node can't show the cluster now", p(problem.message), hint, again));
+    const hint = problem.status === 503 && token.get() && note("Without a quorum, only the root token works.");
+    show("Not available", card("bad", "Cannot load the cluster's status", p(problem.message), hint, again));
   }
 }
 

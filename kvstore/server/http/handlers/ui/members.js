@@ -1,84 +1,95 @@
-// The members and their health. The verdict on who is slow is the cluster's own: /v1/stats.
+// Shows the members and their health. The server decides which members are slow, and reports them in /v1/stats.
 
 import { get } from "./api.js";
 import { badge, bar, card, h, link, note, p, table } from "./dom.js";
 import { count, millis, number, percent, size } from "./format.js";
 
-const CAUSES = { process: "slow process", busy: "too busy", disk: "slow disk", link: "slow link", silent: "silent" };
-/** A full bar stands for at least this, so that healthy times look small. */
+const CAUSES = {
+  process: "slow process",
+  busy: "overloaded",
+  disk: "slow disk",
+  link: "slow link",
+  silent: "unresponsive",
+};
+/** A full latency bar represents at least this many milliseconds, so that healthy latencies look small. */
 const SCALE_MS_MIN = 50;
 
-let asking = null;
+let pendingFetch = null;
 
-/** The cluster, each member with its `figures` and why it is `slow`. Those who ask together share an answer. */
-function examine() {
-  asking ??= Promise.all([get("/v1/cluster"), get("/v1/stats")])
+/** Fetch the cluster, and add `figures` (statistics) and `slow` to each member. Concurrent calls share one fetch. */
+function fetchCluster() {
+  pendingFetch ??= Promise.all([get("/v1/cluster"), get("/v1/stats")])
     .then(([cluster, stats]) => {
       for (const member of cluster.members) {
-        member.figures = stats.members.find((one) => one.name === member.name)?.figures;
-        member.slow = stats.slow.filter((one) => one.member === member.name);
+        member.figures = stats.members.find((entry) => entry.name === member.name)?.figures;
+        member.slow = stats.slow.filter((finding) => finding.member === member.name);
       }
       return cluster;
     })
-    .finally(() => (asking = null));
-  return asking;
+    .finally(() => (pendingFetch = null));
+  return pendingFetch;
 }
 
-/** What is wrong with a member, in a word; null where nothing is. */
-function ailment({ state, unfit, slow = [] }) {
+/** Return one word for a member's problem, or null if the member is healthy. */
+function problemOf({ state, unfit, slow = [] }) {
   if (state === "down") return "down";
-  if (slow.some((one) => one.cause !== "silent")) return "slow";
-  if (state === "suspect" || slow.length) return "silent";
-  return unfit.length ? "unfit" : null;
+  if (slow.some((finding) => finding.cause !== "silent")) return "slow";
+  if (state === "suspect" || slow.length) return "unresponsive";
+  return unfit.length ? "unhealthy" : null;
 }
 
 export function health(member) {
-  const word = ailment(member);
+  const word = problemOf(member);
   if (word === "slow") return badge("bad", CAUSES[member.slow[0].cause] ?? word);
   return word ? badge("bad", word) : badge("good", "up");
 }
 
-/** Gives the function that draws one of these times, with a bar on the scale of all. */
+/** Return a function that draws a latency with a bar. All bars share a scale that fits the given latencies. */
 export function timeBars(times) {
   const scale = Math.max(SCALE_MS_MIN, ...times.map((ms) => ms ?? 0));
   return (ms) => (ms == null ? "–" : [millis(ms), bar(ms / scale)]);
 }
 
 export async function memberFindings() {
-  const { members, node, convergence } = await examine();
-  const ill = members.filter(ailment);
-  const more = p(link("requests", {}, "Times and round trips"));
-  if (!ill.length && convergence.unfit.length) return card("warn", `${node} is not ready`, note(convergence.unfit[0]));
-  if (!ill.length) return card("good", "All nodes are well", p(`${count(members.length, "member")} up.`), more);
-  const why = ({ name, state, slow, unfit }) => [
-    slow.map((one) => [p(one.detail), note(one.advice)]),
+  const { members, node, convergence } = await fetchCluster();
+  const unhealthy = members.filter(problemOf);
+  const more = p(link("requests", {}, "Show latencies and round trips"));
+  if (!unhealthy.length && convergence.unfit.length) {
+    return card("warn", `${node} is not ready`, note(convergence.unfit[0]));
+  }
+  if (!unhealthy.length) {
+    return card("good", "All nodes are healthy", p(`${count(members.length, "member")} up.`), more);
+  }
+  const explain = ({ name, state, slow, unfit }) => [
+    slow.map((finding) => [p(finding.detail), note(finding.advice)]),
     unfit.map((reason) => p(`${name}: ${reason}.`)),
-    !slow.length && ["down", "suspect"].includes(state) && p(`${node} hears nothing from ${name}.`),
+    !slow.length && ["down", "suspect"].includes(state) && p(`${node} receives no heartbeats from ${name}.`),
   ];
-  return card("bad", ill.map((one) => `${one.name} is ${ailment(one)}`).join(", "), ill.map(why), more);
+  const title = unhealthy.map((member) => `${member.name} is ${problemOf(member)}`).join(", ");
+  return card("bad", title, unhealthy.map(explain), more);
 }
 
 export async function memberTable() {
-  const { members, node, n, convergence } = await examine();
+  const { members, node, n, convergence } = await fetchCluster();
   const timesOf = ({ name, figures }) => {
     const trips = members.flatMap((other) => other.figures?.round_trips[name]?.now_ms ?? []);
     return figures ? [figures.commit?.now_ms, trips.length ? Math.min(...trips) : null] : [null, null];
   };
-  const timed = timeBars(members.flatMap(timesOf));
+  const drawLatency = timeBars(members.flatMap(timesOf));
   const row = (member) => {
     const { name, zone, http, figures } = member;
     return [
       [h("b", {}, name), " ", h("span", { className: "quiet" }, http, zone && ` in ${zone}`)],
       health(member),
       figures ? number(figures.total.per_s) : "–",
-      ...timesOf(member).map(timed),
+      ...timesOf(member).map(drawLatency),
       figures ? [percent(figures.stalled), bar(figures.stalled)] : "–",
       figures ? size(figures.disk_free_bytes) : "–",
     ];
   };
   return [
-    table(["Node", "Health", "Requests/s", "Disk commit", "Round trip", "Stands still", "Disk free"], members.map(row)),
-    note(`Each key is on ${count(n, "node")}. A round trip is from the nearest other member.`),
-    convergence.hints > 0 && p(`${node} keeps ${count(convergence.hints, "write")} for replicas that are away.`),
+    table(["Node", "Health", "Requests/s", "Disk commit", "Round trip", "Stalled", "Disk free"], members.map(row)),
+    note(`Each key is stored on ${count(n, "node")}. Round trips are measured from the nearest other member.`),
+    convergence.hints > 0 && p(`${node} stores ${count(convergence.hints, "hint")} for unreachable replicas.`),
   ];
 }

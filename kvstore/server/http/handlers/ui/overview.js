@@ -1,25 +1,25 @@
-// The first page: what needs a look, and the members.
+// The overview page. It shows problems that need attention, and the table of members.
 
-import { changeUnderWay } from "./change.js";
+import { changeInProgress } from "./change.js";
 import { cards, heading } from "./dom.js";
 import { replicaFindings } from "./keys.js";
 import { live } from "./live.js";
 import { lockFindings } from "./locks.js";
 import { memberFindings, memberTable } from "./members.js";
-import { Survey } from "./survey.js";
+import { ReplicaScan } from "./replica-scan.js";
 
-/** This page stays open for hours, so it spends little of each refresh on comparing keys. */
-const SURVEY_STEP_MS = 300;
+/** This page stays open for hours, so each refresh spends only a short time on comparing replicas. */
+const SCAN_STEP_MS = 300;
 
 export function overviewPage(_, caller) {
-  const survey = new Survey("", SURVEY_STEP_MS);
+  const scan = new ReplicaScan("", SCAN_STEP_MS);
   return [
     cards(
       live("Nodes", memberFindings),
       live("Locks", lockFindings),
-      live("Replicas", () => replicaFindings(survey)),
+      live("Replicas", () => replicaFindings(scan)),
     ),
-    live("Change of members", () => changeUnderWay(caller)),
+    live("Membership change", () => changeInProgress(caller)),
     heading("Members"),
     live("Members", memberTable),
   ];

@@ -1,24 +1,24 @@
-// Where keys live: which member holds which partitions, and which are on their way.
+// The placement page. It shows which members store each partition, and which partitions are being moved.
 
 import { get } from "./api.js";
 import { latestChange } from "./change.js";
-import { address, field, form, h, heading, input, note, table } from "./dom.js";
+import { field, form, h, heading, input, note, pageUrl, table } from "./dom.js";
 import { count } from "./format.js";
 import { live } from "./live.js";
 import { health } from "./members.js";
 
-const ROLES = { first: "first replica", replica: "replica", arriving: "on its way here", none: "not here" };
+const ROLES = { first: "first replica", replica: "replica", arriving: "being moved here", none: "not stored here" };
 
 const cell = (role, title = "") => h("span", { className: `cell ${role}`, title });
 
 export function placementPage(_, caller) {
   const key = input({ required: true });
-  const find = () => (location.hash = address("key", { key: key.value }));
+  const find = () => (location.hash = pageUrl("key", { key: key.value }));
   return [
     form(find, field("Key", key), h("button", {}, "Find its replicas")),
     live("Partitions", partitionMap),
-    heading("Change of members"),
-    live("Change of members", () => latestChange(caller)),
+    heading("Membership change"),
+    live("Membership change", () => latestChange(caller)),
   ];
 }
 
@@ -29,23 +29,24 @@ function roleOf(name, { replicas, arriving }) {
 
 async function partitionMap() {
   const [{ members, n }, { partitions }] = await Promise.all([get("/v1/cluster"), get("/v1/cluster/homes")]);
-  if (!partitions.length) return note("This node is no member of a cluster yet, and holds nothing.");
+  if (!partitions.length) return note("This node is not a member of a cluster yet, so it stores no partitions.");
   const row = (member) => {
     const roles = partitions.map((partition) => roleOf(member.name, partition));
-    const having = (role) => roles.filter((one) => one === role).length;
+    const countOf = (role) => roles.filter((other) => other === role).length;
     return [
       [h("b", {}, member.name), member.zone && ` in ${member.zone}`, " ", health(member)],
-      [having("first") + having("replica"), having("arriving") > 0 && ` + ${having("arriving")}`],
-      having("first"),
+      [countOf("first") + countOf("replica"), countOf("arriving") > 0 && ` + ${countOf("arriving")}`],
+      countOf("first"),
       h("div", { className: "strip" }, roles.map((role, index) => cell(role, `partition ${index}: ${ROLES[role]}`))),
     ];
   };
   return [
     note(
-      `A key's hash picks one of ${count(partitions.length, "partition")}, and each is on ${count(n, "node")}. `,
-      "Strong writes go through the first replica that is up.",
+      `Each key is hashed to one of ${count(partitions.length, "partition")}. `,
+      `Each partition is stored on ${count(n, "node")}. `,
+      "Strong writes go through the primary, which is the first replica that is up.",
     ),
-    table(["Node", "Holds", "First for", "Partitions"], members.map(row)),
-    h("p", { className: "row" }, Object.entries(ROLES).map(([role, words]) => h("span", {}, cell(role), ` ${words}`))),
+    table(["Node", "Replica of", "First replica of", "Partitions"], members.map(row)),
+    h("p", { className: "row" }, Object.entries(ROLES).map(([role, label]) => h("span", {}, cell(role), ` ${label}`))),
   ];
 }

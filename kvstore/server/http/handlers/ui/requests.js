@@ -1,37 +1,46 @@
-// Requests by level with their times, and the round trips between members.
+// The requests page. It shows request rates and latencies by consistency level, and round trips between members.
 
 import { get } from "./api.js";
-import { badge, card, cards, facts, heading, link, note, p, table } from "./dom.js";
+import { badge, card, cards, heading, link, note, p, propertyList, table } from "./dom.js";
 import { millis, number } from "./format.js";
 import { live } from "./live.js";
 import { timeBars } from "./members.js";
 
 const LEVELS = ["strong", "weak", "eventual"];
+/** Why a member has no statistics, for each `state` in /v1/stats. */
+const STATES = {
+  silent: "did not respond in time",
+  down: "is down",
+  older: "runs an older release",
+  changing: "is switching to another topology",
+};
 
 export const requestsPage = () => live("Requests", draw);
 
 async function draw() {
   const { members, slow } = await get("/v1/stats");
-  const heard = members.filter((member) => member.figures);
-  const traffic = heard.flatMap(({ name, figures }) => figures.requests.map((one) => ({ name, ...one })));
-  const seconds = Math.max(0, ...heard.map(({ figures }) => figures.window_s));
+  const reporting = members.filter((member) => member.figures);
+  const traffic = reporting.flatMap(({ name, figures }) => figures.requests.map((entry) => ({ name, ...entry })));
+  const seconds = Math.max(0, ...reporting.map(({ figures }) => figures.window_s));
   return [
-    note(`The last ${Math.floor(seconds)} s, as timed by the node that each request came to.`),
-    cards(LEVELS.map((level) => summary(level, traffic.filter((one) => one.level === level)))),
-    heading("By level, operation and node"),
-    traffic.length ? byLevel(traffic) : p("No requests just now. ", link("levels", {}, "Send some.")),
+    note(`Requests of the last ${Math.floor(seconds)} s, as measured by the node that received each request.`),
+    cards(LEVELS.map((level) => summary(level, traffic.filter((entry) => entry.level === level)))),
+    heading("By consistency level, operation and node"),
+    traffic.length ? byLevel(traffic) : p("No recent requests. ", link("levels", {}, "Send some.")),
     heading("Round trips between members"),
-    roundTrips(members, heard),
-    slow.map((one) => card("bad", one.detail, note(one.advice))),
-    members.filter((one) => !one.figures).map((one) => note(`No figures from ${one.name}: it is ${one.state}.`)),
+    roundTrips(members, reporting),
+    slow.map((finding) => card("bad", finding.detail, note(finding.advice))),
+    members
+      .filter(({ figures }) => !figures)
+      .map(({ name, state }) => note(`No statistics: ${name} ${STATES[state]}.`)),
   ];
 }
 
 function summary(level, traffic) {
-  const all = (figure) => traffic.flatMap((one) => one[figure] ?? []);
-  const sum = (figure) => all(figure).reduce((a, b) => a + b, 0);
-  const worst = (figure) => (all(figure).length ? millis(Math.max(...all(figure))) : "–");
-  return card(sum("errors") ? "bad" : "", level, facts({
+  const all = (field) => traffic.flatMap((entry) => entry[field] ?? []);
+  const sum = (field) => all(field).reduce((a, b) => a + b, 0);
+  const worst = (field) => (all(field).length ? millis(Math.max(...all(field))) : "–");
+  return card(sum("errors") ? "bad" : "", level, propertyList({
     "Requests/s": number(sum("per_s")),
     "Worst median": worst("p50_ms"),
     "Worst p99": worst("p99_ms"),
@@ -40,23 +49,23 @@ function summary(level, traffic) {
 }
 
 function byLevel(traffic) {
-  const timed = timeBars(traffic.map((one) => one.p99_ms));
-  const rank = (one) => [...LEVELS, ""].indexOf(one.level);
+  const drawLatency = timeBars(traffic.map((entry) => entry.p99_ms));
+  const rank = (entry) => [...LEVELS, ""].indexOf(entry.level);
   traffic.sort((a, b) => rank(a) - rank(b) || a.operation.localeCompare(b.operation));
-  const row = (one) => [
-    `${one.level} ${one.operation}`,
-    one.name,
-    number(one.per_s),
-    timed(one.p50_ms),
-    timed(one.p99_ms),
-    one.errors ? badge("bad", number(one.errors)) : "0",
+  const row = (entry) => [
+    `${entry.level} ${entry.operation}`,
+    entry.name,
+    number(entry.per_s),
+    drawLatency(entry.p50_ms),
+    drawLatency(entry.p99_ms),
+    entry.errors ? badge("bad", number(entry.errors)) : "0",
   ];
   return table(["Request", "Node", "Per second", "Median", "p99", "Failed"], traffic.map(row));
 }
 
-function roundTrips(members, heard) {
+function roundTrips(members, reporting) {
   const from = ({ figures }) => members.map(({ name }) => figures.round_trips[name]?.now_ms);
-  const timed = timeBars(heard.flatMap(from));
-  const rows = heard.map((member) => [member.name, ...from(member).map(timed)]);
+  const drawLatency = timeBars(reporting.flatMap(from));
+  const rows = reporting.map((member) => [member.name, ...from(member).map(drawLatency)]);
   return table(["From", ...members.map(({ name }) => `to ${name}`)], rows);
 }
