@@ -1,1 +1,5 @@
-"""Who may do what: rights, the tokens that bear them, and the traces of their use. http/access.py asks them."""
+"""Access tokens, their permissions, and the audit log. The package server/http/access enforces them for each request.
+
+Start with permissions.py. tokens.py stores the tokens in the cluster, and keyring.py caches them on each node.
+failed_attempts.py slows down token guessing, and audit.py writes the audit log.
+"""

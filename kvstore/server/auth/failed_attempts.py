@@ -1,6 +1,7 @@
-"""Wrong tokens, by the address that they came from: the more there were, the later the next is answered. Pure.
+"""Slows down token guessing: the more invalid tokens an address has sent, the longer its next rejection is delayed.
 
-Right ones are never slowed down: behind a proxy, all clients have the address of the one that is set up wrongly.
+Requests with valid tokens are never delayed, because all clients behind a proxy share the address of a misconfigured
+client. This module only computes the delays and does no I/O.
 """
 
 from __future__ import annotations
@@ -8,28 +9,36 @@ from __future__ import annotations
 from collections import Counter
 
 UNDELAYED_FAILURES = 5
-"""So many are slips, and answered at once."""
+"""The number of invalid tokens from one address that are rejected without delay, to allow for honest mistakes."""
 DELAY_S = 0.05
+"""The first delay for an invalid token. It doubles with each further failure, up to DELAY_S_MAX."""
 DELAY_S_MAX = 1.0
-"""The first delay, which doubles up to the last."""
+"""The longest delay before an invalid token is rejected."""
 RESET_AFTER_S = 60.0
-"""An address is, after so long without one."""
+"""The failure count of an address is reset after this long without an invalid token."""
 ADDRESSES_MAX = 10_000
+"""The most addresses whose failures are tracked. The limit bounds memory use, and the oldest address is evicted first.
+"""
 DELAYED_PER_ADDRESS_MAX = 16
+"""The most responses to one address that can be delayed at once, so that one address cannot use up DELAYED_MAX."""
 DELAYED_MAX = 256
-"""Answers that wait, each of which keeps a connection."""
+"""The most responses that can be delayed at once. Each delayed response keeps a connection open."""
 
 
 class FailedAttempts:
-    """Those at one node."""
+    """Counts the invalid tokens that this node has received from each client address."""
 
     def __init__(self) -> None:
         self._failures: dict[str, tuple[int, float]] = {}
-        """How many, and when the last; the longest ago first."""
+        """The failure count and the time of the last failure for each address, least recent first."""
         self._delayed = Counter[str]()
 
     def record_failure(self, address: str, now_s: float) -> float | None:
-        """Seconds to wait with the answer, and then call answered(); None where too many wait already."""
+        """Count an invalid token, and return the number of seconds by which to delay the response.
+
+        After a delay greater than zero, the caller must call `finish_delay`. Returns None if too many responses are
+        already being delayed.
+        """
         count, last_s = self._failures.pop(address, (0, now_s))
         count = count if now_s - last_s < RESET_AFTER_S else 0
         self._failures[address] = count + 1, now_s
@@ -43,5 +52,5 @@ class FailedAttempts:
         return min(DELAY_S * (1 << min(count - UNDELAYED_FAILURES, 10)), DELAY_S_MAX)
 
     def finish_delay(self, address: str) -> None:
-        """One that had to wait."""
+        """Record that a delayed response to this address is no longer waiting."""
         self._delayed -= Counter([address])

@@ -1,7 +1,8 @@
-"""What one node knows of the tokens, and for how long it may believe that.
+"""Caches the cluster's access tokens on a node, and limits how long the node may trust that cache.
 
-It reads the table at the strong level again and again. A reading counts for VALID_FOR_S from when it was *begun*, so a
-token that is revoked works nowhere after that time, whatever becomes of messages: a node that can't read refuses.
+The node repeatedly reads the token table with strong consistency. The result is valid for VALID_FOR_S from the *start*
+of the read, and a node without a valid result rejects tokens. A revoked token therefore stops working on every node
+within that time, even if messages are delayed or lost.
 """
 
 from __future__ import annotations
@@ -21,35 +22,46 @@ from kvstore.server.auth import tokens
 from kvstore.server.auth.permissions import ALL_PERMISSIONS, PermissionSet
 
 VALID_FOR_S = 4.0
-"""Five seconds are promised; the rest is for requests that are under way."""
+"""How long a node trusts the token table after starting to read it. Revocation is guaranteed within five seconds, which
+leaves one second for requests in progress.
+"""
 REFRESH_INTERVAL_S = 0.5
+"""The time between two reads of the token table. Several reads can fail before VALID_FOR_S has passed."""
 RETRY_S = 0.1
+"""The time before a failed read of the token table is retried."""
 READ_TIMEOUT_S = 1.5
+"""The timeout for one read of the token table."""
 MIN_PAUSE_S = 0.02
-"""Between two readings, however many ask for one: strangers can."""
+"""The minimum pause between two reads of the token table, because unauthenticated clients can trigger a read."""
 log = structlog.get_logger()
 
 
 class Caller(NamedTuple):
-    """Who asks."""
+    """The identity and permissions of the client that sent a request."""
 
     name: str | None
-    """Of his token."""
+    """The name of the caller's token, or None if the caller has no token."""
     permissions: PermissionSet
     expires_ms: int | None = None
 
 
 AUTH_DISABLED = Caller(None, ALL_PERMISSIONS)
-"""At a node without authentication."""
+"""The caller of every request on a node that has authentication turned off. This caller has all permissions."""
 UNAUTHENTICATED = Caller(None, PermissionSet(()))
+"""The caller of a request whose token has not been verified. This caller has no permissions."""
 ROOT = Caller(tokens.ROOT, ALL_PERMISSIONS)
+"""The caller of a request that has the node's root token."""
 
 
 class Keyring:
-    """One node's."""
+    """Looks up tokens in this node's cached token table, and keeps that table and the root token up to date."""
 
     def __init__(self, root_file: Path, register: Callable[[], Register], wall_ms: Callable[[], int]) -> None:
-        """register: that of the table; raises NotChanged while this node is no member."""
+        """Create a keyring and read the root token from `root_file`.
+
+        `register` returns the register that stores the token table, or raises NotChanged while this node is not a
+        member.
+        """
         self._root_file = root_file
         self._register = register
         self._wall_ms = wall_ms
@@ -59,32 +71,41 @@ class Keyring:
         self._table: bytes | None = None
         self._by_digest: dict[bytes, Caller] = {}
         self.callers_by_header: dict[str, Caller] = {}
-        """For who wants to spare himself the digest: it is emptied whenever a token changes."""
+        """A cache that lets access control skip hashing a token that it has seen. It is cleared when any token changes.
+        """
         self.valid_until_s = float("-inf")
         self.valid_until_ms = 0
         self.generation = 0
-        """Grows whenever a token may have changed."""
+        """A counter that increases whenever a token may have changed, so that cached authorizations can be invalidated.
+        """
         self._waiters: list[asyncio.Future[bool]] = []
         self._refresh_requested = asyncio.Event()
         self._read_root()
 
     def find(self, secret: str) -> Caller | None:
-        """Whose token that was at the last reading. Digests are compared, so the time it takes tells nothing."""
+        """Return the caller that a token belonged to at the last read of the table, or None if the token is unknown.
+
+        Only digests are compared, so the time that the lookup takes reveals nothing about valid tokens.
+        """
         digest = tokens.digest_of(secret)
         return ROOT if digest == self._root_digest else self._by_digest.get(digest)
 
     def is_fresh(self, now_ms: int) -> bool:
-        """Whether the last reading counts, by both clocks: one can be set back, the other stops with its machine."""
+        """Return True if the cached token table can still be trusted.
+
+        Both clocks are checked, because the wall clock can be set back and the monotonic clock stops while a machine is
+        suspended.
+        """
         return now_ms < self.valid_until_ms and self._loop.time() < self.valid_until_s
 
     def request_refresh(self) -> asyncio.Future[bool]:
-        """Has one begun soon; the result says whether it succeeded."""
+        """Request an early read of the token table. Return a future whose result is True if that read succeeds."""
         self._waiters.append(self._loop.create_future())
         self._refresh_requested.set()
         return self._waiters[-1]
 
     async def run(self) -> None:
-        """Reads, until it is cancelled."""
+        """Reload the root token and the token table periodically and on request, until cancelled."""
         while True:
             waiters = self._waiters
             self._waiters = []
@@ -120,9 +141,10 @@ class Keyring:
             digest = tokens.digest_of(read_token(self._root_file))
             problem = ""
         except (OSError, ValueError) as error:
-            digest, problem = self._root_digest, str(error)
+            digest = self._root_digest
+            problem = str(error)
         if problem not in ("", self._root_error):
-            log.warning("the root token's file can't be used; the last one stays valid", reason=problem)
+            log.warning("cannot load the root token file; the previous root token stays valid", reason=problem)
         if digest != self._root_digest:
             self.callers_by_header.clear()
             self.generation += 1

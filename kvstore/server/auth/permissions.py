@@ -1,7 +1,8 @@
-"""Rights: what may be done, and with which keys or names. None implies another.
+"""Defines the permissions that a token can have for a prefix of keys or lock names. No permission implies another.
 
-A prefix never ends in the middle of a word: `app` covers `app` and all below `app/`, but not `apple` or `app-2`. One
-that ends in a separator, such as `app/` or `user:`, covers all that begins with it; the empty one covers everything.
+A prefix never matches part of a word. The prefix `app` covers the key `app` and all keys under `app/`, but not `apple`
+or `app-2`. A prefix that ends in a separator, such as `app/` or `user:`, covers all keys that start with it. The empty
+prefix covers all keys.
 """
 
 from __future__ import annotations
@@ -15,51 +16,61 @@ from kvstore.cluster.model.keys import KEY_BYTES_MAX
 
 
 class Permission(StrEnum):
-    """What may be done."""
+    """A kind of operation that a token can be allowed to perform."""
 
     READ = "read"
     WRITE = "write"
     LOCK = "lock"
-    """Locks, elections and votes, and using their fences."""
+    """Allows using locks, elections and votes, and sending their fencing tokens with requests."""
     ADMIN = "admin"
-    """Tokens whose rights lie within the prefix; with the empty prefix the cluster, too."""
+    """Allows managing the tokens whose permissions lie within the prefix. With the empty prefix, it also allows
+    administering the cluster.
+    """
 
 
 class NameRange(NamedTuple):
-    """Names that stand together in byte order: all that begin with `start`, or that one alone."""
+    """A contiguous range of keys or lock names: all names that start with `start`, or only `start` if `is_single`."""
 
     start: bytes
     is_single: bool = False
 
     def contains(self, other: NameRange) -> bool:
-        """Whether all of the other's names are among these."""
+        """Return True if every name in the range `other` is also in this range."""
         return other == self if self.is_single else other.start.startswith(self.start)
 
 
 class PermissionGrant(NamedTuple):
-    """A right for a prefix."""
+    """One permission for one prefix, written as `read:app/`."""
 
     permission: Permission
     prefix: str
 
     @classmethod
     def parse(cls, text: str) -> PermissionGrant:
-        """`read:app/`, also written `read:app/*`; `read` is for all keys. Raises ValueError."""
+        """Parse a grant such as `read:app/` or the equivalent `read:app/*`. A bare `read` applies to all keys.
+
+        Raises ValueError if the text is not a valid grant.
+        """
         permission, _, pattern = text.partition(":")
         if permission.lower() not in tuple(Permission):
-            raise ValueError(f"{text!a:.24} is no right; write RIGHT:PREFIX with one of {', '.join(Permission)}")
+            raise ValueError(
+                f"{text!a:.24} is not a valid permission; write PERMISSION:PREFIX, where PERMISSION is one of "
+                f"{', '.join(Permission)}"
+            )
         prefix = pattern.removesuffix("*")
         if "*" in prefix or (prefix != pattern and _ends_in_a_word(prefix)):
-            raise ValueError(f"{text!a:.80} has a pattern; write a prefix, such as {permission}:app/")
+            raise ValueError(f"{text!a:.80} contains a wildcard pattern; use a plain prefix, such as {permission}:app/")
         if any(f",{other}:" in prefix.replace(" ", "") for other in Permission):
-            raise ValueError(f"{text!a:.80} are several rights; give each by itself")
+            raise ValueError(f"{text!a:.80} contains several permissions; pass each one separately")
         if not prefix.isprintable() or prefix != prefix.strip() or len(prefix.encode()) >= KEY_BYTES_MAX:
-            raise ValueError(f"the prefix of {text!a:.80} is too long, or has control characters, or blanks around it")
+            raise ValueError(
+                f"the prefix of {text!a:.80} is too long, contains control characters, or has spaces around it"
+            )
         return cls(Permission(permission.lower()), prefix)
 
     @property
     def ranges(self) -> tuple[NameRange, ...]:
-        """What it covers."""
+        """The ranges of names that this grant covers."""
         start = self.prefix.encode()
         return (
             (NameRange(start, is_single=True), NameRange(start + b"/"))
@@ -72,7 +83,7 @@ class PermissionGrant(NamedTuple):
 
 
 class PermissionSet:
-    """All that somebody was granted."""
+    """All grants of one token, indexed for fast permission checks."""
 
     def __init__(self, grants: Iterable[PermissionGrant]) -> None:
         self.grants = tuple(grants)
@@ -88,13 +99,13 @@ class PermissionSet:
         }
 
     def allows(self, permission: Permission, name: bytes) -> bool:
-        """Whether that may be done with this key or name."""
+        """Return True if this set includes the permission for the given key or lock name."""
         return (
             name.startswith(self._prefixes[permission]) or NameRange(name, is_single=True) in self._ranges[permission]
         )
 
     def permitted_ranges(self, permission: Permission, prefix: bytes) -> list[NameRange]:
-        """Those of the names that begin so with which that may be done, in order."""
+        """Return the ranges of names under `prefix` for which this set includes the permission, in sorted order."""
         requested = NameRange(prefix)
         return (
             [requested]
@@ -103,14 +114,14 @@ class PermissionSet:
         )
 
     def can_administer(self, grant: PermissionGrant) -> bool:
-        """Whether that may be granted to others, and taken from them."""
+        """Return True if the holder of this set may create and revoke tokens that have the given grant."""
         return all(
             any(own.contains(name_range) for own in self._ranges[Permission.ADMIN]) for name_range in grant.ranges
         )
 
 
 def _ends_in_a_word(prefix: str) -> bool:
-    """In a letter, a number, or a mark such as an accent."""
+    """Return True if the last character of the prefix is a letter, a digit, or a combining mark such as an accent."""
     return bool(prefix) and unicodedata.category(prefix[-1])[0] in "LNM"
 
 

@@ -1,6 +1,7 @@
-"""The cluster's tokens: one strong register that holds them all, so that one read tells a node all that is valid.
+"""Stores the cluster's access tokens in a single linearizable register, so that a node can load them in one read.
 
-Only digests are kept. A token is 256 bits of chance, so a slow hash would add nothing.
+Only the SHA-256 digest of each token is stored. A token consists of 256 random bits, so a slow password hash would not
+add security.
 """
 
 from __future__ import annotations
@@ -17,51 +18,59 @@ from kvstore.errors import Exists, TooLarge
 from kvstore.server.auth.permissions import PermissionGrant
 
 TABLE_BYTES_MAX = 512 << 10
-"""Some thousand tokens: every node reads them twice a second."""
+"""The maximum encoded size of the token table, which is enough for a few thousand tokens. The table must stay small
+because every node reads it twice a second.
+"""
 SECRET = re.compile("kvs_[0-9a-f]{64}")
-"""What ours look like, so that scanners can find one that was left lying about."""
+"""Matches the tokens that kvstore generates. The fixed prefix lets secret scanners recognize a leaked token."""
 ROOT = "root"
-"""The name of the token of --root-token-file, which is a node's own and not in the table."""
+"""The name of the token in --root-token-file. That token is local to a node and is not in the token table."""
 
 
 class TokenRecord(msgspec.Struct, frozen=True):
-    """One row. Times are Unix milliseconds."""
+    """The stored form of one access token. Times are Unix milliseconds."""
 
     name: str
     digest: bytes
     grants: tuple[PermissionGrant, ...]
     created_ms: int = 0
     created_by: str | None = None
-    """None where a node without authentication was asked."""
+    """The name of the token that created this token, or None if authentication was turned off at that time."""
     expires_ms: int | None = None
 
     def is_expired(self, now_ms: int) -> bool:
-        """Whether its time is over."""
+        """Return True if the token has expired at the Unix time `now_ms`."""
         return self.expires_ms is not None and self.expires_ms <= now_ms
 
 
 def new_secret() -> str:
-    """A token as its owner has it."""
+    """Generate a random token in the form that clients send."""
     return f"kvs_{secrets.token_hex(32)}"
 
 
 def digest_of(secret: str) -> bytes:
-    """A token as nodes have it."""
+    """Return the SHA-256 digest of a token, which nodes store instead of the token itself."""
     return sha256(secret.encode("utf-8", "replace")).digest()
 
 
 def redact_secrets(text: str) -> str:
-    """For logs: a path, in which somebody may have written a token by mistake."""
+    """Mask all tokens in a text that will be logged, such as a request path that contains a token by mistake."""
     return SECRET.sub("kvs_...", text)
 
 
 def decode(table: bytes | None) -> list[TokenRecord]:
-    """The rows of the register's value."""
+    """Decode the token table from the value of its register. An unset register has no tokens."""
     return msgspec.msgpack.decode(table, type=list[TokenRecord]) if table else []
 
 
 async def add(register: Register, token: TokenRecord, timeout_s: float) -> None:
-    """Raises Exists, TooLarge or RegisterError."""
+    """Add a token to the token table.
+
+    Raises:
+        Exists: Another token has the same name.
+        TooLarge: The table would exceed TABLE_BYTES_MAX.
+        RegisterError: The table could not be updated, or the outcome is unknown.
+    """
 
     def with_token(table: bytes | None, _: int) -> bytes | None:
         rows = decode(table)
@@ -72,13 +81,19 @@ async def add(register: Register, token: TokenRecord, timeout_s: float) -> None:
     if token in rows:
         return
     if any(row.name == token.name for row in rows):
-        detail = f"There is a token called {token.name} already, and none was made. Take another name, or revoke it."
+        detail = (
+            f"A token named {token.name} already exists. No token was created. "
+            "Choose another name, or revoke the existing token."
+        )
         raise Exists(detail, code="token-exists")
-    raise TooLarge("The table of tokens is full, and none was made. Revoke those not in use.", limit=TABLE_BYTES_MAX)
+    raise TooLarge(
+        "Too many tokens: the token table is full. No token was created. Revoke unused tokens first.",
+        limit=TABLE_BYTES_MAX,
+    )
 
 
 async def add_missing(register: Register, incoming: list[TokenRecord], timeout_s: float) -> None:
-    """Adds those whose names are free. Raises RegisterError."""
+    """Add each incoming token whose name is not yet in the token table. Raises RegisterError if the update fails."""
 
     def merged(table: bytes | None, _: int) -> bytes:
         return msgspec.msgpack.encode(list({row.name: row for row in (*incoming, *decode(table))}.values()))
@@ -87,7 +102,10 @@ async def add_missing(register: Register, incoming: list[TokenRecord], timeout_s
 
 
 async def remove(register: Register, matches: Callable[[TokenRecord], bool], timeout_s: float) -> TokenRecord | None:
-    """The token that is gone now; None where there was none. Raises RegisterError."""
+    """Remove the first token for which `matches` is true, and return it. Return None if no token matches.
+
+    Raises RegisterError if the token table cannot be read or updated.
+    """
     token = next(filter(matches, decode(await register.read(timeout_s))), None)
 
     def without_token(table: bytes | None, _: int) -> bytes | None:
