@@ -1,1 +1,4 @@
-"""Certificates: making them, reading them, following them on disk. All but files.py import `cryptography`."""
+"""Certificate utilities that the server, the client and the CLI share. Both modules import `cryptography`.
+
+pem.py reads certificates and private keys from files. authority.py implements the small CA behind `kvstore certs`.
+"""

@@ -1,7 +1,8 @@
-"""A cluster's own certificate authority, in a folder: ca.pem, ca-key.pem, and NAME.pem with NAME-key.pem of each.
+"""A small certificate authority (CA) that issues certificates for the nodes and clients of a cluster.
 
-A node's certificate is good for both ends of a connection, an application's only for the one that calls: by that nodes
-tell them apart.
+All files are in one directory: `ca.pem` and `ca-key.pem` for the CA, and `NAME.pem` and `NAME-key.pem` for each node or
+client. A node certificate allows both server and client authentication, while a client certificate allows only client
+authentication. Nodes use this difference to tell other nodes from clients.
 """
 
 from __future__ import annotations
@@ -23,57 +24,101 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from kvstore.tls import pem
 
 DAYS = 730
-"""Apple's systems refuse a server's certificate of more than 825."""
+"""The default lifetime of a certificate in days. Apple's systems reject server certificates valid for over 825 days."""
 AUTHORITY_DAYS = 3_650
+"""The lifetime of a new CA certificate in days."""
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
+"""The hosts that every node certificate includes, so that tools on the node's own machine can connect."""
 _BACKDATED = timedelta(hours=1)
-"""A new certificate is valid at once, also on a machine whose clock is behind."""
+"""How far the start of a certificate's validity is moved back, so that it works on a machine whose clock is behind."""
 
 
 @dataclass(frozen=True, slots=True)
 class Issued:
-    """A certificate and its key, on disk."""
+    """Describes a certificate that has been issued, and gives the paths of its certificate file and key file."""
 
     name: str
     cert: Path
     key: Path
     hosts: tuple[str, ...]
-    """Empty for an application."""
+    """The host names and IP addresses that the certificate is valid for. Empty for a client certificate."""
     expires: datetime
 
 
 class Authority:
-    """The authority in that folder, which is made if there is none. Raises OSError, and ValueError with advice."""
+    """A certificate authority (CA) that is stored in a directory and issues node and client certificates.
+
+    Args:
+        folder: The directory for the CA and the issued certificates. If it contains no CA, a new one is created.
+
+    Raises:
+        OSError: The directory or its files cannot be written.
+        ValueError: The existing CA cannot be used. The message says what to do.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.cert, self.key = self._files("ca")
         self.is_new = not (self.cert.exists() or self.key.exists())
+        """True if the CA was created by this instance, and False if it already existed."""
         if self.is_new:
             self._create_ca()
         try:
             (self._certificate, *_), key = pem.read_pair(self.cert, self.key)
         except ValueError as error:
             raise ValueError(
-                f"{error}. The authority signs with both its files; a new one needs a new folder"
+                f"{error}. The CA needs both its certificate and its key. To create a new CA, use another directory"
             ) from None
         if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
-            raise ValueError(f"{self.key} is neither an EC nor an RSA key: make a new authority in another folder")
+            raise ValueError(f"{self.key} is neither an EC nor an RSA key. To create a new CA, use another directory")
         if problem := pem.validity_problem(self._certificate):
-            raise ValueError(f"the authority {self.cert} {problem}; a new one needs a new folder")
+            raise ValueError(f"the CA certificate {self.cert} {problem}. To create a new CA, use another directory")
         self._signer = key
 
     def node(self, name: str, hosts: Sequence[str] = (), days: float = DAYS, since: datetime | None = None) -> Issued:
-        """Makes or renews a node's certificate, for `days` from now or `since`. Without hosts it keeps those it had."""
+        """Issue or renew the certificate of a node, with a new private key.
+
+        Args:
+            name: The node name. The files are `NAME.pem` and `NAME-key.pem`.
+            hosts: The node's host names and IP addresses. If empty, the hosts of the existing certificate are kept. The
+                node name and LOCAL_HOSTS are always added.
+            days: The lifetime of the certificate. It never extends beyond the lifetime of the CA.
+            since: The start of the lifetime. The default is now.
+
+        Returns:
+            The file paths, hosts and expiry time of the new certificate.
+
+        Raises:
+            OSError: The files cannot be written.
+        """
         hosts = hosts or self.hosts_of(name) or ()
         return self._issue(name, tuple(dict.fromkeys((name, *hosts, *LOCAL_HOSTS))), days, since)
 
     def client(self, name: str, days: float = DAYS, since: datetime | None = None) -> Issued:
-        """Makes or renews an application's certificate."""
+        """Issue or renew the certificate of a client application, with a new private key.
+
+        Args:
+            name: The client's name. The files are `NAME.pem` and `NAME-key.pem`.
+            days: The lifetime of the certificate. It never extends beyond the lifetime of the CA.
+            since: The start of the lifetime. The default is now.
+
+        Returns:
+            The file paths and expiry time of the new certificate.
+
+        Raises:
+            OSError: The files cannot be written.
+        """
         return self._issue(name, (), days, since)
 
     def hosts_of(self, name: str) -> list[str] | None:
-        """Those in the certificate that the folder has of that name; None where it has none."""
+        """Return the host names and IP addresses in a certificate that is in the CA's directory.
+
+        Args:
+            name: The name of a node or client.
+
+        Returns:
+            The hosts, which are an empty list for a client. None if there is no readable certificate with this name.
+        """
         try:
             return pem.hosts_of(pem.read_certificates(self._files(name)[0])[0])
         except ValueError:
@@ -85,7 +130,7 @@ class Authority:
     def _create_ca(self) -> None:
         key = ec.generate_private_key(ec.SECP256R1())
         now = datetime.now(UTC)
-        name = f"kvstore authority {secrets.token_hex(4)}"  # two of one name are mistaken for each other
+        name = f"kvstore authority {secrets.token_hex(4)}"  # TLS libraries confuse two CAs with the same name.
         builder = _certificate_builder(name, key, now, now + timedelta(AUTHORITY_DAYS), is_ca=True).issuer_name(
             _subject(name)
         )
@@ -110,13 +155,14 @@ class Authority:
         return Issued(name, *self._files(name), hosts, until)
 
     def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
-        """The one that the authority gives itself: tools derive it from the key in different ways."""
+        """Return the CA's key identifier, preferring the one in its certificate because tools derive it differently."""
         with suppress(x509.ExtensionNotFound, *pem.MALFORMED):
             own = self._certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
             return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
         return x509.AuthorityKeyIdentifier.from_issuer_public_key(self._signer.public_key())
 
     def _save(self, name: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
+        """Write a certificate and its key. Each file is replaced atomically, because running nodes reload the files."""
         cert_file, key_file = self._files(name)
         with tempfile.TemporaryDirectory(prefix=".new-", dir=self.folder) as staging:
             _write(Path(staging, "key"), pem.key_pem(key), 0o600)

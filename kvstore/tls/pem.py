@@ -1,6 +1,8 @@
-"""Certificates and keys from files as people save them: with marks, carriage returns, comments, several in one.
+"""Reads certificates and private keys from PEM files.
 
-What can't be used raises ValueError, whose text names the file and says what to do, and never shows a key.
+A file may have a byte order mark, Windows line endings, comments and several PEM blocks. For a file that cannot be
+used, these functions raise ValueError with a message that names the file and says what to do. No message contains key
+material.
 """
 
 from __future__ import annotations
@@ -26,67 +28,74 @@ SERVER_AUTH = ExtendedKeyUsageOID.SERVER_AUTH
 CLIENT_AUTH = ExtendedKeyUsageOID.CLIENT_AUTH
 _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
 MALFORMED = (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
-"""What a certificate raises when it is first asked for extensions that are."""
+"""The exceptions that `cryptography` raises when the extensions of a malformed certificate are first accessed."""
 
-# Public authorities in every system's bundle have such numbers, and who uses it can do nothing about that.
+# Some public CAs in system bundles have invalid serial numbers. Users cannot fix that, so do not warn about it.
 warnings.filterwarnings("ignore", "Parsed a (negative )?serial number")
 
 
 def read_certificates(path: Path) -> list[x509.Certificate]:
-    """All that the file holds; at least one."""
+    """Return all certificates in a PEM file. Raises ValueError if the file has none or cannot be read."""
     blocks = _read_blocks(path, "CERTIFICATE")
     try:
         return [x509.load_pem_x509_certificate(block) for block in blocks]
     except (ValueError, x509.InvalidVersion):
         if any(block.startswith(b"-----BEGIN TRUSTED") for block in blocks):
-            raise ValueError(f"{path} has OpenSSL's own form: `openssl x509 -in {path}` prints the usual one") from None
-        raise ValueError(f"{path} holds a damaged certificate: copy it once more") from None
+            raise ValueError(
+                f"{path} is in OpenSSL's TRUSTED CERTIFICATE format. Convert it with `openssl x509 -in {path}`"
+            ) from None
+        raise ValueError(f"{path} contains a corrupt certificate. Copy the file again") from None
 
 
 def read_pair(cert: Path, key: Path) -> tuple[list[x509.Certificate], PrivateKeyTypes]:
-    """The certificate of the key, followed by the rest of its chain; and the key."""
+    """Return a certificate chain and its private key. The certificate that matches the key is first in the chain."""
     chain = read_certificates(cert)
     private_key = _read_key(key)
     try:
         leaf = next((item for item in chain if item.public_key() == private_key.public_key()), None)
     except (ValueError, UnsupportedAlgorithm):
-        raise ValueError(f"{cert} holds a certificate whose key is damaged, or is none for TLS") from None
+        raise ValueError(
+            f"{cert} contains a certificate whose public key is corrupt or not supported for TLS"
+        ) from None
     if leaf is None:
-        raise ValueError(f"the key in {key} does not match the certificate in {cert}: give the two that are a pair")
+        raise ValueError(f"the key in {key} does not match the certificate in {cert}. Use a matching pair")
     return [leaf, *(item for item in chain if item is not leaf)], private_key
 
 
 def _read_key(path: Path) -> PrivateKeyTypes:
     block = _read_blocks(path, "PRIVATE KEY")[0]
-    try:  # the key is the operator's own, and testing its primes would hold a running node up
+    try:  # The operator's own key is trusted, and validating its RSA primes would block a running node.
         return serialization.load_pem_private_key(block, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         raise ValueError(
-            f"the key in {path} is encrypted, and nobody is asked for its passphrase: "
-            f"`openssl pkey -in {path} -out NEW` writes it without one"
+            f"the key in {path} is encrypted, and kvstore does not ask for passphrases. "
+            f"Write an unencrypted copy with `openssl pkey -in {path} -out NEW`"
         ) from None
     except (ValueError, UnsupportedAlgorithm):
-        raise ValueError(f"the key in {path} is damaged, or is none for TLS: copy it once more") from None
+        raise ValueError(f"the key in {path} is corrupt or not supported for TLS. Copy the file again") from None
 
 
 def _read_blocks(path: Path, kind: str) -> list[bytes]:
+    """Return the PEM blocks of a file whose label ends in `kind`. Raises ValueError if there are none."""
     try:
         text = "\n".join(line.strip() for line in _text_of(path).split("\n"))
     except OSError as error:
-        raise ValueError(f"{redact_path(str(path))} can't be read ({error.strerror})") from None
+        raise ValueError(f"{redact_path(str(path))} cannot be read ({error.strerror})") from None
     except ValueError:
-        raise ValueError(f"{path} is not PEM, the text with -----BEGIN: openssl converts DER and PKCS#12") from None
+        raise ValueError(
+            f"{path} is not in PEM format (text with -----BEGIN). Use openssl to convert a DER or PKCS#12 file"
+        ) from None
     blocks = list(_BLOCK.finditer(text))
     if len(blocks) != text.count("-----BEGIN"):
-        raise ValueError(f"{path} is cut off, an -----END line is missing: copy it once more")
+        raise ValueError(f"{path} is truncated: an -----END line is missing. Copy the file again")
     if wanted := [block[0].encode() for block in blocks if block[1].endswith(kind)]:
         return wanted
     instead = f", but a {blocks[0][1].lower()}" if blocks else ""
-    raise ValueError(f"{path} holds no {kind.lower()}{instead}: give a PEM file with -----BEGIN {kind}-----")
+    raise ValueError(f"{path} contains no {kind.lower()}{instead}. Use a PEM file with -----BEGIN {kind}-----")
 
 
 def _text_of(path: Path) -> str:
-    """What stands between the blocks, such as a subject that Windows has written, may be in any encoding."""
+    """Read a PEM file as text. Comments between the blocks, such as those written by Windows, may use any encoding."""
     try:
         return read_text(path)
     except ValueError:
@@ -97,12 +106,12 @@ def _text_of(path: Path) -> str:
 
 
 def certificates_pem(*certificates: x509.Certificate) -> bytes:
-    """As a file holds them."""
+    """Encode certificates as consecutive PEM blocks."""
     return b"".join(item.public_bytes(serialization.Encoding.PEM) for item in certificates)
 
 
 def key_pem(key: PrivateKeyTypes) -> bytes:
-    """As a file holds it."""
+    """Encode a private key as unencrypted PKCS#8 PEM."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -110,7 +119,10 @@ def key_pem(key: PrivateKeyTypes) -> bytes:
 
 @contextmanager
 def as_file(content: bytes) -> Iterator[str]:
-    """ssl takes a key from a path only, and the one on disk may have changed since it was looked at."""
+    """Yield the path of a private temporary file with the given content, which on Linux exists only in memory.
+
+    The ssl module can load a key only from a path, and the original file may have changed since it was validated.
+    """
     if hasattr(os, "memfd_create"):
         with open(os.memfd_create("tls"), "wb", buffering=0) as in_memory:
             in_memory.write(content)
@@ -124,7 +136,7 @@ def as_file(content: bytes) -> Iterator[str]:
 
 
 def hosts_of(certificate: x509.Certificate) -> list[str]:
-    """Its alternative names: hosts and addresses."""
+    """Return the host names and IP addresses in a certificate's subject alternative names, in lower case."""
     with suppress(x509.ExtensionNotFound):
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         return [str(name.value).lower() for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
@@ -132,27 +144,27 @@ def hosts_of(certificate: x509.Certificate) -> list[str]:
 
 
 def names_of(certificate: x509.Certificate) -> list[str]:
-    """Its common name, and its hosts."""
+    """Return a certificate's common name and its subject alternative names, in lower case."""
     common = []
-    with suppress(ValueError):  # OpenSSL takes subjects that can't be parsed here
+    with suppress(ValueError):  # OpenSSL accepts some subjects that `cryptography` cannot parse.
         common = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
     return list(dict.fromkeys([*(str(item.value).lower() for item in common), *hosts_of(certificate)]))
 
 
 def allows_usage(certificate: x509.Certificate, usage: x509.ObjectIdentifier) -> bool:
-    """Whether it is good SERVER_AUTH, or CLIENT_AUTH. One that does not say is good for both."""
+    """Return True if a certificate allows SERVER_AUTH or CLIENT_AUTH. Without extended key usages, it allows both."""
     with suppress(x509.ExtensionNotFound):
         return usage in certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     return True
 
 
 def validity_problem(certificate: x509.Certificate) -> str | None:
-    """Why it is not valid now, as the end of a sentence about it."""
+    """Return None if a certificate is currently valid, and otherwise a phrase that completes "the certificate ..."."""
     now = datetime.now(UTC)
     begins = certificate.not_valid_before_utc
     ends = certificate.not_valid_after_utc
     if now > ends:
-        return f"has expired ({ends:%Y-%m-%d %H:%M} UTC): renew it"
+        return f"has expired ({ends:%Y-%m-%d %H:%M} UTC). Renew it"
     if now < begins:
-        return f"is not yet valid (it is from {begins:%Y-%m-%d %H:%M} UTC on): wait, or set this machine's clock"
+        return f"is not yet valid (it starts at {begins:%Y-%m-%d %H:%M} UTC). Wait, or correct this machine's clock"
     return None

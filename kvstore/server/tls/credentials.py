@@ -1,4 +1,4 @@
-"""What a port shows and trusts, read from its files and tried out before anybody meets it."""
+"""Loads the certificate, private key and trusted CAs of a port, and validates them before any connection uses them."""
 
 from __future__ import annotations
 
@@ -15,43 +15,48 @@ from kvstore.tls import pem
 
 _NOT_YET_VALID = 9
 _VERIFY_PROBLEMS = {
-    _NOT_YET_VALID: "has an authority that is not yet valid: wait, or set this machine's clock",
-    10: "has an authority that has expired: renew that, in this file or in {ca}",
-    26: "is not made for this use: its key usage and type must allow both servers and clients",
+    _NOT_YET_VALID: "was issued by a CA that is not yet valid. Wait, or correct this machine's clock",
+    10: "was issued by a CA that has expired. Renew the CA certificate in this file or in {ca}",
+    26: "has the wrong key usage. Its key usage and type must allow both server and client authentication",
 }
-"""By OpenSSL's X509_V_ERR."""
+"""The end of the error message for each OpenSSL verification code (X509_V_ERR_*) that has specific advice."""
 _UNKNOWN_CA = (
-    "is from an unknown authority, or its chain is not valid ({why}): {ca} must hold the authority that has signed it, "
-    "or this file those in between"
+    "is from an unknown CA, or its chain is invalid ({reason}). {ca} must contain the issuing CA, and any intermediate "
+    "CAs must be in the certificate file"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class PortCredentials:
-    """Of one moment."""
+    """The certificates and SSL contexts of one port, as loaded from its files at one point in time."""
 
     chain: list[x509.Certificate]
-    """The port's own certificate comes first."""
+    """The certificate chain, starting with the port's own certificate."""
     trusted_cas: frozenset[x509.Certificate]
     server_context: ssl.SSLContext
     client_context: ssl.SSLContext
     expires: datetime
-    """When its certificate does; or that of its issuer, or the last of its authorities, if that is sooner."""
+    """The earliest time at which the port's certificate, its issuer, or the last of the trusted CAs expires."""
 
     def has_issuer_of(self, certificate: x509.Certificate) -> bool:
-        """Whether one of its authorities has itself signed that."""
+        """Return True if one of the trusted CAs has directly signed the certificate."""
         return any(_has_signed(candidate, certificate) for candidate in self.trusted_cas)
 
 
 def load(files: TlsFiles) -> PortCredentials:
-    """Raises ValueError, whose text names the file and says what to do; NotYetValid if waiting may cure it."""
+    """Load and validate the TLS files of a port.
+
+    Raises:
+        NotYetValid: A certificate is not valid yet, so a later attempt may succeed.
+        ValueError: A file cannot be used. The message names the file and says what to do.
+    """
     now = datetime.now(UTC)
     chain, key = pem.read_pair(files.cert, files.key)
     try:
         problem = pem.validity_problem(chain[0]) or node_certificate_problem(chain[0], files.node)
         is_early = now < chain[0].not_valid_before_utc
     except pem.MALFORMED as error:
-        problem = f"is malformed ({error}): have it made anew"
+        problem = f"is malformed ({error}). Issue a new certificate"
         is_early = False
     if problem:
         raise (NotYetValid if is_early else ValueError)(f"the certificate in {files.cert} {problem}")
@@ -59,7 +64,7 @@ def load(files: TlsFiles) -> PortCredentials:
     if cas and all(map(pem.validity_problem, cas)):
         early = [candidate for candidate in cas if now < candidate.not_valid_before_utc]
         problem = pem.validity_problem((early or cas)[0])
-        raise (NotYetValid if early else ValueError)(f"the authority in {files.ca} {problem}")
+        raise (NotYetValid if early else ValueError)(f"the CA certificate in {files.ca} {problem}")
     key_and_chain = pem.key_pem(key) + pem.certificates_pem(*chain)
     trusted = pem.certificates_pem(*cas)
     try:
@@ -68,11 +73,11 @@ def load(files: TlsFiles) -> PortCredentials:
         if files.node:
             _test_handshake(client_context, server_context)
     except ssl.SSLCertVerificationError as error:
-        problem = _VERIFY_PROBLEMS.get(error.verify_code, _UNKNOWN_CA).format(ca=files.ca, why=error.verify_message)
+        problem = _VERIFY_PROBLEMS.get(error.verify_code, _UNKNOWN_CA).format(ca=files.ca, reason=error.verify_message)
         error_type = NotYetValid if error.verify_code == _NOT_YET_VALID else ValueError
         raise error_type(f"the certificate in {files.cert} {problem}") from None
     except OSError as error:
-        raise ValueError(f"the certificate in {files.cert} can't be used for TLS: {error}") from None
+        raise ValueError(f"the certificate in {files.cert} cannot be used for TLS: {error}") from None
     issuers = [candidate for candidate in (*chain[1:], *cas) if _has_signed(candidate, chain[0])]
     expires = min(
         max(candidate.not_valid_after_utc for candidate in group) for group in (chain[:1], issuers, cas) if group
@@ -81,15 +86,22 @@ def load(files: TlsFiles) -> PortCredentials:
 
 
 def node_certificate_problem(certificate: x509.Certificate, name: str | None) -> str | None:
-    """Why it is not that node's, as the end of a sentence about it. None as a name: it is only to serve HTTPS."""
+    """Check that a certificate is suitable for the node `name`, or only for serving HTTPS if `name` is None.
+
+    Returns None if it is suitable, and otherwise a phrase that completes the sentence "the certificate ...".
+    """
     if not pem.allows_usage(certificate, pem.SERVER_AUTH):
-        return "is an application's, not a node's: it lacks the usage serverAuth"
+        return "is a client certificate, not a node certificate: it lacks the extended key usage serverAuth"
     if name is None:
         return None
     if not pem.allows_usage(certificate, pem.CLIENT_AUTH):
-        return "lacks the usage clientAuth, and nodes call each other: give one that has it as --peer-tls-cert"
+        return (
+            "lacks the extended key usage clientAuth, which a node needs to connect to other nodes. "
+            "Pass a certificate that has this usage as --peer-tls-cert"
+        )
     if name not in (names := pem.names_of(certificate)):
-        return f"has the wrong name: it must name the node {name:.64}, and names {', '.join(names) or 'nobody':.200}"
+        found = ", ".join(names) or "no name"
+        return f"has the wrong name: it must contain the node name {name:.64}, but contains {found:.200}"
     return None
 
 
@@ -104,23 +116,22 @@ def _has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool
 def _configure_context(context: ssl.SSLContext, key_and_chain: bytes, trusted: bytes) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION
-    context.check_hostname = False  # a node is known by its name, wherever it is: why_not_of_node
+    context.check_hostname = False  # node_certificate_problem checks the node name instead of the host name.
     with pem.as_file(key_and_chain) as path:
         context.load_cert_chain(path)
     if trusted:
         context.verify_mode = ssl.CERT_REQUIRED
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an authority need not be a root
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # A trusted CA may be an intermediate CA.
         context.load_verify_locations(cadata=trusted.decode())
     return context
 
 
 def _test_handshake(client_context: ssl.SSLContext, server_context: ssl.SSLContext) -> None:
-    """With itself, in memory: raises what a peer that trusts the same would."""
+    """Run a TLS handshake between the two contexts in memory, to raise any error that a real peer would run into."""
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
-    for end in (
-        client_context.wrap_bio(to_client, to_server),
-        server_context.wrap_bio(to_server, to_client, server_side=True),
-    ) * 3:
+    client = client_context.wrap_bio(to_client, to_server)
+    server = server_context.wrap_bio(to_server, to_client, server_side=True)
+    for end in (client, server) * 3:
         with suppress(ssl.SSLWantReadError):
             end.do_handshake()

@@ -1,4 +1,4 @@
-"""Which files the settings name for each of a node's two ports."""
+"""Determines from the settings which certificate, key and CA files the HTTP port and the peer port use."""
 
 from __future__ import annotations
 
@@ -10,27 +10,30 @@ from typing import Any
 HTTP = "http"
 PEER = "peer"
 PORT_LABELS = {HTTP: "HTTPS (--tls-cert, --tls-key, --tls-client-ca)", PEER: "TLS between nodes (--peer-tls-ca)"}
-"""What a fault in a port's files is told under."""
+"""How error messages refer to the TLS configuration of each port."""
 
 
 class NotYetValid(ValueError):
-    """A certificate's validity has not begun. The usual cause is a clock that is behind, so waiting can cure it."""
+    """A certificate is not valid yet. The usual cause is a clock that is behind, so waiting can fix the problem."""
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """Those of one port."""
+    """The paths of the certificate, private key and CA files of one port."""
 
     cert: Path
     key: Path
     ca: Path | None
-    """Where the other side has to show a certificate."""
+    """The file with the trusted CAs, or None if the other side does not have to present a certificate."""
     node: str | None = None
-    """Whom the certificate must name, between nodes."""
+    """The node name that the certificate must contain. It is set only for the peer port."""
 
 
 def files_by_port(setting: Callable[[str], Any]) -> dict[str, TlsFiles]:
-    """Of the ports that have TLS. A key that has no file of its own is in that of its certificate."""
+    """Return the TlsFiles of each port that uses TLS. `setting` returns the value of a setting by its name.
+
+    If no key file is configured, the private key is expected in the certificate file.
+    """
     cert = setting("tls_cert")
     key = setting("tls_key")
     ports = {}

@@ -1,5 +1,8 @@
-"""TLS of one port of a running node: follows its files, ends connections whose certificates count no longer, and tells
-of those that fail."""
+"""Manages TLS on one port of a running node.
+
+It reloads certificate files when they change, closes connections whose certificates are no longer valid, and logs and
+counts failed handshakes.
+"""
 
 from __future__ import annotations
 
@@ -20,77 +23,92 @@ from kvstore.server.tls.files import TlsFiles
 from kvstore.tls import pem
 
 CHECK_INTERVAL_S = 0.5
-"""Files are taken up when two looks have found the same: whoever writes them is through by then."""
+"""How often the certificate files and open connections are checked. Changed files are loaded only after two checks have
+found the same contents, so that half-written files are not loaded.
+"""
 GRACE_CHECKS = 6
-"""For so long a connection outlives its certificate: a node that has a new one calls anew meanwhile."""
+"""The number of checks for which a connection stays open after its certificate has become invalid. This gives a peer
+that has a new certificate time to reconnect.
+"""
 LOG_WINDOW_S = 10.0
+"""Within a window of this length, each kind of TLS failure is logged only once for each host."""
 LOG_LINES_MAX = 20
-"""In that time each host's failure of one kind is logged once, and so many in all."""
-OWN_EXPIRED = TlsFailure(EXPIRED.label, "this node's own certificate has expired; renew it")
+"""The most TLS failures that are logged within LOG_WINDOW_S, so that failing clients cannot flood the log."""
+OWN_EXPIRED = TlsFailure(EXPIRED.label, "Certificate expired: this node's own certificate must be renewed")
 log = structlog.get_logger()
 
 
 @dataclass(slots=True)
 class _RemoteCertificate:
-    """The certificate at the other end of a connection."""
+    """The certificate that the other side of an open connection has presented."""
 
     certificate: x509.Certificate
     expires: datetime
     verified_by: frozenset[x509.Certificate] | None
-    """Those among which its own is known to be."""
+    """The set of trusted CAs against which the certificate was last verified, or None if it must be verified again."""
     failed_checks: int = 0
+    """The number of consecutive periodic checks that have found the connection invalid."""
 
 
 class PortTls:
-    """The Tls of cluster/link/tls.py. Raises as credentials.load does."""
+    """Implements TlsProvider (cluster/link/tls.py) for the HTTP port or the peer port of a node.
+
+    The constructor raises ValueError if the certificate files cannot be used.
+    """
 
     def __init__(self, port: str, files: TlsFiles, allows_plaintext: bool) -> None:
         self._port = port
         self._files = files
         self.allows_plaintext = allows_plaintext
-        self._loaded_contents = self._last_contents = self._read_files()
+        self._loaded_contents = self._read_files()
+        self._last_contents = self._loaded_contents
         self._credentials = load(files)
         self._remote_certificates: dict[TlsLayer, _RemoteCertificate] = {}
         self._reload_error = ""
         self._is_expired = False
         self._logged: set[tuple[str, TlsFailure]] = set()
         self.failures = Counter({EXPIRED.label: 0, UNKNOWN_CA.label: 0})
+        """The number of failed handshakes for each `reason` label of the metric kvstore_tls_handshakes_failed."""
 
     @property
     def hosts(self) -> list[str]:
-        """Those that its certificate is good for."""
+        """The host names and IP addresses in this port's certificate, including its common name."""
         return pem.names_of(self._credentials.chain[0])
 
     @property
     def expires(self) -> datetime:
-        """See Credentials."""
+        """The time at which this port's certificate or its CA expires, whichever is earlier."""
         return self._credentials.expires
 
     # -- connections -------------------------------------------------------------------------------------------
 
     def context(self, *, listens: bool) -> ssl.SSLContext:
-        """See Tls."""
+        """Return the SSL context for a new connection: the server context if `listens`, and otherwise the client
+        context.
+        """
         return self._credentials.server_context if listens else self._credentials.client_context
 
     def opened(self, layer: TlsLayer, session: ssl.SSLObject) -> None:
-        """See Tls. OpenSSL does not look at the certificate of a session that is resumed."""
+        """Start tracking the remote certificate of a new connection, and close the connection if that is invalid.
+
+        The certificate is checked here because OpenSSL does not verify it again when a session is resumed.
+        """
         if (encoded := session.getpeercert(binary_form=True)) is None:
             return
         certificate = x509.load_der_x509_certificate(encoded)
         is_current = session.context is self.context(listens=session.server_side)
         cas = self._credentials.trusted_cas if is_current else None
-        remote = self._remote_certificates[layer] = _RemoteCertificate(
-            certificate, certificate.not_valid_after_utc, cas
-        )
+        remote = _RemoteCertificate(certificate, certificate.not_valid_after_utc, cas)
+        self._remote_certificates[layer] = remote
         if failure := self._check_remote(remote, datetime.now(UTC)):
             layer.refuse(failure)
 
     def closed(self, layer: TlsLayer) -> None:
-        """See Tls."""
+        """Stop tracking a connection that has closed."""
         self._remote_certificates.pop(layer, None)
 
     def failed(self, layer: TlsLayer, failure: TlsFailure) -> None:
-        """See Tls."""
+        """Count a TLS failure, and log it unless the log's rate limit has been reached."""
         self.failures[failure.label] += 1
         if not self._logged:
             asyncio.get_running_loop().call_later(LOG_WINDOW_S, self._logged.clear)
@@ -99,18 +117,19 @@ class PortTls:
             log.warning("a TLS connection failed", port=self._port, host=layer.host, reason=failure.message)
 
     def check_node_certificate(self, layer: TlsLayer, name: str) -> str | None:
-        """See Tls."""
-        if (fault := node_certificate_problem(self._remote_certificates[layer].certificate, name)) is None:
+        """Return None if a connection's remote certificate belongs to the node `name`, or else an error message."""
+        if (error := node_certificate_problem(self._remote_certificates[layer].certificate, name)) is None:
             return None
         self.failures["wrong-name"] += 1
-        return f"the certificate shown for {name:.64} {fault}"
+        return f"the certificate presented for {name:.64} {error}"
 
     def is_outdated(self, layer: TlsLayer) -> bool:
-        """See Tls."""
+        """Return True if an outgoing connection uses certificates that have been replaced or are no longer valid."""
         is_invalid = layer in self._remote_certificates and self._remote_certificates[layer].failed_checks > 0
         return is_invalid or layer.get_extra_info("sslcontext") is not self._credentials.client_context
 
     def _check_remote(self, remote: _RemoteCertificate, now: datetime) -> TlsFailure | None:
+        """Return a failure if the remote certificate has expired or its CA is no longer trusted, and None otherwise."""
         cas = self._credentials.trusted_cas
         if remote.verified_by is not cas:
             are_still_trusted = remote.verified_by is not None and remote.verified_by <= cas
@@ -119,10 +138,10 @@ class PortTls:
             remote.verified_by = cas
         return EXPIRED if now > remote.expires else None
 
-    # -- as time goes by ---------------------------------------------------------------------------------------
+    # -- periodic checks ---------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Reload changed certificate files and close connections that have become invalid, until cancelled."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             await self._reload_if_changed()
@@ -130,9 +149,13 @@ class PortTls:
             was_expired = self._is_expired
             self._is_expired = now > self.expires
             if self._is_expired and not was_expired:
-                log.error("this node's certificate has expired, or its authority; replace the file",
-                          port=self._port, file=str(self._files.cert))  # fmt: skip
-            # Peers that called under an earlier certificate would go on handing work to a node that can call nobody.
+                log.error(
+                    "this node's certificate has expired, or its CA certificate has; replace the file",
+                    port=self._port,
+                    file=str(self._files.cert),
+                )
+            # A node whose own certificate has expired cannot connect to any peer. Close its older connections too, or
+            # peers would keep forwarding work to it.
             is_own_expired = self._files.node and now > self._credentials.chain[0].not_valid_after_utc
             for layer, remote in list(self._remote_certificates.items()):
                 failure = self._check_remote(remote, now) or (OWN_EXPIRED if is_own_expired else None)
@@ -141,7 +164,9 @@ class PortTls:
                     layer.refuse(failure)
 
     async def _reload_if_changed(self) -> None:
-        """What was refused is tried again: it may have become valid."""
+        """Load the certificate files if they have changed. Rejected files are tried again, because they may become
+        valid.
+        """
         before = self._last_contents
         self._last_contents = await asyncio.to_thread(self._read_files)
         if self._last_contents != before:
@@ -151,13 +176,15 @@ class PortTls:
                 self._credentials = await asyncio.to_thread(load, self._files)
                 self._loaded_contents = self._last_contents
                 log.info("certificates were reloaded", port=self._port, expires=self.expires.isoformat())
-            except ValueError as fault:
-                if str(fault) != self._reload_error:
-                    self._reload_error = str(fault)
-                    log.error("new certificates can't be used; the old ones stay", port=self._port, reason=str(fault))
+            except ValueError as error:
+                if str(error) != self._reload_error:
+                    self._reload_error = str(error)
+                    log.error(
+                        "cannot load the new certificates; the old ones stay in use", port=self._port, reason=str(error)
+                    )
 
     def _read_files(self) -> list[bytes]:
-        """Times and sizes would miss some ways to replace a file."""
+        """Return the contents of the readable TLS files. Comparing only times and sizes would miss some changes."""
         contents = []
         for path in filter(None, (self._files.cert, self._files.key, self._files.ca)):
             with suppress(OSError):

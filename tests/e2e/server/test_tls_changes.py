@@ -114,7 +114,7 @@ def test_from_one_authority_to_another_and_to_a_certificate_that_expires(tmp_pat
 def let_expire(cluster: ClusterHarness, authority: Authority) -> None:
     """n2 has called n1 under its last certificate, and must not go on taking it for a node that works."""
     lost = "no connection to peer"
-    expired = "this node's own certificate has expired"
+    expired = "Certificate expired: this node's own certificate"
     before = cluster.log("n2").count(lost)
     lives_s = (2**power for power in count(1))
     ends = datetime.now(UTC)

@@ -64,14 +64,14 @@ def test_each_fault_is_named_at_the_start(authority: Authority) -> None:
     for words, flags in {
         "has expired": pair("old"),
         "wrong name": pair("n2"),
-        "an application's": pair("app"),
-        "unknown authority": pair("other/n1"),
+        "a client certificate": pair("app"),
+        "unknown CA": pair("other/n1"),
         "does not match": {"tls_key": "n2-key.pem"},
         "is encrypted": {"tls_key": "locked.pem"},
         "no private key": {"tls_key": None},
         "no certificate, but a private key": {"tls_cert": "n1-key.pem"},
-        "is not PEM": {"tls_cert": "n1.der"},
-        "can't be read": {"tls_client_ca": "missing.pem"},
+        "is not in PEM format": {"tls_cert": "n1.der"},
+        "cannot be read": {"tls_client_ca": "missing.pem"},
         "no effect without --tls-cert": {"tls_cert": None, "tls_key": None},
     }.items():
         (fault,) = faults(**TLS | flags)
@@ -109,7 +109,7 @@ def test_an_authority_in_between_signs_and_its_end_is_the_nodes(authority: Autho
 
     assert load(TlsFiles(Path("brief.pem"), node.key, authority.cert, "n1")).expires < datetime.now(UTC) + timedelta(3)
     (fault,) = faults(**TLS | {"tls_cert": "old.pem", "tls_key": str(node.key)})
-    assert "an authority that has expired" in fault
+    assert "a CA that has expired" in fault
 
 
 def test_addresses_that_others_reach_need_tls_and_authentication(authority: Authority) -> None:
