@@ -40,7 +40,12 @@ class GroupCommit:
     on disk, so the process must exit.
     """
 
-    def __init__(self, engine: StorageEngine, on_failure: Callable[[BaseException], None]) -> None:
+    def __init__(
+        self,
+        engine: StorageEngine,
+        on_failure: Callable[[BaseException], None],
+        commit_timer: AbstractContextManager[None] | None = None,
+    ) -> None:
         self._engine = engine
         self._on_failure = on_failure
         self.committed = 0
@@ -49,7 +54,7 @@ class GroupCommit:
         """The error that blocks the current batch (a full disk or another program's lock), or None."""
         self.open_batch = 1
         """The number of the batch that is collecting new writes."""
-        self.commit_timer: AbstractContextManager[None] = nullcontext()
+        self._commit_timer = commit_timer or nullcontext()
         """A context manager that is entered for the duration of each commit, to measure commit latency."""
         self._pending = StorageBatch()
         self._in_flight = _NO_BATCH
@@ -218,7 +223,7 @@ class GroupCommit:
             ticket = self.open_batch
             self.open_batch = self.open_batch + 1
             try:
-                with self.commit_timer:
+                with self._commit_timer:
                     await self._write_with_retries()
             except RetryableWriteError as failure:
                 self._fail_waiters(failure)

@@ -51,6 +51,6 @@ def serve_command(config: Path | None, **flags: str | None) -> int:
         path = str(node_config.data)
         note(f"kvstore: creating the data directory {path!r}; check that the {character!r} in the path is intended")
 
-    from kvstore.server.node.node import run  # noqa: PLC0415 - report invalid options before this slow import
+    from kvstore.server.node.process import run  # noqa: PLC0415 - report invalid options before this slow import
 
     return run(node_config)

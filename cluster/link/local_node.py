@@ -57,6 +57,8 @@ class LocalNode:
     """Returns this node's boot id and commit sequence number, which are sent in every reply frame."""
     on_replies: Callable[[int, int, int], None]
     """Receives a peer's node id, boot id and commit sequence number before the replies in its frame are delivered."""
+    on_peer_restart: Callable[[int], None] = lambda node_id: None
+    """Receives the node id of a peer that has restarted, before any message is exchanged with its new process."""
     on_topology: Callable[[Topology], None] = lambda topology: None
     """Receives a peer's topology, which may be newer than this node's."""
     on_discovery: Callable[[str, Member | None], HandshakeRejected | None] = _reject_discovery

@@ -102,9 +102,6 @@ class PeerTransport:
         self.detector = FailureDetector()
         self.identities: dict[int, NodeIdentity] = {}
         """The most recent verified identity of each peer, by node id."""
-        self.on_new_process: Callable[[int], None] = lambda node_id: None
-        """Called with the node id of a peer that has restarted, before any message is exchanged with its new process.
-        """
         self.node_id = -1
         self._alive: set[int] = set()
         self._last_accepts: tuple[AcceptMany | None, Raw] = (None, Raw())
@@ -277,6 +274,6 @@ class PeerTransport:
         if reason is not None:
             return reason
         if node_id in self.identities and not identity.is_same_process(self.identities[node_id]):
-            self.on_new_process(node_id)
+            self.local.on_peer_restart(node_id)
         self.identities[node_id] = identity
         return None

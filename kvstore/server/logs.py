@@ -1,6 +1,7 @@
-"""Logs: one event per line on stderr, for people at a terminal, as JSON elsewhere.
+"""Configures logging. Each event is one line on stderr, formatted for people on a terminal and as JSON otherwise.
 
-Keys are logged escaped, so that a key can't forge a line; values, tokens and secrets are never logged at all.
+Keys are escaped before they are logged, so that a key cannot forge a log line. Values, tokens and secrets are never
+logged.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ import structlog
 from kvstore.server.config.node_config import NodeConfig
 
 KEY_CHARACTERS_MAX = 200
-"""Enough to recognise a key by; a longer one is cut and says so."""
+"""A longer key is truncated in logs. This many characters are enough to recognize a key."""
 
 
 def configure(config: NodeConfig) -> None:
-    """Sets up structlog, and the standard library's logging beneath the libraries we use, for this process."""
+    """Configure structlog for this process, and send the logs of third-party libraries to the same output."""
     level = logging.getLevelNamesMapping()[config.log_level.upper()]
     shared: list[structlog.typing.Processor] = [
         structlog.contextvars.merge_contextvars,
@@ -30,7 +31,7 @@ def configure(config: NodeConfig) -> None:
     structlog.configure(
         processors=[*shared, renderer],
         wrapper_class=structlog.make_filtering_bound_logger(level),
-        logger_factory=structlog.PrintLoggerFactory(LossyStderr()),  # type: ignore[arg-type]  # all that it asks for
+        logger_factory=structlog.PrintLoggerFactory(LossyStderr()),  # type: ignore[arg-type]  # It needs only write and flush.
         cache_logger_on_first_use=True,
     )
     structlog.contextvars.bind_contextvars(node=config.name)
@@ -40,26 +41,26 @@ def configure(config: NodeConfig) -> None:
 
 
 class LossyStderr:
-    """Stderr for logs: a line that can't be written is lost.
+    """A stream that writes log lines to stderr and drops any line that cannot be written.
 
-    It may go to a file on the very disk that is full or fails, or to a reader who has gone. What it tells of must not
-    fail for that: a node whose commit failed has to end, and has to get there.
+    Stderr may be a file on the disk that is full or failing, or a pipe whose reader has exited. A logging error must
+    not interrupt the code that logs. For example, a node whose commit has failed must still reach its exit call.
     """
 
     def write(self, text: str) -> int:
-        """Writes the text, if it can be."""
+        """Write text to stderr, ignoring I/O errors."""
         with suppress(OSError):
             sys.stderr.write(text)
         return len(text)
 
     def flush(self) -> None:
-        """See write."""
+        """Flush stderr, ignoring I/O errors."""
         with suppress(OSError):
             sys.stderr.flush()
 
 
 def escape_key(key: bytes) -> str:
-    """A key as it may stand in a log or a terminal: control characters and what is not UTF-8 as escapes."""
+    """Make a key safe for a log or terminal: escape control characters and invalid UTF-8, and truncate a long key."""
     text = key.decode("utf-8", "backslashreplace")
     escaped = "".join(
         character if character.isprintable() else character.encode("unicode_escape").decode() for character in text
@@ -69,7 +70,7 @@ def escape_key(key: bytes) -> str:
 
 def _renderer(log_format: str) -> structlog.typing.Processor:
     if log_format == "console" or (log_format == "auto" and sys.stderr.isatty()):
-        # Its own way of showing tracebacks shows every variable, and so secrets.
+        # The default traceback formatter prints local variables, which may contain secrets.
         plain = structlog.dev.plain_traceback
         return structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), exception_formatter=plain)
     return structlog.processors.JSONRenderer()

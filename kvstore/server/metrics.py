@@ -1,7 +1,8 @@
-"""Metrics: plain integers on the hot path, Prometheus families only when somebody scrapes.
+"""Collects a node's metrics and renders them in the Prometheus text format.
 
-prometheus_client's own counters take a lock and a label look-up per event, which is nothing to a lock's request; one
-for a key costs one look-up in a dictionary and three additions here.
+Requests are counted in plain integers, which become Prometheus metric families only during a scrape. Counting a request
+therefore costs one dictionary lookup and three additions. The counters of prometheus_client take a lock and look up
+labels for each event, so they are used only for lock requests, where that cost is negligible.
 """
 
 from __future__ import annotations
@@ -28,35 +29,42 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 VERSION = version("kvstore")
-"""Of the package that runs: its installed metadata is the only place that says it."""
+"""The version of the running kvstore package, read from its installed metadata."""
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 LATENCY_BOUNDS_S = (
     *(0.00005, 0.0001, 0.00025, 0.0005, 0.00075, 0.001, 0.0015, 0.0025, 0.0035, 0.005, 0.0075),
     *(0.01, 0.015, 0.025, 0.035, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0),
 )
-"""From a read out of memory to the longest timeout a request may have; closest where strong reads and writes lie."""
+"""The upper bounds of the latency histogram buckets, from a cached read to the longest request timeout. The buckets are
+narrowest around the usual latency of strong reads and writes.
+"""
 WAIT_BOUNDS_S = (0.01, 0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
-"""From a lock that was free to the longest wait that may be asked for."""
+"""The upper bounds of the lock wait histogram buckets, from a free lock to the longest wait that a client can request.
+"""
 METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE", "POST"})
-"""Others count as one, so that a stranger can't make up labels."""
+"""The HTTP methods that have their own label value. All others are counted as `other`, so that a client cannot create
+an unlimited number of series.
+"""
 
 SeriesKey = tuple[str, str, int]
-"""Method, level and status."""
+"""The HTTP method, consistency level and status code that identify a series of requests."""
 Family = type[GaugeMetricFamily] | type[CounterMetricFamily]
 MetricValue = float | Mapping[tuple[str, ...], float]
-"""A number, or one per tuple of label values."""
+"""The current value of a metric: a number, or a number for each tuple of label values."""
 
 
 @dataclass(slots=True)
 class LatencySeries:
-    """How often something was done, and how long it took, in the buckets of LATENCY_BOUNDS_S."""
+    """Counts events and keeps a histogram of their durations, with the buckets of LATENCY_BOUNDS_S."""
 
     count: int = 0
     seconds: float = 0.0
     buckets: list[int] = field(default_factory=lambda: [0] * (len(LATENCY_BOUNDS_S) + 1))
 
     def observe(self, seconds: float) -> None:
-        """Notes a time; `count` is the caller's, for not all is timed."""
+        """Add a duration to the histogram. The caller increments `count`, because some events are counted but not
+        timed.
+        """
         self.seconds += seconds
         self.buckets[bisect_left(LATENCY_BOUNDS_S, seconds)] += 1
 
@@ -71,7 +79,7 @@ class LatencySeries:
         )
 
     def quantile_s(self, quantile: float) -> float:
-        """Estimated as Prometheus does: times lie evenly within a bucket."""
+        """Estimate a quantile of the durations by linear interpolation within a bucket, as Prometheus does."""
         rank = quantile * sum(self.buckets)
         for (low_s, high_s), count in zip(pairwise((0, *LATENCY_BOUNDS_S)), self.buckets, strict=False):
             if count and rank <= count:
@@ -81,7 +89,7 @@ class LatencySeries:
 
 
 class Metrics(Collector):
-    """Counts requests, and reads what others registered when it is scraped."""
+    """The metrics registry of a node. It counts requests, and calls the registered callbacks on each scrape."""
 
     def __init__(self) -> None:
         self._series: dict[SeriesKey, LatencySeries] = {}
@@ -89,19 +97,37 @@ class Metrics(Collector):
         self._registered: dict[str, Callable[[], Metric]] = {}
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
-        # The library's own would each have a series beside them that only tells when they began.
+        # Without this call, prometheus_client adds a `_created` series to each of its counters and histograms.
         disable_created_metrics()  # type: ignore[no-untyped-call]
-        self.counter("kvstore_requests", "HTTP requests answered", self._request_counts, ("method", "level", "status"))
-        told = "Requests about locks, votes and elections"
-        self.lock_requests = Counter("kvstore_lock_requests", told, ("operation", "outcome"), registry=self._registry)
-        """By how they ended: `ok`, `gone` or the code of the problem."""
-        told = "Time that clients waited for a lock"
-        self.lock_waits = Histogram("kvstore_lock_wait_seconds", told, registry=self._registry, buckets=WAIT_BOUNDS_S)
-        self.gauge("kvstore_build_info", "The version that runs", lambda: {(VERSION,): 1}, ("version",))
+        self.counter(
+            "kvstore_requests",
+            "The number of finished HTTP requests, by method, consistency level and status code.",
+            self._request_counts,
+            ("method", "level", "status"),
+        )
+        help_text = "The number of lock, election and vote requests, by operation and outcome."
+        self.lock_requests = Counter(
+            "kvstore_lock_requests", help_text, ("operation", "outcome"), registry=self._registry
+        )
+        """Counts lock requests by outcome: `ok`, `gone` if the client disconnected, or the error code."""
+        help_text = "The time that clients waited to acquire a lock."
+        self.lock_waits = Histogram(
+            "kvstore_lock_wait_seconds", help_text, registry=self._registry, buckets=WAIT_BOUNDS_S
+        )
+        self.gauge(
+            "kvstore_build_info",
+            "Always 1. The label shows the kvstore version that this node runs.",
+            lambda: {(VERSION,): 1},
+            ("version",),
+        )
         ProcessCollector(registry=self._registry)
 
     def count_request(self, method: str, level: str, status: int, seconds: float | None) -> None:
-        """One request was answered; level is empty where it has none, seconds None where its client chose to wait."""
+        """Count a finished HTTP request.
+
+        `level` is empty if the request has no consistency level. `seconds` is None if the client asked to wait, for
+        example for a lock, because such a wait is not latency.
+        """
         series = self._series.get((method, level, status))
         if series is None:
             name = method if method in METHODS else "other"
@@ -111,27 +137,31 @@ class Metrics(Collector):
             series.observe(seconds)
 
     def requests(self) -> dict[SeriesKey, LatencySeries]:
-        """A copy of all that was counted so far."""
+        """Return a copy of the request counters."""
         return {key: LatencySeries() + series for key, series in self._series.items()}
 
     def gauge(self, name: str, help: str, read: Callable[[], MetricValue], labels: tuple[str, ...] = ()) -> None:
-        """Registers a value that goes up and down, read at each scrape. Raises ValueError for a name given twice."""
+        """Register a gauge whose value `read` returns on each scrape. Raises ValueError for a duplicate name."""
         self._register(GaugeMetricFamily, name, help, read, labels)
 
     def counter(self, name: str, help: str, read: Callable[[], MetricValue], labels: tuple[str, ...] = ()) -> None:
-        """Registers a value that only grows (the name without `_total`), read at each scrape."""
+        """Register a counter whose value `read` returns on each scrape. Give the name without the `_total` suffix."""
         self._register(CounterMetricFamily, name, help, read, labels)
 
     def exposition(self) -> bytes:
-        """Everything in Prometheus' text format (media type CONTENT_TYPE)."""
+        """Return all metrics in the Prometheus text format, whose media type is CONTENT_TYPE."""
         return generate_latest(self._registry)
 
     def collect(self) -> Iterator[Metric]:
-        """The registry's question, once a scrape."""
+        """Yield the current metric families. The Prometheus registry calls this method once for each scrape."""
         for family in self._registered.values():
             yield family()
         yield self._latencies()
-        yield _histogram("kvstore_commit_seconds", "Time to make a batch durable", {(): self.commits})
+        yield _histogram(
+            "kvstore_commit_seconds",
+            "The time taken to commit a batch of writes to disk, including fsync.",
+            {(): self.commits},
+        )
 
     def _register(
         self, kind: Family, name: str, help: str, read: Callable[[], MetricValue], labels: tuple[str, ...]
@@ -147,8 +177,8 @@ class Metrics(Collector):
         latencies: defaultdict[tuple[str, ...], LatencySeries] = defaultdict(LatencySeries)
         for (method, level, _), series in self._series.items():
             latencies[method, level] += series
-        told = "Time from a request's head to its answer"
-        return _histogram("kvstore_request_seconds", told, latencies, ("method", "level"))
+        help_text = "The latency of HTTP requests, from receiving the headers to sending the response."
+        return _histogram("kvstore_request_seconds", help_text, latencies, ("method", "level"))
 
 
 def _histogram(

@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 
 import kvstore.cli
 import kvstore.cli.main
-import kvstore.server.node.node
+import kvstore.server.node.process
 from kvstore.tools.local.node_process import die_with_parent_hook
 
 REQUEST_BYTES_MAX = 1 << 18

@@ -12,7 +12,8 @@ import os
 import sys
 
 MMAP_THRESHOLD_BYTES = 128 << 10
-"""A larger block gets pages of its own."""
+"""A block of at least this size gets its own memory mapping, which is returned to the system when the block is freed.
+"""
 TRIM_THRESHOLD_BYTES = 8 << 20
 """A heap keeps this much free memory at its end, so that small requests do not make it shrink and grow."""
 _M_TRIM_THRESHOLD = -1
@@ -20,7 +21,7 @@ _M_MMAP_THRESHOLD = -3
 
 
 def return_large_blocks() -> None:
-    """Fix the thresholds of glibc, unless the operator has set them. Do nothing on other systems."""
+    """Set glibc's mmap and trim thresholds, unless the operator has tuned them. Do nothing on other systems."""
     if sys.platform != "linux" or "MALLOC_MMAP_THRESHOLD_" in os.environ or "GLIBC_TUNABLES" in os.environ:
         return
     if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:

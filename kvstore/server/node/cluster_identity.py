@@ -1,4 +1,8 @@
-"""To which cluster a node's folder belongs: the one that it knows, or a new one that is made of copies."""
+"""Checks at startup that a node's data directory matches its settings, and handles the --new-cluster flag.
+
+A data directory normally stays in the cluster that it was created for. With --new-cluster, copies of a cluster's data
+directories are converted into a separate cluster.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +31,13 @@ from kvstore.server.config.node_config import NodeConfig
 from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch, StorageEngine
 
 FetchTopology = Callable[[Topology, list[HostPort]], Awaitable[Topology | DiscoveryFailure]]
-"""(what the folder knows, peer addresses) -> the newest topology of the members there, or why none tells."""
+"""Takes the stored topology and a list of peer addresses, and returns the newest topology that those peers have."""
 MEMBER = "member"
-"""The fact that says whose folder it is."""
+"""The metadata key for the name of the node that owns the data directory."""
 CLUSTER = "cluster"
-"""The fact that says the name of the cluster it was made for."""
+"""The metadata key for the name of the cluster that the data directory belongs to."""
 HINTS_PAGE_SIZE = 1_000
+"""How many hints are read at a time while a copied data directory is converted. The limit bounds memory use."""
 log = structlog.get_logger()
 
 
@@ -43,28 +48,39 @@ async def load_topology(
     now_ms: int,
     fetch_topology: FetchTopology | None = None,
 ) -> Topology | None:
-    """The topology that the folder goes by; None for a new folder. place: as ClusterNode is given it.
+    """Return the topology that is stored in the data directory, or None if the directory is new.
 
-    Where the node was told to, a folder of another cluster is made one of the new cluster first, all of it or nothing.
-    Raises DataDirectoryUnusable where the folder and what the node was told don't fit together; then nothing
-    was touched.
+    With --new-cluster, a copy of another cluster's data directory is first converted to the new cluster, in one atomic
+    write.
+
+    Args:
+        config: The node's settings.
+        engine: The open storage engine.
+        directory_identity: The birth time of the database file, or an empty string if it is unknown.
+        now_ms: The current Unix time in milliseconds.
+        fetch_topology: Asks peers for their topology, if the settings and the stored members disagree.
+
+    Raises:
+        DataDirectoryUnusable: The data directory does not match the settings. Nothing has been changed.
     """
     metadata = engine.metadata
-    _check_owner(config, metadata.get(MEMBER), config.name, "")
+    _check_owner(config, metadata.get(MEMBER), config.name, "node")
     if not config.new_cluster:
-        _check_owner(config, metadata.get(CLUSTER), config.cluster_name, "cluster ")
+        _check_owner(config, metadata.get(CLUSTER), config.cluster_name, "cluster")
     if TOPOLOGY not in metadata:
         return None
     known = decode_topology(metadata[TOPOLOGY])
     if NODE_ID in metadata and int(metadata[NODE_ID]) not in known.by_node_id:
-        return known  # it has left
+        return known  # This node has been removed from the cluster.
     if config.name not in known.by_name:
-        raise DataDirectoryUnusable(f"{config.data} knows a cluster that {config.name} is no member of")
+        raise DataDirectoryUnusable(
+            f"Wrong data directory: {config.data} belongs to a cluster that has no member named {config.name}"
+        )
     configured = {member.name: (member.host, member.port) for member in config.members}
     zones = {member.name: member.zone for member in config.members} | {config.name: config.zone}
     if len(known.members) == len(configured) == 1 and not config.new_cluster:
         known = _relocate_single_node(known, *configured[config.name], "" if known.is_changed else zones[config.name])
-    if known.is_changed or config.join:  # settings tell how a cluster began
+    if known.is_changed or config.join:  # The settings describe only the cluster's initial members.
         zones = {}
         if not config.new_cluster:
             return known
@@ -75,9 +91,9 @@ async def load_topology(
         return known
     if (moved := zone_mismatch(known, zones)) is not None:
         raise DataDirectoryUnusable(
-            f"{config.data} belongs to a cluster whose zones can't be changed by settings, for they say who holds "
-            f"which keys: {moved}. Nothing was touched; leave the zones out, or write them as they were, and see "
-            "`kvstore cluster zone`"
+            f"Zone mismatch in {config.data}: {moved}. Zones determine which nodes store each key, so they cannot be "
+            "changed in the settings. Nothing was changed. Omit the zones or restore their original values, and use "
+            "`kvstore cluster zone` to change a zone"
         )
     return await _join_cluster_of_copies(config, engine, known, configured, directory_identity, now_ms)
 
@@ -90,11 +106,12 @@ async def _join_cluster_of_copies(
     directory_identity: str,
     now_ms: int,
 ) -> Topology:
+    """Return the topology of the cluster that --new-cluster creates, and convert the data directory if necessary."""
     try:
         topology = topology_from_copies(known, config.cluster_name, configured, config.replicas)
     except ValueError as reason:
         raise DataDirectoryUnusable(
-            f"{config.data} is of no use for this new cluster: {reason}. Nothing was touched"
+            f"Cannot use {config.data} for the new cluster: {reason}. Nothing was changed"
         ) from None
     if topology is not known:
         if (
@@ -103,15 +120,15 @@ async def _join_cluster_of_copies(
             and address_mismatch(known, configured) is None
         ):
             raise DataDirectoryUnusable(
-                f"{config.data} is no copy, and its members are where they were: with --new-cluster this node would "
-                "leave them for good. Nothing was touched; start it without that"
+                f"{config.data} is an original data directory, not a copy. --new-cluster would permanently detach it "
+                "from its cluster. Nothing was changed. Start the node without that flag"
             )
         await _convert_copy(config, engine, known, topology, now_ms)
     return topology
 
 
 def _is_copy(metadata: Mapping[str, bytes], directory_identity: str) -> bool:
-    """Return whether the database is known to be a copy. Some file systems, and older releases, do not record that."""
+    """Return True if the database is known to be a copy. Some file systems and older releases do not record this."""
     recorded = metadata.get(DIRECTORY_IDENTITY, b"").split()[:1]
     return bool(directory_identity and recorded) and recorded != [directory_identity.encode()]
 
@@ -123,7 +140,7 @@ def _is_relocated(name: str, known: Topology, configured: PeerAddresses, is_copy
     has stored. That is safe even for a copy: peers admit only the process that answers at the address they know.
     """
     own = known.by_name[name]
-    (host, port) = configured[name]
+    host, port = configured[name]
     stored = HostPort(own.peer_host, own.peer_port)
     given = HostPort(host, port)
     if len(known.members) == 1 or stored == given:
@@ -138,10 +155,10 @@ def _is_relocated(name: str, known: Topology, configured: PeerAddresses, is_copy
 async def _check_membership_changed(
     config: NodeConfig, known: Topology, configured: PeerAddresses, fetch_topology: FetchTopology | None
 ) -> None:
-    """Raise DataDirectoryUnusable, unless the members were changed while this node was down, which may explain
-    its settings.
+    """Raise DataDirectoryUnusable unless a membership change can explain why the settings and stored members differ.
 
-    This asks only the members on whose addresses the data directory and the settings agree.
+    The change would have happened while this node was down. Only the members on whose addresses the data directory and
+    the settings agree are asked about it.
     """
     agreed = [member for member in known.members if configured.get(member.name) == (member.peer_host, member.peer_port)]
     newest = (
@@ -151,35 +168,35 @@ async def _check_membership_changed(
     )
     if not (isinstance(newest, Topology) and newest.is_changed):
         raise DataDirectoryUnusable(
-            f"{config.data} belongs to a cluster whose members can't be changed by settings: "
-            f"{address_mismatch(known, configured)}. "
-            "Nothing was touched. If this folder is a copy (a backup, a rehearsal), or "
-            "the whole cluster has moved, add --new-cluster on each of its nodes: with all their keys they become a "
-            "cluster of their own, which never talks to the old one. Otherwise start this node with the members that "
-            "it knows, and see `kvstore cluster`"
+            f"Member mismatch in {config.data}: {address_mismatch(known, configured)}. The members of an existing "
+            "cluster cannot be changed in the settings. Nothing was changed. If this data directory is a copy, or the "
+            "whole cluster has moved, add --new-cluster on every node. The nodes then keep their keys and form a "
+            "separate cluster that never contacts the old one. Otherwise, start this node with its original --members, "
+            "and use `kvstore cluster` to change the members"
         )
 
 
 def _relocate_single_node(known: Topology, host: str, port: int, zone: str) -> Topology:
-    """The same cluster of one, wherever it was before: nobody else goes by that."""
+    """Update the address and zone of a single-node cluster. This is safe because no other node depends on them."""
     (member,) = known.members
     moved = structs.replace(member, peer_host=host, peer_port=port, zone=zone or member.zone)
     if moved != member:
         log.warning(
-            "this folder was made at another address or in another zone, and goes on here; if it is a copy, "
-            "--new-cluster gives it an identity of its own",
+            "the address or zone of this single-node cluster has changed; if the data directory is a copy, "
+            "use --new-cluster to give it its own cluster id",
             was=f"{member.peer_host}:{member.peer_port}",
         )
     return structs.replace(known, members=(moved,))
 
 
 def _check_owner(config: NodeConfig, found: bytes | None, expected: str, kind: str) -> None:
+    """Raise DataDirectoryUnusable if the stored node name or cluster name differs from the configured one."""
     owner = expected if found is None else found.decode()
     if owner != expected:
         raise DataDirectoryUnusable(
-            f"{config.data} is the folder of {kind}{owner}, not of {expected}; nothing was touched. "
-            "Give each node a folder of its own; a copy keeps its node's name, and --new-cluster makes it part of "
-            "another cluster"
+            f"Wrong data directory: {config.data} belongs to {kind} {owner}, not to {expected}. Nothing was changed. "
+            "Give each node its own data directory. A copy must keep its node name, and needs --new-cluster to become "
+            "part of another cluster"
         )
 
 
@@ -191,17 +208,21 @@ def _warn_of_ignored_settings(config: NodeConfig, known: Topology, difference: s
             difference=difference,
         )
     if (config.replicas, config.partitions) != (known.replicas, known.partitions):
-        log.warning("the folder goes before the settings, which only tell how a cluster begins",
-                    replicas=known.replicas, partitions=known.partitions)  # fmt: skip
+        log.warning(
+            "ignoring --replicas and --partitions, which apply only to a new cluster; using the values stored in the "
+            "data directory",
+            replicas=known.replicas,
+            partitions=known.partitions,
+        )
 
 
 async def _convert_copy(
     config: NodeConfig, engine: StorageEngine, known: Topology, topology: Topology, now_ms: int
 ) -> None:
-    """Makes the folder one of the new cluster.
+    """Rewrite the metadata of a copied data directory, so that it belongs to the new cluster.
 
-    What its node remembers of the others was true of the originals, and so was what they remembered of it: copies of
-    different moments, started without being told so, send one another into recovery for ever.
+    The history that the nodes keep about each other describes the originals, so it is discarded. Copies that were taken
+    at different times would otherwise suspect each other of state loss and trigger recovery forever.
     """
     metadata = engine.metadata
     ceiling_ms = max(int(metadata.get(CLOCK_CEILING, b"0")), now_ms) + RESERVE_MS
@@ -217,27 +238,33 @@ async def _convert_copy(
         }
     )
     if not await _is_consistent(engine, known.partitions):
-        log.error("this copy has not all that its node had: it was made while the node wrote", data=str(config.data))
+        log.error("incomplete copy: the data directory was copied while its node was writing", data=str(config.data))
         if topology.n > 1:
-            batch.metadata[RECOVERY] = b"its folder is a copy that was made while the node wrote, and not all is in it"
+            batch.metadata[RECOVERY] = b"its data directory is an incomplete copy, made while the node was writing"
     await _filter_hints(topology, engine, batch)
     await engine.write(batch)
     names = [member.name for member in topology.members]
-    log.warning("this folder is a copy, and belongs to a cluster of its own from now on", members=names,
-                cluster_id=topology.cluster_id, copy_of=known.cluster_id)  # fmt: skip
+    log.warning(
+        "the copied data directory now belongs to a new, separate cluster",
+        members=names,
+        cluster_id=topology.cluster_id,
+        copy_of=known.cluster_id,
+    )
     if not copies_have_all_writes(known, topology):
-        log.warning("too few folders were copied to have all writes: what only the others had is missing",
-                    others=[member.name for member in known.members if member.name not in names])  # fmt: skip
+        log.warning(
+            "writes may be missing, because too few of the original cluster's data directories were copied",
+            others=[member.name for member in known.members if member.name not in names],
+        )
 
 
 async def _is_consistent(engine: StorageEngine, partitions: int) -> bool:
-    """Whether the rows come to the sums that were written with them: files copied one by one may not fit together."""
+    """Return True if the stored rows match the stored hash trees. Files copied from a running node may not match."""
     sums = {leaf: total for leaf, total in engine.leaves.items() if total}
     return not engine.leaves_are_corrupt and sums == await HashTrees(partitions, {}).rebuild(engine)
 
 
 async def _filter_hints(topology: Topology, engine: StorageEngine, batch: StorageBatch) -> None:
-    """Hints for members that the new cluster has not go, unless others are to have them, too."""
+    """Add changes to `batch` that remove non-members from the targets of hints, and drop hints with no target left."""
     number = 0
     is_complete = False
     while not is_complete:

@@ -1,4 +1,4 @@
-"""What a node shows of the cluster: members, placement, fitness, convergence. Nothing here waits, or decides."""
+"""Reports the cluster as one node sees it: the members, their health, the placement of keys, and repair progress."""
 
 from __future__ import annotations
 
@@ -15,13 +15,16 @@ from kvstore.server.http.backend import MemberState, MemberView
 from kvstore.server.node.membership_state import MembershipState
 
 PEER_WAIT_S = 1.5
-"""How long a node that has just started waits for all its peers before it calls itself ready: nodes that see
-different peers disagree on who is primary, and then strong writes of one key may duel instead of queueing."""
+"""How long a node that has just started waits for connections to all its peers before it reports that it is ready.
+Nodes that see different peers disagree about which node is primary, so strong writes to one key could conflict with
+each other instead of waiting in one queue.
+"""
 OFFER_CHECK_MS = 200
+"""How long the node caches the finding that all members support request ids."""
 
 
 class NodeView:
-    """A ClusterView (kvstore/server/http/backend.py) of one running node."""
+    """Implements ClusterView (kvstore/server/http/backend.py) from a running node's in-memory state, without I/O."""
 
     def __init__(
         self,
@@ -45,25 +48,28 @@ class NodeView:
         self._offer_checked_ms = 0
 
     def mark_started(self) -> None:
-        """From now on the node meets its peers."""
+        """Start the period of PEER_WAIT_S in which a missing peer connection makes this node not ready."""
         self._peer_wait_deadline_s = self._clock.monotonic_s() + PEER_WAIT_S
 
     @property
     def topology(self) -> Topology:
-        """See ClusterView."""
+        """The topology under which this node serves requests."""
         return self._membership.topology
 
     @property
     def is_restore_unfinished(self) -> bool:
-        """See ClusterView."""
+        """True if a restore is running or was interrupted, so that the cluster has only part of its data."""
         return self._cluster.restore_status.is_unfinished
 
     def supports_request_ids(self) -> bool:
-        """See ClusterView."""
+        """Return True unless a member runs a release that has no request logs."""
         return not self._cluster.transactions.older_members(REQUEST_LOG_PROTOCOL)
 
     def request_time_ms(self) -> int | None:
-        """See ClusterView. Every response asks for this, so the members are checked only a few times a second."""
+        """Return the time that clients should put into request ids, or None if they should not create request ids.
+
+        This is called for every response, so a positive check of the members is cached for OFFER_CHECK_MS.
+        """
         cluster = self._cluster
         now_ms = cluster.ballots.now_ms()
         if abs(now_ms - self._offer_checked_ms) > OFFER_CHECK_MS:
@@ -75,7 +81,7 @@ class NodeView:
 
     @property
     def members(self) -> Sequence[MemberView]:
-        """See ClusterView."""
+        """All members of the cluster, including this node, in order of node id."""
         return [self._member_view(node_id) for node_id in sorted(self.topology.by_node_id)]
 
     def _member_view(self, node_id: int) -> MemberView:
@@ -113,17 +119,17 @@ class NodeView:
         return (*(() if clock_problem is None else (clock_problem,)), *(FLAG_DESCRIPTIONS[flag] for flag in flags))
 
     def _own_health_problems(self) -> list[str]:
-        """What stands against its taking part; where anything does, also why others refuse it."""
-        if (outside := self._not_serving_reason()) is not None:
-            return [outside]
+        """Return the reasons why this node cannot take part in the cluster. If it has any, add why peers reject it."""
+        if (not_serving := self._not_serving_reason()) is not None:
+            return [not_serving]
         reasons = list(self._cluster.health.reasons)
         if reasons:
             rejections = self._transport.rejections()
-            reasons += [f"refused by {', '.join(names)}: {reason}" for reason, names in rejections.items()]
+            reasons += [f"rejected by {', '.join(names)}: {reason}" for reason, names in rejections.items()]
         return reasons
 
     def primary(self, partition: int) -> str:
-        """See ClusterView."""
+        """Return the name of a partition's primary, or of its first replica if no replica can act as primary."""
         topology = self._membership.topology
         node_ids = topology.replica_ids[partition]
         node_id = self._cluster.peer_health.primary_of(node_ids)
@@ -131,7 +137,7 @@ class NodeView:
 
     @property
     def convergence(self) -> dict[str, object]:
-        """See ClusterView."""
+        """The progress of hinted handoff, anti-entropy and recovery on this node, as reported by GET /v1/cluster."""
         cluster = self._cluster
         stats = self._cluster.anti_entropy.stats
         sync_status = stats.sync_status()
@@ -152,21 +158,23 @@ class NodeView:
         }
 
     def not_ready_reasons(self) -> Sequence[str]:
-        """See ClusterView."""
+        """Return the reasons why this node should not receive requests, or an empty list if it is ready."""
         reasons = self._own_health_problems()
         if self._is_draining():
-            reasons.append("this node is stopping and finishes what it has begun")
+            reasons.append("this node is stopping and is finishing the requests in progress")
         if self._not_serving_reason() is not None:
             return reasons
         if self.is_restore_unfinished:
             reasons.append(UNFINISHED)
         if not self._membership.is_formed:
             waiting = ", ".join(self._membership.unknown_zones)
-            reasons.append(f"the first topology waits to hear in which zone these members stand: {waiting}")
+            reasons.append(
+                f"the cluster is still starting and is waiting for these members to report their zones: {waiting}"
+            )
         members = self._membership.topology.members
         missing = [member.name for member in members if not self._transport.is_connected(member.node_id)]
         if missing and self._clock.monotonic_s() < self._peer_wait_deadline_s:
-            reasons.append(f"this node has just started and meets its peers first: {', '.join(missing)}")
+            reasons.append(f"this node has just started and is still connecting to {', '.join(missing)}")
         if not self._cluster.is_majority_visible():
-            reasons.append("no replica set has a majority that is alive as seen from this node")
+            reasons.append("quorum unavailable: this node cannot reach a majority of the replicas of any partition")
         return reasons

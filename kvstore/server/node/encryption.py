@@ -1,4 +1,4 @@
-"""Sets TLS going on the ports that have it, and says what stays in the clear."""
+"""Sets up TLS on the ports that are configured for it, and logs a warning if some traffic stays unencrypted."""
 
 from __future__ import annotations
 
@@ -18,19 +18,22 @@ log = structlog.get_logger()
 
 
 def start_tls(config: NodeConfig, tasks: Tasks) -> dict[str, PortTls]:
-    """By port. Raises ConfigError where files have gone bad since the settings were read."""
-    if not (named := files_by_port(partial(getattr, config))):
+    """Load the certificates of each TLS port, start watching their files, and return the PortTls objects by port name.
+
+    Raises ConfigError if a file has become invalid since the configuration was validated.
+    """
+    if not (port_files := files_by_port(partial(getattr, config))):
         return {}
-    from kvstore.server.tls.port import PortTls  # noqa: PLC0415 - only who has TLS pays for it
+    from kvstore.server.tls.port import PortTls  # noqa: PLC0415 - a node without TLS does not import cryptography
 
     try:
-        ports = {port: PortTls(port, files, config.allow_plaintext) for port, files in named.items()}
-    except ValueError as fault:
-        raise ConfigError([str(fault)]) from None
+        ports = {port: PortTls(port, files, config.allow_plaintext) for port, files in port_files.items()}
+    except ValueError as error:
+        raise ConfigError([str(error)]) from None
     for port, tls in ports.items():
-        tasks.spawn(tls.run(), f"follow the certificates for {port}")
+        tasks.spawn(tls.run(), f"watch the certificate files of the {port} port")
     if PEER not in ports and not (config.peer_listen or config.peer).is_loopback:
-        log.warning("HTTP has TLS, but keys and values go to the other nodes in the clear; see --peer-tls-ca")
+        log.warning("traffic between nodes is unencrypted although HTTP uses TLS; set --peer-tls-ca to encrypt it")
     if config.allow_plaintext:
-        log.warning("connections without TLS are let in, too; take --allow-plaintext away once all have changed")
+        log.warning("unencrypted connections are allowed; remove --allow-plaintext once all nodes and clients use TLS")
     return ports

@@ -1,8 +1,8 @@
-"""When a file was made on this disk: what no copy of it takes along.
+"""Reads the birth time of a file, which a node uses to detect that its database has been copied or restored.
 
-Neither cp nor tar, nor a backup that is put back, can set the moment at which the file system made a file; and neither
-a restart, a new mount, nor another owner changes it. So whoever has noted it in the file can tell that this is not the
-file that it was noted in. It says nothing where whole disks are copied, or where a file is written over in place.
+Tools such as cp and tar cannot set the time at which the file system created a file. A reboot, a remount or a change of
+owner does not alter that time. A database that stores its own birth time can therefore tell whether it is the original
+file. This does not detect a copy of a whole disk, or a file that was overwritten in place.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import struct
 import sys
 from pathlib import Path
 
-# linux/stat.h
+# Constants and the layout of `struct statx`, from linux/stat.h and linux/fcntl.h.
 _AT_FDCWD = -100
 _STATX_BTIME = 0x800
 _MASK_OFFSET = 0
@@ -22,7 +22,7 @@ _STATX_BYTES = 256
 
 
 def file_birth_time(path: Path) -> str:
-    """The moment, in seconds and nanoseconds; empty where the system does not tell."""
+    """Return a file's creation time as "seconds.nanoseconds", or an empty string if the system does not report it."""
     if sys.platform != "linux":
         return str(getattr(path.stat(), "st_birthtime", ""))
     statx = getattr(ctypes.CDLL(None, use_errno=True), "statx", None)

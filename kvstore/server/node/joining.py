@@ -1,4 +1,4 @@
-"""Joining: a node that belongs to nothing calls the members of a cluster until it finds itself among them."""
+"""Lets a node that is not a member poll a cluster until the cluster's topology lists the node."""
 
 from __future__ import annotations
 
@@ -20,21 +20,25 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.server.config.node_config import NodeConfig
 
 POLL_INTERVAL_S = 0.3
+"""How often a node that is waiting for admission fetches the cluster's topology."""
 log = structlog.get_logger()
 
 
 class Joiner:
-    """Of one node that is new, or has left."""
+    """Fetches the topology from a cluster's members, mainly for a new or removed node that is waiting for admission."""
 
     def __init__(self, config: NodeConfig, identity: Callable[[], NodeIdentity], tls: TlsProvider | None) -> None:
         self._config = config
         self._identity = identity
         self._tls = tls
-        self.status = "it has not reached a member yet"
-        """How that goes, in words."""
+        self.status = "it has not contacted a member yet"
+        """A description of the progress of joining, for logs and readiness checks."""
 
     async def wait_for_admission(self, known: Topology | None) -> Topology:
-        """The first topology that has this node as a member. known: one that has it no longer."""
+        """Poll the cluster until its topology lists this node at the node's own address, and return that topology.
+
+        `known` is the last known topology of a node that was removed, or None for a new node.
+        """
         config = self._config
         own = self._config.advertised_peer
         while True:
@@ -46,24 +50,31 @@ class Joiner:
             if isinstance(result, DiscoveryFailure) and config.join:
                 result = await self.fetch_from_seeds(candidate_address=own)
             if isinstance(result, DiscoveryFailure):
-                self._set_status(f"it reaches no member ({result})")
+                self._set_status(f"it cannot reach any member ({result})")
             elif known is None or result.epoch >= known.epoch:
                 known = result
                 member = result.by_name.get(config.name)
                 if member is None:
-                    self._set_status(f"it waits to be admitted: `kvstore cluster join {config.name}`, then `commit`")
+                    self._set_status(
+                        f"it is waiting to be admitted: run `kvstore cluster join {config.name}`, "
+                        "then `kvstore cluster commit`"
+                    )
                 elif member.peer.lower() == str(own).lower():
                     return result
                 else:
                     self._set_status(
-                        f"the member {member.name} is at {member.peer}: give this node another name, or, if it is that "
-                        f"one, commit `kvstore cluster address {member.name} {own}`"
+                        f"the cluster already has a member {member.name} at {member.peer}. Choose another --name. "
+                        f"If this node is that member, run `kvstore cluster address {member.name} {own}`, "
+                        "then `kvstore cluster commit`"
                     )
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def fetch_from_seeds(self, candidate_address: HostPort | None = None) -> Topology | DiscoveryFailure:
-        """ask() at the addresses of --join, which may as well be those that applications use, where they need no
-        token: the root token is sent to nobody."""
+        """Fetch the newest topology through the addresses in --join.
+
+        These may be peer addresses or HTTP addresses. HTTP addresses work only without token authentication, because
+        the node never sends its root token to another host.
+        """
         seeds = self._config.join
         result = await self.fetch_from_peers(seeds, candidate_address)
         if isinstance(result, DiscoveryFailure) and not self._config.root_token_file:
@@ -75,7 +86,10 @@ class Joiner:
     async def fetch_from_peers(
         self, peers: Iterable[HostPort], candidate_address: HostPort | None = None
     ) -> Topology | DiscoveryFailure:
-        """The newest topology of the members at these addresses, or why none of them tells."""
+        """Return the newest topology that any of the peers has, or a DiscoveryFailure if none of them sends one.
+
+        If `candidate_address` is given, the peers also record this node as waiting for admission at that address.
+        """
         config = self._config
         own = None if candidate_address is None else (candidate_address.host, candidate_address.port)
         others = [peer for peer in peers if peer != config.advertised_peer]
@@ -88,16 +102,18 @@ class Joiner:
             return max(topologies, key=lambda topology: topology.epoch)
         reasons = (f"{peer}: {result}" for peer, result in zip(others, results, strict=True))
         is_other_cluster = any(isinstance(result, DiscoveryFailure) and result.is_other_cluster for result in results)
-        return DiscoveryFailure("; ".join(reasons) or "it knows no address but its own", is_other_cluster)
+        return DiscoveryFailure(
+            "; ".join(reasons) or "no address other than this node's own is known", is_other_cluster
+        )
 
     def _set_status(self, status: str) -> None:
         if status != self.status:
             self.status = status
-            log.warning("this node is no member of a cluster", state=status)
+            log.warning("this node is not a member of a cluster", state=status)
 
 
 def peer_addresses(topology: Topology) -> list[HostPort]:
-    """Where its members are."""
+    """Return the peer addresses of all members of a topology."""
     return [HostPort(member.peer_host, member.peer_port) for member in topology.members]
 
 
@@ -120,13 +136,14 @@ class _AiohttpResolver(AbstractResolver):
         ]
 
     async def close(self) -> None:
-        """There is nothing to release."""
+        """Do nothing, because this resolver holds no resources."""
 
 
 async def _peer_addresses_over_http(scheme: str, seed: HostPort, tls: TlsProvider | None) -> list[HostPort]:
-    """The members' peer addresses, if a node serves HTTP there."""
+    """Fetch the members' peer addresses from the HTTP API at `seed`. Return an empty list if the request fails."""
     try:
-        timeout, trust = aiohttp.ClientTimeout(DISCOVERY_TIMEOUT_S), tls is None or tls.context(listens=False)
+        timeout = aiohttp.ClientTimeout(DISCOVERY_TIMEOUT_S)
+        trust = tls is None or tls.context(listens=False)
         async with (
             aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(resolver=_AiohttpResolver()), timeout=timeout

@@ -1,4 +1,4 @@
-"""Where a running node stands: it waits to be admitted, is a member, is leaving, or has left and may come again."""
+"""Tracks whether a running node is waiting for admission, is a member, is leaving, or has been removed."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from kvstore.storage.group_commit import GroupCommit
 
 
 class MembershipState:
-    """One node's, from find() on."""
+    """Holds a node's topology and node id, and decides whether the node may serve clients. Call `load` first."""
 
     membership: Membership
     node_id: int
     is_founding: bool
-    """Its folder is new, and it is one of the first members."""
+    """True if the data directory is new and this node is one of the initial members of the cluster."""
     is_joining: bool
-    """Its folder is new, and it has never been a member."""
+    """True if the data directory is new and this node was started with --join, so it has never been a member."""
 
     def __init__(
         self,
@@ -49,13 +49,23 @@ class MembershipState:
         self._ownership = {MEMBER: config.name.encode(), CLUSTER: config.cluster_name.encode()}
         self._admission_task: asyncio.Task[None] | None = None
         self.is_serving = False
-        """Whether it takes requests of applications."""
+        """True if this node accepts client requests."""
         self.admission: asyncio.Future[Topology] = asyncio.get_running_loop().create_future()
-        """The topology that has made a member of it. It has another slot then, and starts anew."""
+        """Completes with the topology that admits this node as a member. The node then restarts under its new node id.
+        """
 
     async def load(self, directory_identity: str, now_ms: int, admitted_to: Topology | None) -> None:
-        """By its folder, else by its settings. admitted_to: the admission of its last start. Raises
-        DataDirectoryUnusable."""
+        """Load the topology and node id from the data directory, or derive them from the settings if the directory is
+        new.
+
+        Args:
+            directory_identity: The birth time of the database file, which reveals whether the file is a copy.
+            now_ms: The current Unix time in milliseconds.
+            admitted_to: The topology that admitted this node, if the node is restarting for that reason.
+
+        Raises:
+            DataDirectoryUnusable: The data directory does not match the settings.
+        """
         config = self._config
         engine = self._engine
         if admitted_to is not None:
@@ -74,7 +84,10 @@ class MembershipState:
         self._update_serving()
 
     def _initial_topology(self) -> tuple[Topology, set[str]]:
-        """The topology of a new folder, and who has still to be heard before it may be acted under."""
+        """Return the topology for a new data directory, and the names of the members whose zones are still unknown.
+
+        The topology must not be used for requests until all of those members have reported their zones.
+        """
         config = self._config
         if config.join:
             alone = (Member(config.name, 0, config.advertised_peer.host, config.advertised_peer.port, config.zone),)
@@ -92,22 +105,25 @@ class MembershipState:
         return await Joiner(self._config, lambda: self.identity(known), self._tls).fetch_from_peers(peers)
 
     async def _check_same_cluster_as_seeds(self) -> None:
-        """Who was a cluster of one would go on as that, and its operator wait for it to join."""
+        """Raise DataDirectoryUnusable if a single-node cluster is started with --join addresses of another cluster.
+
+        Without this check the node would keep running alone, while the operator waited for it to join.
+        """
         result = await self._joiner.fetch_from_seeds()
         if isinstance(result, DiscoveryFailure) and result.is_other_cluster:
             raise DataDirectoryUnusable(
-                f"{self._config.data} belongs to a cluster of its own, whose keys can't be merged into another's. "
-                "Nothing was touched; to join, give this node an empty folder"
+                f"Cannot join: {self._config.data} belongs to a separate cluster, and the keys of two clusters cannot "
+                "be merged. Nothing was changed. To join, start this node with an empty data directory"
             )
 
-    # -- what it says of itself --------------------------------------------------------------------------------
+    # -- identity and status -----------------------------------------------------------------------------------
 
     def topology(self) -> Topology:
-        """The newest that it knows."""
+        """Return the newest topology that this node knows."""
         return self.membership.topology
 
     def identity(self, topology: Topology | None = None) -> NodeIdentity:
-        """How it introduces itself."""
+        """Return the identity that this node presents in peer handshakes, under `topology` or the current topology."""
         config = self._config
         topology = topology or self.topology()
         return NodeIdentity(
@@ -121,31 +137,40 @@ class MembershipState:
 
     @property
     def is_member(self) -> bool:
-        """As far as it knows. Its slot may be another's, if it was admitted by a majority that was given up since."""
+        """True if the newest known topology lists this node under its name and node id.
+
+        The node id alone is not enough. If the majority that admitted this node was later declared lost, the id may
+        have been given to another node.
+        """
         member = self.topology().by_name.get(self._config.name)
         return not self.is_joining and member is not None and member.node_id == self.node_id
 
     def not_serving_reason(self) -> str | None:
-        """That it is no member, or soon none, in words."""
+        """Return a message if this node is not a member or is about to leave its cluster, and None otherwise."""
         topology = self.topology()
         if not self.is_member:
-            how = "is no member of a cluster" if self.is_joining else "was removed from its cluster, and may be stopped"
-            return f"this node {how}; {self._joiner.status}"
+            if self.is_joining:
+                return f"this node is not a member of a cluster; {self._joiner.status}"
+            return f"this node was removed from its cluster, and may be stopped; {self._joiner.status}"
         return "this node is leaving its cluster" if topology.is_ending and self.node_id in topology.leaving else None
 
     def check_discovery(self, cluster: str) -> HandshakeRejected | None:
-        """Why it can't speak for the cluster with that id or name."""
+        """Return None if this node can supply the topology of the cluster with this id or name, or else a rejection."""
         if not self.is_member or not self.membership.is_formed:
             return HandshakeRejected("Not a member: the node at this address does not belong to a cluster itself")
         if cluster not in (self.topology().cluster_id, self._config.cluster_name):
             return HandshakeRejected.other_cluster(self._config.cluster_name)
         return None
 
-    # -- when it changes ---------------------------------------------------------------------------------------
+    # -- topology changes --------------------------------------------------------------------------------------
 
     def keeps_node_id_in(self, topology: Topology) -> bool:
-        """Whether it is in its slot there, or was. Not so a new folder among copies, which have kept their slots: that
-        takes it for its admission."""
+        """Return True if this node can adopt a peer's topology without changing its node id.
+
+        A node with a new data directory in a cluster that was started from copies may have guessed the wrong id,
+        because the copies keep their original ids. If the topology lists the node under another id, that counts as its
+        admission.
+        """
         name = self._config.name
         if self.topology().is_changed or topology.name_of(self.node_id) == name:
             return True
@@ -154,7 +179,7 @@ class MembershipState:
         return False
 
     def enter(self, topology: Topology) -> None:
-        """From now on it goes by this one."""
+        """Switch to a new topology, and queue it for storage in the data directory."""
         self.membership.enter(topology)
         self._persist(topology)
 
@@ -164,6 +189,7 @@ class MembershipState:
         self._update_serving()
 
     def _update_serving(self) -> None:
+        """Recompute `is_serving`, and start waiting for admission if this node is not a member."""
         self.is_serving = self.membership.is_formed and self.not_serving_reason() is None
         if not self.is_member and self._admission_task is None:
             self._admission_task = self._tasks.spawn(self._wait_for_admission(), "wait to be admitted")

@@ -1,4 +1,4 @@
-"""Wait for what a machine may not have yet just after it boots: the right time, and DNS records for its own names."""
+"""Waits for what a machine may lack just after booting: the correct time, and DNS records for its own host names."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from kvstore.server.config.node_config import ConfigError, NodeConfig
 from kvstore.server.tls.files import NotYetValid, TlsFiles, files_by_port
 
 RETRY_S = 0.5
+"""How often a missing prerequisite is checked again."""
 REMIND_S = 30.0
 """How often the log repeats what the node is waiting for."""
 T = TypeVar("T")
@@ -32,17 +33,18 @@ class ListenAddresses:
 
 
 class _NotYet(Exception):
-    """A prerequisite is missing. The message says which one, and what to check."""
+    """A prerequisite for starting the node is missing. The message says which one, and what to check."""
 
 
 async def wait_for_prerequisites(config: NodeConfig) -> ListenAddresses:
     """Wait, without a time limit, until the node's certificates are valid and its own host names resolve.
 
-    Raises ConfigError for a fault that waiting cannot cure.
+    Raises ConfigError for a problem that waiting cannot fix.
     """
     for files in files_by_port(partial(getattr, config)).values():
         await _retry(partial(_check_certificates, files))
-    peer_flag, peer = ("--peer-listen", config.peer_listen) if config.peer_listen else ("--peer", config.peer)
+    peer_flag = "--peer-listen" if config.peer_listen else "--peer"
+    peer = config.peer_listen or config.peer
     http_addresses = await _retry(partial(_local_addresses, "--http", config.http.host))
     return ListenAddresses(http_addresses, await _retry(partial(_local_addresses, peer_flag, peer.host)))
 
@@ -56,7 +58,8 @@ async def _retry(attempt: Callable[[], Awaitable[T]]) -> T:
             return await attempt()
         except _NotYet as missing:
             if str(missing) != logged or now_s() >= remind_at_s:
-                logged, remind_at_s = str(missing), now_s() + REMIND_S
+                logged = str(missing)
+                remind_at_s = now_s() + REMIND_S
                 log.warning("the node is waiting to start", reason=logged)
         await asyncio.sleep(RETRY_S)
 
@@ -73,7 +76,10 @@ async def _check_certificates(files: TlsFiles) -> None:
 
 
 async def _local_addresses(flag: str, host: str) -> Addresses:
-    """Return the addresses of the host that belong to this machine. An outdated DNS record may name none of them."""
+    """Resolve a host name to those of its addresses that belong to this machine.
+
+    Raises _NotYet if there are none, which can happen while a DNS record is missing or outdated.
+    """
     if is_ip_address(host):
         return (host,)
     try:

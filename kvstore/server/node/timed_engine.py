@@ -1,4 +1,4 @@
-"""The engine of a node, which tells the recorder how long its disk takes."""
+"""A storage engine that records how long its disk operations take, for the traces of slow requests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class TimedEngine(SqliteEngine):
-    """Notes the three calls that requests wait for."""
+    """A SqliteEngine that reports the duration of each write, load and scan to a WaitRecorder."""
 
     def __init__(self, directory: Path, recorder: WaitRecorder, on_failure: Callable[[BaseException], None]) -> None:
         super().__init__(directory, on_failure=on_failure)
@@ -24,7 +24,7 @@ class TimedEngine(SqliteEngine):
         self._commit_wait: RecordedWait | None = None
 
     async def write(self, batch: StorageBatch) -> None:
-        """See Engine. A batch that is held up, and tried again, is one wait."""
+        """Commit a batch. If the batch is blocked and retried, all attempts are recorded as one wait."""
         wait = self._commit_wait = self._commit_wait or self._recorder.begin(
             COMMIT, join_keys(batch.states), monotonic()
         )
@@ -33,13 +33,13 @@ class TimedEngine(SqliteEngine):
         self._commit_wait = None
 
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
-        """See Engine."""
+        """Load the stored states of the keys, and record how long that takes."""
         return await self._timed(keys, super().load(keys))
 
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
     ) -> ScanPage:
-        """See Engine."""
+        """Read one page of the keys with a prefix, and record how long that takes."""
         return await self._timed((), super().scan(prefix, after, limit, values, value_bytes_max))
 
     async def _timed(self, keys: Sequence[bytes], read: Awaitable[T]) -> T:

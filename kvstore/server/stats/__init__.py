@@ -1,1 +1,4 @@
-"""How each member has been doing in the last seconds, and which one is slow."""
+"""Measures the recent performance of each member and finds slow members, for GET /v1/stats and `kvstore top`.
+
+node_stats.py measures one node, collector.py gathers the measurements of all members, and slow_node.py evaluates them.
+"""

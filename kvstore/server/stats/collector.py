@@ -1,4 +1,4 @@
-"""Asks all members for their figures, at once, over the peer link."""
+"""Collects the statistics of all members concurrently over the peer connections."""
 
 from __future__ import annotations
 
@@ -15,11 +15,14 @@ from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
 from kvstore.server.stats.slow_node import find_slow_members
 
 REPLY_TIMEOUT_S = 1.5
-"""A member that takes longer is silent."""
+"""How long to wait for a member's statistics. A member that takes longer is reported as `silent`."""
 
 
 async def collect_cluster_stats(node: str, members: Sequence[Member], context: ProtocolContext) -> StatsReport:
-    """What this node finds within REPLY_TIMEOUT_S."""
+    """Ask every member for its statistics, and return a report that also names the slow members.
+
+    `node` is the name of this node. The call takes at most REPLY_TIMEOUT_S.
+    """
     protocols = context.peer_health.protocols
     requests: dict[int, StatsRequest] = {}
     states: dict[int, tuple[StatsStatus, StatsSample | None]] = {}
@@ -41,8 +44,8 @@ async def collect_cluster_stats(node: str, members: Sequence[Member], context: P
 def _state_of(result: PeerResult) -> tuple[StatsStatus, StatsSample | None]:
     """Return the state of a member, and its statistics if it sent any, from the result of the request to it."""
     match result:
-        case StatsReply(figures):
-            return "ok", figures
+        case StatsReply(sample):
+            return "ok", sample
         case NoReply(sent):
             return "silent" if sent else "down", None
         case _:

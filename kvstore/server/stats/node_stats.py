@@ -1,4 +1,7 @@
-"""What a node measures of itself. Requests pay nothing for it: their counts are copied once a second."""
+"""Measures the performance of this node: request rates, commit latency, peer round trips and event loop lag.
+
+This adds no work to a request, because the existing request counters are only copied once a second.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,20 @@ from kvstore.storage.engine import StorageError
 from kvstore.storage.group_commit import GroupCommit
 
 LAG_PROBE_INTERVALS_S = (0.017, 0.041, 0.023, 0.037, 0.029)
-"""Uneven, so that no throttle keeps step with them."""
+"""The successive sleep times of the task that measures event loop lag. They are irregular, so that periodic CPU
+throttling cannot stay in step with them and go unnoticed.
+"""
 DISK_PROBE_KEY = "disk_probed"
-"""The fact that is written only to time the disk."""
+"""A metadata key that is written only to measure the commit latency of an idle node."""
 DISK_PROBES = 5
+"""The number of recent commits that are needed for a meaningful median of the commit latency."""
 DISK_PROBE_TIMEOUT_S = 0.4
-"""So many commits make a median; so long an answer waits for them."""
+"""The longest time that a statistics request waits for the commits that probe the disk."""
 
 
 class _CounterSnapshot(NamedTuple):
+    """The CPU time and the request counters of this process at one moment."""
+
     at_s: float
     cpu_s: float
     requests: Mapping[SeriesKey, LatencySeries]
@@ -36,12 +44,13 @@ class _CounterSnapshot(NamedTuple):
 class CommitTimer:
     """A reusable context manager that times each commit."""
 
-    def __init__(self, now_s: Callable[[], float], samples: DurationSamples, metrics: Metrics) -> None:
+    def __init__(self, now_s: Callable[[], float], metrics: Metrics) -> None:
         self._now_s = now_s
-        self._samples = samples
+        self.samples = DurationSamples(now_s)
+        """The durations of recent successful commits."""
         self._metrics = metrics
         self.since_s: float | None = None
-        """When the commit that is running began."""
+        """The monotonic time at which the current commit started, or None if no commit is in progress."""
 
     def __enter__(self) -> None:
         self.since_s = self._now_s()
@@ -50,32 +59,42 @@ class CommitTimer:
         if failure is None and self.since_s is not None:
             seconds = self._now_s() - self.since_s
             self.since_s = None
-            self._samples.add(seconds)
+            self.samples.add(seconds)
             self._metrics.commits.observe(seconds)
 
 
 class NodeStats:
-    """One node's."""
+    """Collects the performance statistics of this node over a sliding window of a few seconds."""
 
     def __init__(
-        self, cluster: ClusterNode, commits: GroupCommit, metrics: Metrics, topology: Callable[[], Topology]
+        self,
+        cluster: ClusterNode,
+        commits: GroupCommit,
+        commit_timer: CommitTimer,
+        metrics: Metrics,
+        topology: Callable[[], Topology],
     ) -> None:
         self._cluster = cluster
         self._commits = commits
         self._metrics = metrics
         self._topology = topology
-        self._now_s = now_s = cluster.context.clock.monotonic_s
+        now_s = cluster.context.clock.monotonic_s
+        self._now_s = now_s
         self._lags = DurationSamples(now_s)
         self._stalls = DurationSamples(now_s)
-        self._commit_times = DurationSamples(now_s)
+        self._commit_timer = commit_timer
+        self._commit_times = commit_timer.samples
         self._round_trips: defaultdict[int, DurationSamples] = defaultdict(lambda: DurationSamples(now_s))
-        self.commit_timer = CommitTimer(now_s, self._commit_times, metrics)
         self._snapshots = deque([self._snapshot_counters()], maxlen=WINDOW_S + 1)
         self.stalled_s = 0.0
-        """For how long the process was due to run and did not, since its start."""
+        """The total time since startup in which this process was due to run but did not get a CPU."""
 
     async def run(self) -> None:
-        """Takes the pulse, for ever. A timer that is later than the process's own work explains was kept waiting."""
+        """Measure event loop lag and copy the request counters, until cancelled.
+
+        If a timer fires later than the CPU time used by this process can explain, the rest of the delay counts as a
+        stall.
+        """
         for pause_s in cycle(LAG_PROBE_INTERVALS_S):
             due_s = self._now_s() + pause_s
             cpu_s = time.process_time()
@@ -89,18 +108,18 @@ class NodeStats:
                 self._snapshots.append(self._snapshot_counters())
 
     def record_round_trip(self, node_id: int, round_trip_s: float) -> None:
-        """A peer has answered a heartbeat."""
+        """Record the round-trip time of a heartbeat to a peer."""
         self._round_trips[node_id].add(round_trip_s)
 
     def round_trips(self) -> dict[str, LatencyStats]:
-        """By name, of the peers that have answered lately."""
+        """Return the round-trip statistics of each peer that has recently replied to a heartbeat, by node name."""
         members = self._topology().members
         return {
             member.name: times for member in members if (times := self._round_trips[member.node_id].latency_stats())
         }
 
     async def sample(self) -> StatsSample:
-        """As they are now; takes DISK_PROBE_TIMEOUT_S at most."""
+        """Return this node's current statistics. This waits up to DISK_PROBE_TIMEOUT_S to measure an idle disk."""
         await self._probe_disk()
         first = self._snapshots[0]
         last = self._snapshot_counters()
@@ -120,7 +139,9 @@ class NodeStats:
         )
 
     async def _probe_disk(self) -> None:
-        """An idle node knows nothing of its disk until it writes. One that is unfit is left alone."""
+        """Make small commits until there are enough recent samples of the commit latency. Skip this on an unhealthy
+        node.
+        """
         if self._cluster.health.flags:
             return
         with suppress(TimeoutError, StorageError):
@@ -131,9 +152,9 @@ class NodeStats:
                     )
 
     def _commit_latency(self) -> LatencyStats | None:
-        """A commit that hangs counts with what it has taken so far."""
+        """Return the commit latency. If no commit has finished recently, include the time of the commit in progress."""
         times = self._commit_times.latency_stats()
-        since_s = self.commit_timer.since_s
+        since_s = self._commit_timer.since_s
         if since_s is None or self._commit_times.within(RECENT_S / 2):
             return times
         so_far_ms = to_rounded_ms(self._now_s() - since_s)

@@ -1,7 +1,8 @@
-"""Which member is slow, and why: a function of all members' figures, so it does not matter who is asked.
+"""Decides which members are slow, and why, from the statistics of all members.
 
-Times of requests are no evidence: an idle cluster has none, and a slow primary shows in those of every other node.
-A process that stands still measures a slow disk and slow links too, so it is judged first, and blamed for nothing else.
+The result depends only on those statistics, so every node reaches the same conclusion. Request latencies are not used,
+because an idle cluster has none and a slow primary raises the latencies of every other node. A stalled process also
+measures a slow disk and slow links, so stalls are checked first and such a member is not reported for anything else.
 """
 
 from __future__ import annotations
@@ -14,34 +15,43 @@ from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.server.stats.windows import RECENT_S
 
 SLOW_FACTOR = 3
-"""So many times worse than the others is slow; what all suffer alike is the pace of their machines."""
+"""A member is slow if its measurement is this many times the median of the other members. A delay that all members
+share reflects their hardware and is not reported.
+"""
 SLOW_MS_MIN = 20
+"""A latency below this value is never reported as slow, however fast the other members are."""
 ALWAYS_SLOW_MS = 400
-"""Less is never slow; more is slow whatever the others do."""
+"""A latency of at least this value is always reported as slow, even if the other members are equally slow."""
 STALLED_MIN = 0.1
+"""A process that is stalled for less than this fraction of the time is never reported as slow."""
 ALWAYS_STALLED = 0.7
-"""The same of the share of the time that a process is kept waiting. It sleeps through about half of short stops."""
+"""A process that is stalled for this fraction of the time is always reported as slow. The measurement misses about half
+of each short stall, because the process would have been sleeping anyway.
+"""
 STALLED_PAUSED = 0.3
-"""So much counts even as one stop, which no percentile shows; the heartbeats that it held up look like a slow link."""
+"""A process that is stalled for this fraction of the time can be reported even if its lag percentiles look normal. A
+single long pause does not show in a percentile, and the heartbeats that it delayed would look like a slow link.
+"""
 BUSY_MS = 100
-"""A loop that is so far behind by its own work."""
+"""A member is reported as overloaded if its own work causes this much event loop lag."""
 ADVICE: Mapping[SlowCause, str] = {
-    "process": "Look for a CPU limit, swapping, or another program on its machine.",
+    "process": "Check its machine for a CPU limit, swapping, or another busy program.",
     "busy": "Spread the clients over all nodes, or add nodes.",
-    "disk": "Look for what else uses that disk, or move the data folder to a faster one.",
-    "link": "Look at the network between the machines.",
-    "silent": "Look at its process and its network.",
+    "disk": "Check what else is using that disk, or move the data directory to a faster disk.",
+    "link": "Check the network between the machines.",
+    "silent": "Check that its process is running and that its network works.",
 }
+"""The advice for the operator for each cause of slowness."""
 
 
 def find_slow_members(members: Sequence[MemberStats]) -> list[SlowMember]:
-    """Empty for a healthy cluster. A member that is down is not slow."""
+    """Return a finding for each slow member. A member that is down does not count as slow."""
     samples = {member.name: member.figures for member in members if member.figures}
     processes = list(_slow_processes(samples))
     running = {name: sample for name, sample in samples.items() if all(slow.member != name for slow in processes)}
     zones = {member.name: member.zone for member in members}
     silent = [
-        _slow(member.name, "silent", "does not answer in time: it is paused, cut off or very slow")
+        _slow(member.name, "silent", "did not respond in time: it is paused, unreachable or very slow")
         for member in members
         if member.state == "silent"
     ]
@@ -55,12 +65,10 @@ def _slow_processes(samples: Mapping[str, StatsSample]) -> Iterator[SlowMember]:
         others = [other.stalled for other_name, other in samples.items() if other_name != name]
         is_noticeable = lag.p99_ms >= SLOW_MS_MIN or sample.stalled >= STALLED_PAUSED
         if is_noticeable and _is_outlier(sample.stalled, others, STALLED_MIN, ALWAYS_STALLED):
-            finding = (
-                f"was paused, starved or throttled: it stood still for {sample.stalled:.0%} of the last {RECENT_S} s"
-            )
+            finding = f"was paused, throttled or short of CPU for {sample.stalled:.0%} of the last {RECENT_S} s"
             yield _slow(name, "process", finding)
         elif lag.now_ms >= BUSY_MS:
-            yield _slow(name, "busy", f"has too much to do: all that comes waits {lag.now_ms:.0f} ms for its turn")
+            yield _slow(name, "busy", f"is overloaded: its event loop delays all work by {lag.now_ms:.0f} ms")
 
 
 def _slow_disks(samples: Mapping[str, StatsSample]) -> Iterator[SlowMember]:
@@ -72,7 +80,10 @@ def _slow_disks(samples: Mapping[str, StatsSample]) -> Iterator[SlowMember]:
 
 
 def _slow_links(samples: Mapping[str, StatsSample], zones: Mapping[str, str]) -> Iterator[SlowMember]:
-    """A member all of whose links are slow; else single links, but not those between zones, which are far by design."""
+    """Report each member whose links are all slow, and then any other slow link within a zone.
+
+    A single slow link between two zones is not reported, because zones are expected to be far apart.
+    """
     links = _round_trips(samples)
 
     def is_slow(pair: tuple[str, str], others: Collection[float]) -> bool:
@@ -94,7 +105,7 @@ def _slow_links(samples: Mapping[str, StatsSample], zones: Mapping[str, str]) ->
 
 
 def _round_trips(samples: Mapping[str, StatsSample]) -> dict[tuple[str, str], float]:
-    """Of each two members the slower of their two connections."""
+    """Return the round-trip time in milliseconds for each pair of members, using the slower of the two directions."""
     links: dict[tuple[str, str], float] = {}
     for name, sample in samples.items():
         for peer, times in sample.round_trips.items():
@@ -105,7 +116,7 @@ def _round_trips(samples: Mapping[str, StatsSample]) -> dict[tuple[str, str], fl
 
 
 def _loop_overhead_ms(lag: LatencyStats | None) -> float:
-    """What a busy loop adds to all that it times: a turn to send it off, and one to hear of its end."""
+    """Estimate the delay that event loop lag adds to a measurement: one iteration to start it and one to finish it."""
     return 2 * lag.now_ms if lag else 0
 
 
@@ -116,7 +127,7 @@ def _is_outlier(
 
 
 def _compare_ms(ms: float, others: Collection[float]) -> str:
-    return f"{ms:.0f} ms" + (f", against {median_low(others):.1f} ms elsewhere" if others else "")
+    return f"{ms:.0f} ms" + (f", compared with {median_low(others):.1f} ms elsewhere" if others else "")
 
 
 def _slow(name: str, cause: SlowCause, finding: str) -> SlowMember:

@@ -1,4 +1,4 @@
-"""The last seconds: of things that were timed one by one, and of requests, which are only counted."""
+"""Computes latency and traffic statistics over a sliding window of the last few seconds."""
 
 from __future__ import annotations
 
@@ -11,30 +11,33 @@ from kvstore.cluster.model.stats import LatencyStats, TrafficStats
 from kvstore.server.metrics import LatencySeries, SeriesKey
 
 WINDOW_S = 10
+"""The length in seconds of the window that the reported statistics cover."""
 RECENT_S = 4
-"""What verdicts rest on: longer than a hiccup, and short enough to see a remedy work."""
+"""The shorter window that is used to decide whether a member is slow. It is longer than a brief latency spike, but
+short enough that an operator soon sees the effect of a fix.
+"""
 SAMPLES_MAX = 4_096
-"""A node that commits more often than that in a window tells of a shorter time."""
+"""The most samples that one series keeps. If more events occur within a window, the statistics cover a shorter time."""
 
 
 class DurationSamples:
-    """Durations in seconds, with when each has ended."""
+    """Stores the durations of recent events, such as commits, together with the time at which each event ended."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self._samples: deque[tuple[float, float]] = deque(maxlen=SAMPLES_MAX)
 
     def add(self, seconds: float) -> None:
-        """One has ended now."""
+        """Record the duration of an event that has just ended."""
         self._samples.append((self._now_s(), seconds))
 
     def within(self, last_s: float) -> list[float]:
-        """Those that have ended in the last so many seconds, oldest first."""
+        """Return the durations of the events that ended in the last `last_s` seconds, oldest first."""
         since_s = self._now_s() - last_s
         return [seconds for at_s, seconds in self._samples if at_s >= since_s]
 
     def latency_stats(self) -> LatencyStats | None:
-        """Of the window; None if it is empty."""
+        """Return the median and p99 over WINDOW_S and the median over RECENT_S, or None if there are no samples."""
         if not (ordered := sorted(self.within(WINDOW_S))):
             return None
         recent = self.within(RECENT_S) or ordered
@@ -48,7 +51,10 @@ class DurationSamples:
 def traffic_between(
     before: Mapping[SeriesKey, LatencySeries], after: Mapping[SeriesKey, LatencySeries], seconds: float
 ) -> tuple[TrafficStats, list[TrafficStats]]:
-    """What was answered between two copies of the counts: in all, and by operation and level."""
+    """Return statistics for the requests that finished between two snapshots of the request counters.
+
+    The result is the total, and one entry for each combination of operation and consistency level.
+    """
     total = ("all", "")
     by_row: defaultdict[tuple[str, str], LatencySeries] = defaultdict(LatencySeries)
     errors: defaultdict[tuple[str, str], int] = defaultdict(int)
@@ -56,7 +62,7 @@ def traffic_between(
         method, level, status = key
         added = series - before.get(key, LatencySeries())
         is_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR
-        is_monitoring = method in ("GET", "HEAD") and not level  # probes, scrapes, this very question
+        is_monitoring = method in ("GET", "HEAD") and not level  # Health checks, scrapes and /v1/stats itself.
         if added.count and not is_monitoring:
             for row in (total, (method.lower() if level else "other", level)):
                 by_row[row] += added
@@ -71,5 +77,5 @@ def traffic_between(
 
 
 def to_rounded_ms(seconds: float) -> float:
-    """To a hundredth."""
+    """Convert seconds to milliseconds, rounded to two decimal places."""
     return round(seconds * 1000, 2)

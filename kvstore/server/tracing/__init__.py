@@ -1,1 +1,4 @@
-"""The story of one request, as people and OpenTelemetry are told it. How it is found out: cluster/tracing."""
+"""Presents request traces to people (request_trace.py) and exports them to OpenTelemetry (otlp.py).
+
+The spans of a trace are collected by the package cluster/tracing.
+"""

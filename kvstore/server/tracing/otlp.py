@@ -1,7 +1,7 @@
-"""Spans for OpenTelemetry, over OTLP/HTTP. Imported only by a node that sends them.
+"""Exports request spans to an OpenTelemetry collector over OTLP/HTTP. Only a node that exports imports this module.
 
-They are made when a request is over, and leave from a thread of the SDK, whose queue drops what does not fit: no
-request ever waits for the collector.
+Spans are created after a request has finished. A thread of the OpenTelemetry SDK sends them and drops spans if its
+queue is full, so a request never waits for the collector.
 """
 
 from __future__ import annotations
@@ -27,23 +27,30 @@ from kvstore.server.metrics import VERSION
 
 TRACES_PATH = "/v1/traces"
 FLUSH_TIMEOUT_S = 1.0
-"""How long a node that stops waits for its collector."""
+"""How long a node that is shutting down waits for the collector to accept the remaining spans."""
 WARNING_INTERVAL_S = 60.0
-"""Between two lines about a collector that is away."""
+"""The minimum time between two log warnings about a failing collector."""
 log = structlog.get_logger()
 
 
 class OtlpExporter:
-    """One node's."""
+    """Sends the spans of this node's requests to an OpenTelemetry collector."""
 
     def __init__(self, endpoint: str, node: str) -> None:
-        """endpoint: empty where OTEL_EXPORTER_OTLP_* say it. Raises ValueError for a variable that can't be used."""
+        """Set up the OpenTelemetry SDK for the node with the name `node`.
+
+        If `endpoint` is empty, the OTEL_EXPORTER_OTLP_* environment variables select the collector. Raises ValueError
+        if such a variable is invalid.
+        """
         sdk_log = logging.getLogger("opentelemetry")
         sdk_log.handlers = [_SdkLogHandler()]
         sdk_log.propagate = False
         protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
         if protocol and protocol != "http/protobuf":
-            log.warning("spans are sent as http/protobuf only; collectors take that on port 4318", asked_for=protocol)
+            log.warning(
+                "unsupported OTLP protocol; spans are sent as http/protobuf, which collectors accept on port 4318",
+                asked_for=protocol,
+            )
         defaults = Resource.create({"service.name": "kvstore", "service.version": VERSION, "service.instance.id": node})
         self._provider = TracerProvider(
             resource=defaults.merge(OTELResourceDetector().detect()), shutdown_on_exit=False
@@ -55,7 +62,10 @@ class OtlpExporter:
     def export_request(
         self, name: str, headers: Mapping[str, str], status: int, duration_s: float, attributes: Mapping[str, str]
     ) -> ExportedSpan | None:
-        """Sends the span of a request that has just ended, below its `traceparent`; None where it is not sampled."""
+        """Export the span of a request that has just finished, as a child of the span in its `traceparent` header.
+
+        Returns None if the request is not sampled.
+        """
         end_ns = time.time_ns()
         start_ns = end_ns - int(duration_s * 1e9)
         parent = TraceContextTextMapPropagator().extract(headers)
@@ -69,14 +79,14 @@ class OtlpExporter:
         return ExportedSpan(self._tracer, span, start_ns)
 
     async def close(self) -> None:
-        """Sends what is left, if the collector takes it soon."""
-        closing = threading.Thread(target=self._provider.shutdown, name="last spans", daemon=True)
+        """Send the remaining spans, and wait up to FLUSH_TIMEOUT_S for the collector to accept them."""
+        closing = threading.Thread(target=self._provider.shutdown, name="flush spans", daemon=True)
         closing.start()
         await poll_until(lambda: not closing.is_alive(), FLUSH_TIMEOUT_S)
 
 
 class ExportedSpan:
-    """A span that was sent, of a request that came at zero_ns."""
+    """A span that has been exported, and to which child spans can still be added."""
 
     def __init__(self, tracer: trace.Tracer, span: trace.Span, request_start_ns: int) -> None:
         self._tracer = tracer
@@ -84,7 +94,7 @@ class ExportedSpan:
         self._request_start_ns = request_start_ns
 
     def export_children(self, spans: tuple[TraceSpan, ...]) -> None:
-        """Sends these as its children."""
+        """Export the given trace spans, and their descendants, as children of this span."""
         parent = trace.set_span_in_context(self._span)
         for span in spans:
             child = self._tracer.start_span(
@@ -98,7 +108,11 @@ class ExportedSpan:
 
 
 class _SdkLogHandler(logging.Handler):
-    """Takes the SDK's lines: they are many, and may quote a header with the collector's secret."""
+    """Turns the log records of the OpenTelemetry SDK into rate-limited warnings.
+
+    The SDK logs very often. Outside its exporter, the arguments of a record are omitted, because they may quote a
+    header that contains the collector's credentials.
+    """
 
     _next_s = -inf
 

@@ -1,4 +1,4 @@
-"""What a node tells of a request that is over."""
+"""Defines the trace that a node returns for a finished request, and describes the causes of its latency in words."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from kvstore.cluster.protocol.trace_messages import DelayCause, TraceSpan
 from kvstore.cluster.tracing.attribution import TimeShare
 
 HEADER = "KV-Trace"
-"""With `true`, a request for a key is answered with its story."""
+"""The request header that turns on tracing. If it is `true`, the response to a key request is the request's trace."""
 _DESCRIPTIONS = {
-    DelayCause.DOOR: "waiting at the door of {}",
+    DelayCause.DOOR: "waiting to start on {}",
     DelayCause.STALL: "{} was paused or busy",
-    DelayCause.DISK: "the disk of {}",
-    DelayCause.NETWORK: "the network between {1} and {0}",
-    DelayCause.SILENCE: "no answer from {}",
+    DelayCause.DISK: "disk I/O on {}",
+    DelayCause.NETWORK: "network between {1} and {0}",
+    DelayCause.SILENCE: "no reply from {}",
     DelayCause.PRIMARY: "at the primary {}",
     DelayCause.REPLICA: "at the replica {}",
     DelayCause.COORDINATOR: "at the coordinator {}",
@@ -22,17 +22,17 @@ _DESCRIPTIONS = {
 
 
 class RequestTrace(msgspec.Struct, frozen=True):
-    """Times are in milliseconds from when the request reached the node."""
+    """Shows where one request spent its time. All times are milliseconds since the request reached the node."""
 
     request_id: str
     consistency: str
     status: int
     took_ms: float
     spent: list[TimeShare]
-    """All of took_ms, the largest part first."""
+    """The breakdown of `took_ms` by cause and node, largest share first. The shares add up to `took_ms`."""
     span: TraceSpan
 
 
 def describe_time_share(share: TimeShare) -> str:
-    """Such as `the disk of n2`."""
+    """Return a short phrase for the cause of a share of a request's latency, such as `disk I/O on n2`."""
     return _DESCRIPTIONS[share.cause].format(share.node, share.asked_by)

@@ -93,7 +93,7 @@ def test_copies_on_other_addresses_are_refused_and_told_what_to_do(
         assert copies.exit_code("n2") == 1
         said = copies.log("n2")
         assert f"n1 is at {original.peer_address('n1')}, but --members says {copies.peer_address('n1')}" in said
-        assert "add --new-cluster on each of its nodes" in said
+        assert "add --new-cluster on every node" in said
 
 
 def test_a_copy_that_calls_the_others_is_turned_away(original: ClusterHarness, load: Load, tmp_path: Path) -> None:
@@ -106,7 +106,8 @@ def test_a_copy_that_calls_the_others_is_turned_away(original: ClusterHarness, l
         host, _, port = copies.http_address("n1").partition(":")
         wait_until(
             lambda: (
-                "refused by n2, n3: Identity check failed: n1 is the node at" in (unready_reason(host, int(port)) or "")
+                "rejected by n2, n3: Identity check failed: n1 is the node at"
+                in (unready_reason(host, int(port)) or "")
             ),
             "the copy to say that it was turned away",
         )
@@ -115,7 +116,7 @@ def test_a_copy_that_calls_the_others_is_turned_away(original: ClusterHarness, l
             members_seen = client.call("GET", "/v1/cluster").json()["members"]
         assert [member["http"] for member in members_seen[1:]] == [None, None], "it leads clients to the original"
         (shown, *_) = Cli([copies.url("n1")])("status").json()["members"]
-        assert "refused by n2, n3: Identity check failed: n1 is the node at" in shown["ready"]
+        assert "rejected by n2, n3: Identity check failed: n1 is the node at" in shown["ready"]
 
 
 def fence_of(client: Client) -> int:
@@ -159,4 +160,4 @@ def test_one_copy_becomes_a_cluster_of_one(original: ClusterHarness, load: Load,
         with closing(Client(copies.http_address("n3"))) as client:
             assert [client.get(key).body for key in KEYS] == [key.encode() for key in KEYS]
             assert client.put(KEYS[0], b"new").status == 200
-        assert "too few folders were copied to have all writes" in copies.log("n3")
+        assert "too few of the original cluster's data directories were copied" in copies.log("n3")

@@ -328,7 +328,7 @@ def test_a_database_that_cannot_be_read_is_set_aside_and_learned_anew(
     assert cluster.terminate("n3") == 0
     damage(cluster.data("n3") / "kvstore.db")
     becomes_whole(cluster, ledger)
-    assert "set aside" in cluster.log("n3")
+    assert "corrupt database moved aside" in cluster.log("n3")
     assert (cluster.data("n3") / "kvstore.db.damaged-1").exists(), "nothing is deleted"
     votes_again(cluster, ledger)
 
@@ -337,7 +337,7 @@ def is_learned_anew(cluster: ClusterHarness, ledger: Ledger) -> None:
     """The next start of n3 sets its database aside, with the note that said so."""
     assert (cluster.data("n3") / "to-be-set-aside").exists()
     becomes_whole(cluster, ledger)
-    assert "set aside as" in cluster.log("n3")
+    assert "was corrupt and has been moved to" in cluster.log("n3")
     assert (cluster.data("n3") / "kvstore.db.damaged-1").exists(), "nothing is deleted"
     assert (cluster.data("n3") / "to-be-set-aside.damaged-1").exists()
     assert not (cluster.data("n3") / "to-be-set-aside").exists()
@@ -357,7 +357,7 @@ def test_a_commit_that_meets_malformed_pages_is_the_last_on_that_database(
     assert cluster.exit_code("n3") == 1
     last = cluster.log("n3").splitlines()[-1]
     assert "malformed" in last
-    assert last.endswith("At the next start this database is set aside, and all is learned anew from the others")
+    assert last.endswith("At its next start, the node moves this database aside and recovers from other replicas")
     is_learned_anew(cluster, ledger)
 
 
@@ -380,7 +380,7 @@ def test_nothing_is_set_aside_where_nobody_else_has_it(tmp_path: Path) -> None:
             cluster.spawn("n1")
             assert cluster.exit_code("n1") == 1
             last = cluster.log("n1").splitlines()[-1]
-            assert "n1 can't start" in last
+            assert "n1 cannot start" in last
             assert "malformed" in last
         assert not list(cluster.data("n1").glob("*set-aside*"))
         assert not list(cluster.data("n1").glob("*damaged*"))

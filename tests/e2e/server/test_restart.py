@@ -85,14 +85,14 @@ def n3_ended(cluster3: ClusterHarness, clients: dict[str, Client]) -> Iterator[C
 def test_a_folder_of_another_node_is_refused(n3_ended: ClusterHarness) -> None:
     code, words = serve(n3_ended, "n1", data=str(n3_ended.data("n3")))
     assert code == 1
-    assert "is the folder of n3, not of n1; nothing was touched" in words
+    assert "belongs to node n3, not to n1. Nothing was changed" in words
     assert "Traceback" not in words
 
 
 def test_a_folder_of_another_cluster_is_refused(n3_ended: ClusterHarness) -> None:
     code, words = serve(n3_ended, "n3", cluster_name="another")
     assert code == 1
-    assert "is the folder of cluster kvstore, not of another; nothing was touched" in words
+    assert "belongs to cluster kvstore, not to another. Nothing was changed" in words
     assert "Traceback" not in words
 
 
@@ -108,7 +108,7 @@ def test_a_second_process_on_one_folder_is_refused(cluster3: ClusterHarness, cli
 def test_a_port_that_is_taken_is_a_clear_line(cluster3: ClusterHarness, tmp_path: Path) -> None:
     code, words = serve(cluster3, "n2", data=str(tmp_path / "fresh"))
     assert code == 1
-    assert "n2 can't start" in words
+    assert "n2 cannot start" in words
     assert cluster3.peer_address("n2").partition(":")[2] in words
     assert "Traceback" not in words
 

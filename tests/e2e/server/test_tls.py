@@ -124,7 +124,10 @@ def test_the_node_hears_why_it_is_refused(node: ClusterHarness, tmp_path: Path) 
 def test_who_calls_as_a_node_needs_that_nodes_certificate(
     node: ClusterHarness, authority: Authority, dialled: str
 ) -> None:
-    for shown, words in ((authority.node("n8"), "has the wrong name"), (authority.client("n9"), "is an application's")):
+    for shown, words in (
+        (authority.node("n8"), "has the wrong name"),
+        (authority.client("n9"), "is a client certificate"),
+    ):
         with dial(node.peer_address("n1"), trusting(authority.cert, shown)) as connection:
             assert words in greet(connection, hello("n9", dialled)).reason
             assert connection.recv(1) == b""
@@ -142,8 +145,8 @@ def test_who_is_called_as_a_node_needs_that_nodes_certificate(tmp_path: Path) ->
             with tls.wrap_socket(server.accept()[0], server_side=True) as connection:
                 caller = decode_handshake(connection.recv(4096)[LENGTH_BYTES:]).identity
                 connection.sendall(add_length_prefix(encode_handshake(Welcome(replace(caller, name="n2"), b"", b""))))
-                assert b"must name the node n2, and names n3" in connection.recv(4096)
-        logged(cluster, "n1", "must name the node n2, and names n3")
+                assert b"must contain the node name n2, but contains n3" in connection.recv(4096)
+        logged(cluster, "n1", "must contain the node name n2, but contains n3")
 
 
 def test_another_server_of_the_authority_is_not_asked_who_the_members_are(tmp_path: Path) -> None:
@@ -228,21 +231,21 @@ def test_a_bad_replacement_is_logged_and_a_good_one_taken_up(node: ClusterHarnes
     before = metric(node, expiry)
     file = authority.folder / "n1.pem"
     file.write_bytes(file.read_bytes()[:300])
-    logged(node, "n1", "is cut off")
+    logged(node, "n1", "is truncated")
     assert metric(node, expiry) == before
     renewed = authority.node("n1", ["db.example.org", "*.new.example.org"], days=7)
     wait_until(lambda: metric(node, expiry) == int(renewed.expires.timestamp()), "the new certificate")
     with dial(node.http_address("n1"), node.tls, "a.new.example.org") as connection:
         for host, status in (("a.new.example.org", 200), ("b.a.new.example.org", 403)):
             assert ask(connection, request("GET /livez", host=host))[0] == status
-    assert node.log("n1").count("is cut off") <= 2  # once for each port
+    assert node.log("n1").count("is truncated") <= 2  # once for each port
 
 
 def test_a_node_joins_by_the_https_address_of_a_member(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "certs")
     with encrypt(ClusterHarness(tmp_path, 1), authority) as cluster:
         cluster.add("n1", *flags_of(authority.node("n2"), authority.cert), "--join", cluster.http_address("n1"))
-        logged(cluster, "n2", "waits to be admitted")
+        logged(cluster, "n2", "is waiting to be admitted")
         cli = Cli([cluster.url("n1")], {"KVSTORE_CA": str(authority.cert)})
         for command in (("join", "n2"), ("commit",)):
             assert (ended := cli("cluster", *command)).code == 0, ended.err

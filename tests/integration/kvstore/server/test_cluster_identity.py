@@ -71,7 +71,7 @@ async def test_a_copy_that_is_not_whole_learns_the_rest_from_the_others() -> Non
     """Files that are copied one by one while the node writes may miss what was between them."""
     engine = await copy(is_torn=True)
     await load_topology(ALL, engine, "there", 0)
-    assert b"not all is in it" in engine.metadata[RECOVERY]
+    assert b"incomplete copy" in engine.metadata[RECOVERY]
 
 
 async def test_hints_for_members_that_are_not_copied_go() -> None:
@@ -82,7 +82,7 @@ async def test_hints_for_members_that_are_not_copied_go() -> None:
 
 async def test_a_node_that_is_no_copy_does_not_leave_its_cluster() -> None:
     engine = await copy()
-    with pytest.raises(DataDirectoryUnusable, match="would leave them for good"):
+    with pytest.raises(DataDirectoryUnusable, match="would permanently detach it"):
         await load_topology(IN_PLACE, engine, "here", 0)
     assert await load_topology(IN_PLACE, engine, "there", 0) != KNOWN, "put back from a copy"
     engine = await copy(place=b"here before")

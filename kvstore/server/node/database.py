@@ -1,0 +1,93 @@
+"""Opens the database of a node, and handles database corruption and failed commits."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+
+import structlog
+
+from kvstore.cluster.link.span_recorder import WaitRecorder
+from kvstore.cluster.recovery.quarantine import mark_database_corrupt
+from kvstore.cluster.recovery.startup_check import RECOVERY
+from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.node.timed_engine import TimedEngine
+from kvstore.server.stats.node_stats import CommitTimer
+from kvstore.storage.engine import CommitFailed, CommitHitCorruption, DataDirectoryCorrupt, StorageBatch
+from kvstore.storage.group_commit import GroupCommit
+from kvstore.storage.sqlite.engine import SqliteEngine
+
+EXIT_FAILED = 1
+"""The exit code of a node that cannot start, or that stops because a commit failed."""
+log = structlog.get_logger()
+
+
+class NodeDatabase:
+    """Owns the storage engine of a node and the group commit that writes to it.
+
+    `open` replaces `engine` and `commits` if the database is corrupt, so read these attributes only after `open`.
+    """
+
+    def __init__(self, config: NodeConfig, recorder: WaitRecorder, commit_timer: CommitTimer) -> None:
+        self._config = config
+        self._recorder = recorder
+        self._commit_timer = commit_timer
+        self._create_engine()
+
+    def _create_engine(self) -> None:
+        # Some writes bypass the group commit, so the engine must be able to end the process too.
+        self.engine = TimedEngine(self._config.data, self._recorder, on_failure=self._exit_after_failed_commit)
+        self.commits = GroupCommit(self.engine, self._exit_after_failed_commit, self._commit_timer)
+
+    async def open(self) -> None:
+        """Open the database. If it is corrupt and other nodes have replicas, replace it with an empty one.
+
+        Raises StorageError if the data directory cannot be used.
+        """
+        try:
+            await self.engine.open()
+        except DataDirectoryCorrupt as corruption:
+            if not self._has_other_replicas:
+                raise
+            await self._replace_corrupt_database(corruption)
+
+    async def close(self) -> None:
+        """Commit the queued writes and close the database. This is safe to call after `open` has failed."""
+        await self.commits.stop()
+        with contextlib.suppress(CommitFailed):
+            await self.engine.close()
+
+    def mark_corrupt(self, reason: str) -> bool:
+        """Mark the database as corrupt, so that the next start replaces it and recovers the data from other nodes.
+
+        Returns False if no other node has replicas, or if the marker cannot be written.
+        """
+        return self._has_other_replicas and mark_database_corrupt(self.engine, reason)
+
+    @property
+    def _has_other_replicas(self) -> bool:
+        return bool(self._config.join) or min(self._config.replicas, len(self._config.members)) > 1
+
+    async def _replace_corrupt_database(self, corruption: DataDirectoryCorrupt) -> None:
+        """Move the corrupt database aside, and create an empty one that must be recovered before the node serves."""
+        await self.engine.close()
+        moved_to = SqliteEngine.set_aside(self._config.data)
+        reason = f"its database was corrupt and has been moved to {moved_to.name}: {corruption}"
+        log.error("corrupt database moved aside; this node will recover its data from other replicas", reason=reason)
+        self._create_engine()
+        await self.engine.open()
+        # Record the need for recovery at once. Otherwise, if the databases of all nodes were corrupt, their empty
+        # data directories would look like those of a new cluster.
+        await self.engine.write(StorageBatch(metadata={RECOVERY: reason.encode()}))
+
+    def _exit_after_failed_commit(self, error: BaseException) -> None:
+        """End the process at once. The failed batch may or may not be on disk, so memory can no longer be trusted."""
+        try:
+            log.error("commit failed; this node is exiting without acknowledging the affected writes", error=str(error))
+            message = str(error)
+            if isinstance(error, CommitHitCorruption) and self.mark_corrupt(f"a commit failed: {error.__cause__}"):
+                message += ". At its next start, the node moves this database aside and recovers from other replicas"
+            print(f"kvstore: {message}", file=sys.stderr, flush=True)
+        finally:  # Exit even if logging fails. The log may be on the disk that has just failed.
+            os._exit(EXIT_FAILED)

@@ -1,0 +1,99 @@
+"""The entry point of `kvstore serve`: tunes the process, runs a node, and stops it on SIGTERM or SIGINT."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import os
+import signal
+import sys
+from typing import Any
+
+import structlog
+
+from kvstore.cluster.runtime.tasks import Tasks, set_result_once
+from kvstore.server.config.node_config import ConfigError, NodeConfig
+from kvstore.server.http.file_limits import raise_open_file_limit
+from kvstore.server.logs import configure
+from kvstore.server.node.allocator import return_large_blocks
+from kvstore.server.node.database import EXIT_FAILED
+from kvstore.server.node.node import Node
+from kvstore.server.node.prerequisites import wait_for_prerequisites
+from kvstore.storage.engine import CorruptPages, StorageError
+
+GC_THRESHOLD = 50_000
+"""The number of new objects between two runs of Python's cycle collector. Under full load this gives a few runs per
+second, of a few milliseconds each."""
+log = structlog.get_logger()
+
+
+def run(config: NodeConfig) -> int:
+    """Run a node in this process until it stops, and return the exit code. Uses uvloop if it is installed."""
+    configure(config)
+    # Objects that exist at this point live as long as the process. Serving requests creates no reference cycles, so the
+    # default of one collection for every 700 objects would waste time.
+    gc.freeze()
+    gc.set_threshold(GC_THRESHOLD)
+    return_large_blocks()
+    _use_batch_scheduling()
+    raise_open_file_limit(config.connections_max)
+    try:
+        import uvloop  # noqa: PLC0415 - uvloop is not available on every platform
+    except ImportError:
+        return asyncio.run(serve(config))
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        return runner.run(serve(config))
+
+
+async def serve(config: NodeConfig) -> int:
+    """Run a node until the process receives SIGTERM or SIGINT, and return the exit code."""
+    loop = asyncio.get_running_loop()
+    stop: asyncio.Future[Any] = loop.create_future()
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, set_result_once, stop, None)
+    prerequisites = Tasks().spawn(wait_for_prerequisites(config), "wait for the clock and DNS")
+    await asyncio.wait([stop, prerequisites], return_when=asyncio.FIRST_COMPLETED)
+    if prerequisites.cancel():
+        log.info("stopped")
+        return 0
+    try:
+        addresses = prerequisites.result()
+    except ConfigError as error:
+        print(f"kvstore: {config.name} cannot start: {error}", file=sys.stderr)
+        return EXIT_FAILED
+    node = Node(config, addresses)
+    try:
+        try:
+            await node.start()
+        except CorruptPages as corruption:
+            if not node.database.mark_corrupt(str(corruption)):
+                raise
+            await node.stop()
+            node = Node(config, addresses)
+            await node.start()
+        # A node gets a new node id when it is admitted to a cluster, so it restarts within the same process.
+        while stop not in (await asyncio.wait([stop, node.admission], return_when=asyncio.FIRST_COMPLETED))[0]:
+            await node.stop()
+            node = node.successor()
+            await node.start()
+    except (StorageError, ConfigError, OSError) as error:
+        print(f"kvstore: {config.name} cannot start: {error}", file=sys.stderr)
+        await node.stop()
+        return EXIT_FAILED
+    log.info("stopping")
+    await node.stop()
+    log.info("stopped")
+    return 0
+
+
+def _use_batch_scheduling() -> None:
+    """Ask Linux not to preempt another process whenever a message arrives for this one (SCHED_BATCH in sched(7)).
+
+    When nodes share a machine, each socket write would otherwise switch from the sender to the receiver, which would
+    handle only that message. With batch scheduling the receiver runs after the sender has finished, and handles all
+    messages together. If a core is idle, the receiver still runs at once.
+    """
+    if hasattr(os, "SCHED_BATCH"):
+        with contextlib.suppress(OSError):  # This is only an optimization, and some sandboxes forbid it.
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))

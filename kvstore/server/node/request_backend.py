@@ -1,0 +1,170 @@
+"""Passes requests from the HTTP server to the cluster components, or rejects them if this node is not serving."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from typing import Any
+
+from kvstore.api.stats_report import StatsReport
+from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
+from kvstore.cluster.coordination.reading.sizes import SizeEntries
+from kvstore.cluster.model.locks.register import NotChanged, Register
+from kvstore.cluster.model.requests import (
+    ListOutcome,
+    ListRequest,
+    ReadRequest,
+    ReplicasUnavailable,
+    WriteOutcomes,
+    WriteRequest,
+)
+from kvstore.cluster.node import ClusterNode, version_of
+from kvstore.cluster.protocol.repair_messages import PartitionRepaired
+from kvstore.cluster.rebalancing.admin import MembershipAdmin
+from kvstore.cluster.runtime.tasks import Tasks
+from kvstore.cluster.snapshots.errors import TooFewReplicas
+from kvstore.cluster.snapshots.restore import BackupRestorer
+from kvstore.cluster.snapshots.service import SnapshotService
+from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
+from kvstore.cluster.watching.events import WatchSubscriber, WatchUnavailable
+from kvstore.cluster.watching.service import WatchSubscription
+from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.http.backend import Unreachable
+from kvstore.server.node.membership_state import MembershipState
+from kvstore.server.stats.collector import collect_cluster_stats
+from kvstore.storage.ballot import unix_ms_of
+
+STILL_FORMING = "the cluster is still starting: not all initial members have reported their zones"
+"""The reason for rejecting requests before a new cluster has agreed on its first topology."""
+
+
+class RequestBackend:
+    """Implements NodeBackend (kvstore/server/http/backend.py) for a running node.
+
+    NodeBackend documents the contract of each method. This class adds one rule: while the node is not a serving member
+    of a cluster, reads and writes fail as unavailable without contacting any replica.
+    """
+
+    def __init__(self, config: NodeConfig, state: MembershipState, cluster: ClusterNode, tasks: Tasks) -> None:
+        self._config = config
+        self._state = state
+        self._cluster = cluster
+        self._tasks = tasks
+
+    @property
+    def admin(self) -> MembershipAdmin:
+        """The service that plans and commits membership changes."""
+        return self._cluster.admin
+
+    def _unavailable(self, needed: int) -> ReplicasUnavailable:
+        return ReplicasUnavailable(needed, 0, (), self._state.not_serving_reason() or "")
+
+    @property
+    def snapshots(self) -> SnapshotService:
+        """The snapshot service. Raises TooFewReplicas if this node is not a serving member."""
+        return self._serving_cluster().snapshots
+
+    @property
+    def restoring(self) -> BackupRestorer:
+        """The service that restores backups. Raises TooFewReplicas if this node is not a serving member."""
+        return self._serving_cluster().restorer
+
+    def _serving_cluster(self) -> ClusterNode:
+        if not self._state.is_serving:
+            raise TooFewReplicas("this node is not currently a member of a cluster")
+        return self._cluster
+
+    def register(self, key: bytes) -> Register:
+        """Return the linearizable register of an internal key. Raises NotChanged if this node is not serving."""
+        registers = self._cluster.locks.registers
+        if not self._state.is_serving:
+            raise NotChanged(self._unavailable(registers.majority))
+        return registers.of(key)
+
+    def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
+        """Start a read, and call `on_outcome` once with its outcome or with an exception."""
+        if not self._state.is_serving:
+            on_outcome(self._unavailable(request.needed))
+        elif request.fence is None and not request.at_least:
+            self._cluster.begin_read(request, on_outcome)
+        else:  # The read must first check a fencing token, or may have to try more replicas to reach `at_least`.
+            self._tasks.spawn(_deliver(self._cluster.read(request), on_outcome), "read in several steps")
+
+    def begin_write(self, request: WriteRequest, on_outcome: Callable[[Any], None]) -> None:
+        """Start a write, and call `on_outcome` once with its outcome or with an exception."""
+        if not self._state.is_serving:
+            on_outcome(self._unavailable(request.needed))
+        elif request.fence is None:
+            self._cluster.begin_write(request, on_outcome)
+        else:
+            self._tasks.spawn(_deliver(self._cluster.write(request), on_outcome), "write with a fencing token")
+
+    def begin_writes(
+        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
+    ) -> None:
+        """Start strong writes of different keys together, and pass their outcomes to `on_outcomes` as they finish."""
+        if self._state.is_serving:
+            self._cluster.begin_writes(requests, timeout_s, on_outcomes)
+        else:
+            on_outcomes([(index, self._unavailable(request.needed)) for index, request in enumerate(requests)])
+
+    async def transact(self, request: TransactionRequest) -> TransactionOutcome:
+        """Run a transaction and return its outcome."""
+        if not self._state.is_serving:
+            return self._unavailable(request.needed)
+        return await self._cluster.transactions.execute(request)
+
+    def known_size(self, key: bytes) -> int | None:
+        """Return the size of a key's value if this node knows it without a lookup, or None."""
+        return self._cluster.sizes.cached_size(key) if self._state.is_serving else 0
+
+    async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> SizeEntries:
+        """Fetch the sizes of the values of several keys from their replicas."""
+        return await self._cluster.sizes.look_up(keys, timeout_s, quorum=quorum) if self._state.is_serving else {}
+
+    def write_above(self, version: int) -> None:
+        """Make later weak writes through this node newer than `version`, unless that is too far in the future."""
+        ballots = self._cluster.ballots
+        if unix_ms_of(version) <= ballots.now_ms() + 1000 * self._config.clock_offset_max_s:
+            ballots.absorb(version)
+
+    async def list(self, request: ListRequest) -> ListOutcome:
+        """Return one page of a key listing."""
+        if not self._state.is_serving:
+            return self._unavailable(request.needed)
+        return await self._cluster.page(request)
+
+    async def watch(self, prefix: bytes, after: str, watcher: WatchSubscriber, timeout_s: float) -> WatchSubscription:
+        """Subscribe to changes of the keys with a prefix. Raises WatchUnavailable if this node is not serving."""
+        if not self._state.is_serving:
+            raise WatchUnavailable(self._state.not_serving_reason() or STILL_FORMING)
+        return await self._cluster.watches.subscribe(prefix, after, watcher, timeout_s)
+
+    @property
+    def copies(self) -> ReplicaInspector:
+        """An inspector that asks each replica what it stores."""
+        return ReplicaInspector(self._cluster.context, self._state.topology)
+
+    async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
+        """Return the version of a key on each of its replicas, by node name."""
+        by_node_id = self._state.topology().by_node_id
+        replies = await self._cluster.versions(key, timeout_s)
+        return {by_node_id[node_id].name: version_of(reply) for node_id, reply in replies.items()}
+
+    async def stats(self) -> StatsReport:
+        """Collect recent statistics from all members, and report which members are slow."""
+        return await collect_cluster_stats(self._config.name, self._state.topology().members, self._cluster.context)
+
+    async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
+        """Repair the replicas of a partition. Return the result, or the reason why the repair could not run."""
+        if not self._state.is_serving:
+            return self._state.not_serving_reason() or STILL_FORMING
+        return await self._cluster.repair(partition, timeout_s)
+
+
+async def _deliver(operation: Coroutine[Any, Any, Any], on_outcome: Callable[[Any], None]) -> None:
+    """Await an operation, and pass its result or its exception to `on_outcome`."""
+    try:
+        outcome = await operation
+    except Exception as error:
+        outcome = error
+    on_outcome(outcome)
