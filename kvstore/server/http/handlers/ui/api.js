@@ -47,6 +47,6 @@ export async function get(path, query) {
 
 /** Return the key prefixes for which the caller, as described by /v1/whoami, has a permission. */
 export function permittedPrefixes(caller, permission) {
-grant.startsWith(`${right}:`)).map((grant) => grant.slice(right.length + 1)); =>   const label = `${permission}:`;
+  const label = `${permission}:`;
   return caller.allow.filter((grant) => grant.startsWith(label)).map((grant) => grant.slice(label.length));
 }

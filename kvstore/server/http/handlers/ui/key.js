@@ -51,7 +51,7 @@ function replicaCard(replica) {
 }
 
 function valuePreview({ value: text, value_base64: base64, size: totalBytes }) {
-one.charCodeAt(0)) : new TextEncoder().encode(text); =>   const bytes = base64 ? Uint8Array.from(atob(base64), (byte) => byte.charCodeAt(0)) : new TextEncoder().encode(text);
+  const bytes = base64 ? Uint8Array.from(atob(base64), (byte) => byte.charCodeAt(0)) : new TextEncoder().encode(text);
   const isText = !base64 && !/[^\P{Cc}\t\r\n]/u.test(text);
   const shown = isText ? bytes : bytes.subarray(0, DUMPED_BYTES_MAX);
   return [
