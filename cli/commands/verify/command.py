@@ -60,7 +60,7 @@ def _parse_workloads(text: str) -> tuple[str, ...]:
 )
 @option(
     "--format",
-    "form",
+    "history_format",
     type=click.Choice(list(FORMATS)),
     help="Format of the history file. [default: detected from the first line]",
 )
@@ -116,7 +116,7 @@ def verify_command(
     /,
     *,
     history: Path | None,
-    form: str | None,
+    history_format: str | None,
     timeline: Path | None,
     time_limit: float,
     local: bool,
@@ -138,7 +138,7 @@ def verify_command(
     if (history is not None) + local + (options.address_source is ParameterSource.COMMANDLINE) > 1:
         raise click.UsageError("Conflicting options: use only one of --history, --endpoints and --local.")
     if history is not None:
-        return _verify_history(history, form, timeline, time_limit, options.output)
+        return _verify_history(history, history_format, timeline, time_limit, options.output)
     if not local and options.address_source is ParameterSource.DEFAULT:
         raise click.UsageError(
             "Missing option: specify what to verify with --history FILE, --endpoints LIST or --local."
@@ -153,13 +153,14 @@ def verify_command(
 
 
 def _verify_history(
-    path: Path, form: str | None, timeline: Path | None, time_limit_s: float, output: str | None
+    path: Path, history_format: str | None, timeline: Path | None, time_limit_s: float, output: str | None
 ) -> int:
     """Check the history in a file, print the result and return the exit code."""
     try:
-        form = form or guess_format(path)
-        history = read_history(path, form)
+        history_format = history_format or guess_format(path)
+        history = read_history(path, history_format)
     except HistoryError as error:
-        raise CommandFailed(f"Invalid history file (format {form}): {error}", ExitCode.UNEXPECTED) from None
-    result = check_with_progress(history, initial=INITIAL_VALUES[form], time_limit_s=time_limit_s)
+        message = f"Invalid history file (format {history_format}): {error}"
+        raise CommandFailed(message, ExitCode.UNEXPECTED) from None
+    result = check_with_progress(history, initial=INITIAL_VALUES[history_format], time_limit_s=time_limit_s)
     return print_result(result, history, output=output, timeline=timeline)

@@ -199,6 +199,7 @@ def _check_and_report(plan: RunPlan, result: RunResult, output: str | None) -> E
     code, summary = _exit_status(check_result.verdict, result)
     done = _operation_rows(history)
     faults = _fault_rows(result.faults)
+    # These field names are part of the released JSON output. "owed" lists liveness failures and "told" lists notes.
     extra_fields = {
         "exit_code": int(code),
         "run": plan.run_id,

@@ -2,7 +2,7 @@
 
 - Mutual exclusion: A client certainly holds a lock from the response to its acquire until the TTL has passed since it
   *sent* the last successful acquire or renewal, or until it sends a release. At most `permits` such intervals overlap.
-- Lease duration: During that interval, the holder is never told that it has lost the lock.
+- Lease duration: During that interval, no renewal reports the lock as lost.
 - Fencing tokens are unique and increase: an acquire that is invoked after another has completed gets a higher token.
   This also holds for semaphores.
 - Fenced writes to one key under one lock are applied in the order of their fencing tokens.
@@ -46,9 +46,9 @@ def check(history: History, *, margin_s: float = 0.0) -> CheckResult:
     for (lock, key), writes in guarded.items():
         findings += _stale_writes(lock, key, writes)
     notes = () if granted or not locks else ("no lock was ever granted",)
-    judged = [*locks.values(), *guarded.values()]
+    checked = [*locks.values(), *guarded.values()]
     undecided = () if granted else tuple(locks)
-    return make_result(NAME, findings, judged, keys=len(locks) or None, undecided=undecided, notes=notes)
+    return make_result(NAME, findings, checked, keys=len(locks) or None, undecided=undecided, notes=notes)
 
 
 @dataclass

@@ -61,9 +61,9 @@ class _Trials:
             self.is_exhausted = True
             return None
         search = Translation(operations, self.initial, any_initial_state=any_initial_state).search()
-        answer = search.run(min(TRIAL_STEPS, self.steps_left))
+        is_linearizable = search.run(min(TRIAL_STEPS, self.steps_left))
         self.steps_left -= search.steps + len(operations)
-        return answer
+        return is_linearizable
 
 
 def explain_register(operations: Sequence[Operation], initial: Any, stuck_at: int) -> Finding:

@@ -64,7 +64,7 @@ def render_timeline(operations: Iterable[Operation], result: CheckResult, source
     return _Page(resources.files(__package__).joinpath("timeline.html").read_text("utf-8")).substitute(
         verdict=result.verdict,
         found=_count(len(result.findings), "finding") + where,
-        judged=escape(summary),
+        summary=escape(summary),
         findings=drawn.replace("<", "\\u003c"),  # Keys and values must not be able to close the <script> element.
         more=f"{_count(hidden, 'further finding')} not drawn." if hidden else "",
     )
