@@ -84,7 +84,7 @@ def restore_command(choices: CliOptions, files: tuple[Path, ...], accept_partial
     Until the restore is finished, nodes are not ready and refuse requests for data. Exit 6 if it was interrupted:
     run it again with the same backup.
     """
-    from kvstore.cli.commands.restore import accept_partial_restore, restore_from  # noqa: PLC0415
+    from kvstore.cli.commands.restore.run import accept_partial_restore, restore_from  # noqa: PLC0415
 
     if accept_partial and files:
         raise click.UsageError("--accept-partial restores nothing; give either FILE or --accept-partial")

@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from kvstore.cli.commands.demo.acts import (
+from kvstore.cli.commands.demo.steps import (
     cluster_comes_up,
     convergence,
     fencing,
@@ -16,7 +16,7 @@ from kvstore.cli.commands.demo.acts import (
     node_killed,
     vote,
 )
-from kvstore.cli.commands.demo.story import NotSeen, Stage, Story
+from kvstore.cli.commands.demo.narrator import NotSeen, Stage, Story
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.local_ports import base_port_option
 from kvstore.cli.common.options import option, output_option

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.commands.demo.acts import _is_stopped
-from kvstore.cli.commands.demo.story import CLAIMS
+from kvstore.cli.commands.demo.steps import _is_stopped
+from kvstore.cli.commands.demo.narrator import CLAIMS
 from kvstore.tools.local.node_process import NodePlan, NodeProcess
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import is_running, wait_until

@@ -15,8 +15,8 @@ from urllib.parse import urlencode
 
 import pytest
 
-from kvstore.cli.commands.import_export.source_folder import NOTES
-from kvstore.cli.commands.import_export.target_folder import TargetFolder
+from kvstore.cli.common.export_format import NOTES
+from kvstore.cli.commands.export.target_directory import TargetFolder
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, kvstore_command, wait_until
 from tests.support.http_client import Client

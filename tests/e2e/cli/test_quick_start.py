@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.commands.import_export.source_folder import SourceFile, files_below
+from kvstore.cli.common.export_format import SourceFile, files_below
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import is_running, wait_until
 from tests.support.dev_runner import Dev

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import kvstore.cli.commands.demo
-from kvstore.cli.commands.demo.story import CLAIMS, NotSeen, Stage, Story
+from kvstore.cli.commands.demo.narrator import CLAIMS, NotSeen, Stage, Story
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.tools.local import cluster
 
@@ -56,7 +56,7 @@ def test_only_what_was_claimed_can_be_seen() -> None:
 def test_every_claim_has_a_check_and_no_check_is_a_constant() -> None:
     """`story.see("name", True, ...)` would be no check."""
     checks: dict[str, ast.expr] = {}
-    for path in Path(str(kvstore.cli.commands.demo.__file__)).parent.glob("acts.py"):
+    for path in Path(str(kvstore.cli.commands.demo.__file__)).parent.glob("steps.py"):
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "see":
                 claim, check = node.args[:2]

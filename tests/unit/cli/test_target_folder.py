@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.cli.commands.import_export.source_folder import (
+from kvstore.cli.common.export_format import (
     NOTES,
     OWN_FOLDER,
     SourceFile,
@@ -20,7 +20,7 @@ from kvstore.cli.commands.import_export.source_folder import (
     files_below,
     read_file,
 )
-from kvstore.cli.commands.import_export.target_folder import TargetFolder
+from kvstore.cli.commands.export.target_directory import TargetFolder
 from kvstore.cli.common.errors import CommandFailed
 
 PLAIN = "application/octet-stream"

@@ -23,7 +23,7 @@ import click
 
 from kvstore.api.limits import TTL_S_MIN
 from kvstore.api.platforms import IS_POSIX
-from kvstore.cli.commands.import_export.source_folder import SourceFile, Stored, Trouble, files_below, read_file
+from kvstore.cli.common.export_format import SourceFile, Stored, Trouble, files_below, read_file
 from kvstore.cli.common.connect import create_store, without_creating_file
 from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error, exit_code_of, not_on_windows
 from kvstore.cli.common.global_options import CliOptions
@@ -35,7 +35,7 @@ from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import BadRequest, NoNodeReachable, NotAllowed, OutcomeUnknown, ReadFailed, Unavailable
 
 if TYPE_CHECKING:
-    from kvstore.cli.commands.import_export.target_folder import TargetFolder
+    from kvstore.cli.commands.export.target_directory import TargetFolder
     from kvstore.client.async_client import AsyncClient
     from kvstore.values import Consistency
 
@@ -111,7 +111,7 @@ def export_command(choices: CliOptions, /, *, folder: Path, **how: Any) -> int:
     """
     if not IS_POSIX:  # without openat() and O_NOFOLLOW, a key could lead to a file outside the directory
         raise not_on_windows("export")
-    from kvstore.cli.commands.import_export.target_folder import TargetFolder  # noqa: PLC0415 - it cannot be imported on Windows
+    from kvstore.cli.commands.export.target_directory import TargetFolder  # noqa: PLC0415 - it cannot be imported on Windows
 
     with TargetFolder(folder) as target, without_creating_file(choices) as source:
         report = _transferred("export", source, partial(export_keys, target), **how)

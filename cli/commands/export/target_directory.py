@@ -25,7 +25,7 @@ from functools import cached_property
 from pathlib import Path
 from threading import RLock
 
-from kvstore.cli.commands.import_export.source_folder import (
+from kvstore.cli.common.export_format import (
     NOTES,
     NOTES_NAME,
     OWN_FOLDER,

@@ -17,7 +17,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from kvstore.api.paths import CLUSTER, PLACEMENT
-from kvstore.cli.commands.demo.story import NotSeen, Stage, Story
+from kvstore.cli.commands.demo.narrator import NotSeen, Stage, Story
 from kvstore.errors import NotApplied, OutcomeUnknown, QuorumUnavailable
 from kvstore.tools.local.cluster import HOST, plain_environment
 from kvstore.tools.local.node_process import NodePlan, NodeProcess
