@@ -10,6 +10,7 @@ from kvstore.cli.common import signals
 with signals.handling_signals():  # The user may press Ctrl-C during these imports.
     import gc
     import importlib
+    import keyword
     import os
     import sys
     import traceback
@@ -31,43 +32,43 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     from kvstore.cli.common.output import OutputFailed, note, prepare_streams
     from kvstore.errors import KvstoreError
 
-COMMANDS = {
-    "serve": "kvstore.cli.commands.serve",
-    "dev": "kvstore.cli.commands.dev",
-    "demo": "kvstore.cli.commands.demo.command",
-    "put": "kvstore.cli.commands.get",
-    "get": "kvstore.cli.commands.get",
-    "delete": "kvstore.cli.commands.get",
-    "list": "kvstore.cli.commands.list",
-    "exists": "kvstore.cli.commands.get",
-    "count": "kvstore.cli.commands.list",
-    "incr": "kvstore.cli.commands.incr",
-    "append": "kvstore.cli.commands.incr",
-    "touch": "kvstore.cli.commands.incr",
-    "getset": "kvstore.cli.commands.incr",
-    "txn": "kvstore.cli.commands.txn",
-    "watch": "kvstore.cli.commands.watch",
-    "lock": "kvstore.cli.commands.lock.command",
-    "vote": "kvstore.cli.commands.lock.command",
-    "elect": "kvstore.cli.commands.lock.command",
-    "import": "kvstore.cli.common.transfer",
-    "export": "kvstore.cli.common.transfer",
-    "backup": "kvstore.cli.commands.backup.command",
-    "restore": "kvstore.cli.commands.backup.command",
-    "copy": "kvstore.cli.commands.copy.command",
-    "status": "kvstore.cli.commands.status",
-    "top": "kvstore.cli.commands.top.command",
-    "cluster": "kvstore.cli.commands.cluster.command",
-    "token": "kvstore.cli.commands.token",
-    "certs": "kvstore.cli.commands.certs",
-    "health": "kvstore.cli.commands.health",
-    "replicas": "kvstore.cli.commands.replicas",
-    "trace": "kvstore.cli.commands.trace",
-    "repair": "kvstore.cli.commands.repair",
-    "check": "kvstore.cli.commands.check.command",
-    "verify": "kvstore.cli.commands.verify.command",
-}
-"""The module that defines each command. `--help` lists the commands in this order."""
+COMMANDS = (
+    "serve",
+    "dev",
+    "demo",
+    "put",
+    "get",
+    "delete",
+    "list",
+    "exists",
+    "count",
+    "incr",
+    "append",
+    "touch",
+    "getset",
+    "txn",
+    "watch",
+    "lock",
+    "vote",
+    "elect",
+    "import",
+    "export",
+    "backup",
+    "restore",
+    "copy",
+    "status",
+    "top",
+    "cluster",
+    "token",
+    "certs",
+    "health",
+    "replicas",
+    "trace",
+    "repair",
+    "check",
+    "verify",
+)
+"""The names of all commands, in the order in which `--help` lists them."""
 COMMANDS_WITH_FILE_SUPPORT = (
     *("put", "get", "delete", "list", "exists", "count", "incr", "append", "touch", "getset", "txn", "watch"),
     *("lock", "vote", "elect", "import", "export", "health"),
@@ -82,7 +83,7 @@ collections.
 
 
 class LazyGroup(click.Group):
-    """A click group that imports a command on demand. It finds `<name>_command` in the module that COMMANDS gives."""
+    """A click group that imports a command only when the command is needed."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of all commands, in the order of COMMANDS."""
@@ -94,9 +95,18 @@ class LazyGroup(click.Group):
             return None
         if cmd_name in POSIX_ONLY and not IS_POSIX:
             return _windows_stub(cmd_name)
-        command = getattr(importlib.import_module(COMMANDS[cmd_name]), f"{cmd_name}_command")
-        assert isinstance(command, click.Command)
-        return command
+        return _import_command(cmd_name)
+
+
+def _import_command(name: str) -> click.Command:
+    """Import `<name>_command` from `commands/<name>.py`, or from `commands/<name>/command.py` for a package."""
+    module_name = f"kvstore.cli.commands.{name}_" if keyword.iskeyword(name) else f"kvstore.cli.commands.{name}"
+    module = importlib.import_module(module_name)
+    if hasattr(module, "__path__"):
+        module = importlib.import_module(f"{module_name}.command")
+    command = getattr(module, f"{name}_command")
+    assert isinstance(command, click.Command)
+    return command
 
 
 def _windows_stub(name: str) -> click.Command:

@@ -1,11 +1,9 @@
-"""`put`, `get`, `exists` and `delete`: one key at a time."""
+"""The `get` command, which reads the value of one key."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -16,83 +14,27 @@ from kvstore.backends.store import TIMEOUT_S, CallOptions, Store
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_requests import (
-    ask,
-    described,
-    fence_for,
-    fence_option,
-    heed_only_the_flag,
-    if_match_option,
-    is_meant_for_a_read,
-    no_value,
-    receipt_of_write,
-    show_receipt,
-    terms_of,
-    value_options,
-    version_of,
-)
-from kvstore.cli.common.options import (
-    KEY,
-    DashArgumentCommand,
-    Decorated,
-    file_option,
-    option,
-    reading_options,
-    request_options,
-    writing_options,
-)
+from kvstore.cli.common.key_options import ignore_file_variable, read_can_carry_fence, resolve_fence, value_file_option
+from kvstore.cli.common.key_output import entry_fields, show_receipt
+from kvstore.cli.common.key_requests import key_not_found, run_request, to_call_options
+from kvstore.cli.common.options import KEY, DashArgumentCommand, option, reading_options
 from kvstore.cli.common.output import escape_unprintable, show_fields, write_bytes
-from kvstore.cli.common.value_files import refuse_store, value_of, write_file
+from kvstore.cli.common.value_files import refuse_to_overwrite_store, write_file
 from kvstore.errors import KvstoreError
-from kvstore.values import Delete, Get, Put, Value
-
-
-def value_file_option(text: str) -> Callable[[Decorated], Decorated]:
-    """`--file` of a value, without a variable: KVSTORE_FILE names a store, also under `lock run`."""
-    return click.option("--file", metavar="PATH", type=click.Path(dir_okay=False, allow_dash=True), help=text)
-
-
-def _write(choices: CliOptions, operation: Put | Delete) -> None:
-    what = f"the {'deletion' if isinstance(operation, Delete) else 'write'} of {escape_unprintable(operation.key)!r}"
-    written = ask(choices, lambda store, terms: store.write(normalize_operation(operation), terms), what)
-    show_receipt(choices, written.receipt)
-    show_fields(receipt_of_write(written), choices.output)
-
-
-@click.command("put", cls=DashArgumentCommand)
-@click.argument("key", type=KEY)
-@click.argument("value", required=False)
-@value_file_option("Write what is in this file; - is stdin.")
-@if_match_option
-@option("--create", is_flag=True, help="Write only where there is no value yet.")
-@fence_option
-@value_options
-@writing_options
-@click.pass_obj
-def put_command(
-    choices: CliOptions, /, *, key: str, value: str | None, file: str | None, fence: str | None, **how: Any
-) -> None:
-    """Write VALUE at KEY and show the write's receipt. VALUE may be - for stdin or @FILE.
-
-    -- stands before a VALUE or KEY that looks like an option: kvstore put KEY -- --help
-    """
-    if_match = how.pop("if_match")
-    if if_match is not None and how["create"]:
-        raise click.UsageError("--create wants no value there, --if-match wants one: give one of them")
-    heed_only_the_flag(choices)
-    _write(choices, Put(key, value_of(value, file), version_of(if_match), fence=fence_for(choices, fence), **how))
+from kvstore.values import Get, Value
 
 
 @click.command("get", cls=DashArgumentCommand)
 @click.argument("key", type=KEY)
-@value_file_option("Write the value into this file, whole or not at all; - is stdout.")
+@value_file_option("Save the value to this file, which is replaced atomically. - means stdout.")
 @option(
     "--fence",
     metavar="LOCK=NUMBER",
-    help="From this read on who held that lock before does not write here; under `lock run` it is given.",
+    help="Fencing token. After this read, the key rejects fenced writes from earlier holders of the lock. "
+    "`kvstore lock run` sets this option for its command.",
 )
-@option("--at-least", metavar="VERSION", help="Show nothing older, at any level.")
-@option("--newer-than", metavar="VERSION", help="Show it only if it is newer; else the exit code is 4.")
+@option("--at-least", metavar="VERSION", help="Never return a value older than this version, at any consistency level.")
+@option("--newer-than", metavar="VERSION", help="Exit with code 4 unless the value is newer than this version.")
 @reading_options
 @click.pass_context
 def get_command(
@@ -104,106 +46,78 @@ def get_command(
     at_least: str | None,
     newer_than: str | None,
 ) -> None:
-    """Write the value of KEY to stdout, byte for byte. -o json shows it with its version and type."""
+    """Print the value of KEY.
+
+    The value goes to stdout byte for byte, with no newline added. Use -o json to see its version and content type too.
+    Exits with code 3 if the key does not exist.
+    """
     path = None if file in {None, "-", "/dev/stdout"} else Path(str(file))
-    choices: CliOptions = context.obj
-    heed_only_the_flag(choices)
+    options: CliOptions = context.obj
+    ignore_file_variable(options)
     if path is not None:
-        refuse_store(path)
-    is_given = context.get_parameter_source("fence") is ParameterSource.ENVIRONMENT
-    if is_given and not is_meant_for_a_read(choices.consistency, {} if choices.chosen_file() else os.environ):
+        refuse_to_overwrite_store(path)
+    is_fence_inherited = context.get_parameter_source("fence") is ParameterSource.ENVIRONMENT
+    if is_fence_inherited and not read_can_carry_fence(
+        options.consistency, {} if options.chosen_file() else os.environ
+    ):
         fence = None
-    least, known = (version.strip('"') if version else None for version in (at_least, newer_than))
-    get = Get(key, fence_for(choices, fence))
-    terms = replace(terms_of(choices), at_least=least, newer_than=known)
-    found, more = (
-        _from_nodes(choices, get, terms) if choices.targets_cluster else (_from_store(choices, get, terms), {})
-    )
+    known_version = _unquote_version(newer_than)
+    get = Get(key, resolve_fence(options, fence))
+    call_options = replace(to_call_options(options), at_least=_unquote_version(at_least), newer_than=known_version)
+    if options.targets_cluster:
+        found, extra_fields = _read_from_cluster(options, get, call_options)
+    else:
+        found = _read_from_store(options, get, call_options)
+        extra_fields = {}
     if found is None:
         raise CommandFailed(
-            f"the value at {escape_unprintable(key)!r} is no newer than {known}", ExitCode.CONDITION_FAILED
+            f"Not modified: the value of {escape_unprintable(key)!r} is no newer than version {known_version}",
+            ExitCode.CONDITION_FAILED,
         )
-    show_receipt(choices, found.receipt, found.expires_in)
+    show_receipt(options, found.receipt, found.expires_in)
     if path is not None:
         write_file(path, found.value)
-        more["file"] = str(path)
-    if choices.output == "json":
-        show_fields(described(found, with_value=path is None) | more, "json")
+        extra_fields["file"] = str(path)
+    if options.output == "json":
+        show_fields(entry_fields(found, with_value=path is None) | extra_fields, "json")
     elif path is None:
         write_bytes(found.value)
 
 
-def _from_nodes(choices: CliOptions, get: Get, terms: CallOptions) -> tuple[Value | None, dict[str, str]]:
-    """The value, None where it is no newer, and what only nodes tell of it. Raises CommandFailed for no value."""
-    from kvstore.backends.cluster.encoding import requests, responses  # noqa: PLC0415 - see cli/opening.py
+def _unquote_version(version: str | None) -> str | None:
+    """Remove the ETag quotes from a version, and return None for a missing or empty one."""
+    return version.strip('"') if version else None
 
-    request = requests.request_of(normalize_operation(get), terms)
-    timeout_s = TIMEOUT_S if terms.timeout_s is None else terms.timeout_s
+
+def _read_from_cluster(options: CliOptions, get: Get, call_options: CallOptions) -> tuple[Value | None, dict[str, str]]:
+    """Read a key from a cluster, and return its value and the output fields that only nodes provide.
+
+    The value is None if it is not newer than `--newer-than`. Raises CommandFailed if the key does not exist.
+    """
+    from kvstore.backends.cluster.encoding import requests, responses  # noqa: PLC0415 - the HTTP client is slow to import
+
+    request = requests.request_of(normalize_operation(get), call_options)
+    timeout_s = TIMEOUT_S if call_options.timeout_s is None else call_options.timeout_s
     try:
-        answer = with_nodes(choices, lambda nodes: nodes.send(request, timeout_s))
+        response = with_nodes(options, lambda nodes: nodes.send(request, timeout_s))
     except KvstoreError as error:
-        show_receipt(choices, error.receipt)
-        raise no_value(get.key) if error.code == "not-found" else error from None
-    found = responses.decode_response(answer, lambda answer: responses.value_of(get.key, answer), is_read=True)
-    modified = answer.headers.get("Last-Modified")
+        show_receipt(options, error.receipt)
+        raise key_not_found(get.key) if error.code == "not-found" else error from None
+    found = responses.decode_response(response, lambda response: responses.value_of(get.key, response), is_read=True)
+    modified = response.headers.get("Last-Modified")
     return found, {} if modified is None else {"last_modified": modified}
 
 
-def _from_store(choices: CliOptions, get: Get, terms: CallOptions) -> Value | None:
-    """The same of an engine or a file."""
+def _read_from_store(options: CliOptions, get: Get, call_options: CallOptions) -> Value | None:
+    """Read a key from an engine or a file. Return None if the value is not newer than `--newer-than`.
 
-    async def work(store: Store, plain: CallOptions) -> Value | None:
-        found = await store.read(normalize_operation(get), terms)
-        if found is None and not (terms.newer_than and await store.exists(get.key, plain)):
-            raise no_value(get.key)
+    Raises CommandFailed if the key does not exist.
+    """
+
+    async def read(store: Store, unconditional: CallOptions) -> Value | None:
+        found = await store.read(normalize_operation(get), call_options)
+        if found is None and not (call_options.newer_than and await store.exists(get.key, unconditional)):
+            raise key_not_found(get.key)
         return found
 
-    return ask(choices, work)
-
-
-@click.command("exists", cls=DashArgumentCommand)
-@click.argument("key", type=KEY)
-@file_option
-@request_options
-@click.pass_obj
-def exists_command(choices: CliOptions, *, key: str) -> ExitCode:
-    """Say whether KEY has a value, without fetching it: exit code 0, else 3."""
-    exists = ask(choices, lambda store, terms: store.exists(key, terms))
-    show_fields({"key": key, "exists": exists}, choices.output)
-    return ExitCode.DONE if exists else ExitCode.NOT_FOUND
-
-
-@click.command("delete", cls=DashArgumentCommand)
-@click.argument("key", type=KEY, required=False)
-@click.option("--prefix", type=KEY, metavar="PREFIX", help="Delete all keys that start with this, page by page.")
-@click.option("--all", "everything", is_flag=True, help="Let --prefix be empty: every key is meant.")
-@if_match_option
-@fence_option
-@file_option
-@writing_options
-@click.pass_obj
-def delete_command(
-    choices: CliOptions,
-    *,
-    key: str | None,
-    prefix: str | None,
-    everything: bool,
-    if_match: str | None,
-    fence: str | None,
-) -> None:
-    """Delete KEY and show the write's receipt, or all keys with a prefix. Deleting what is not there succeeds."""
-    if key is not None and prefix is None and not everything:
-        heed_only_the_flag(choices)
-        _write(choices, Delete(key, version_of(if_match), fence_for(choices, fence)))
-    elif key is not None or prefix is None:
-        raise click.UsageError("nothing was deleted: give either a KEY or --prefix")
-    elif not prefix and not everything:
-        raise click.UsageError("nothing was deleted: --prefix is empty; add --all if every key is meant")
-    elif if_match is not None or fence is not None:
-        raise click.UsageError(
-            "nothing was deleted: --prefix takes no version and no fence; under `lock run`, unset KVSTORE_FENCE for it"
-        )
-    else:
-        from kvstore.cli.commands.list import delete_prefix  # noqa: PLC0415 - the other commands start faster
-
-        delete_prefix(choices, prefix)
+    return run_request(options, read)

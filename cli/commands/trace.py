@@ -1,4 +1,4 @@
-"""`trace`: one real request, and its way over the nodes as a waterfall."""
+"""The `trace` command, which sends one real request and draws its path through the nodes as a waterfall chart."""
 
 from __future__ import annotations
 
@@ -18,93 +18,108 @@ from kvstore.backends.store import TIMEOUT_S
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_requests import terms_of
+from kvstore.cli.common.key_requests import to_call_options
 from kvstore.cli.common.options import KEY, DashArgumentCommand, tracing_options
 from kvstore.cli.common.output import escape_unprintable, show_fields, wants_json
 from kvstore.cli.common.signals import track_change
-from kvstore.cli.common.value_files import value_of
+from kvstore.cli.common.value_files import read_value
 from kvstore.cluster.protocol.trace_messages import FETCH_SPANS_TIMEOUT_S, TraceSpan
 from kvstore.cluster.tracing.attribution import walk
 from kvstore.errors import KvstoreError
 from kvstore.server.tracing.request_trace import HEADER, RequestTrace, describe_time_share
 from kvstore.values import Get, Put
 
-BAR_MIN = 10
-BAR_MAX = 60
-"""Columns for the whole of the request's time."""
+TIMELINE_COLUMNS_MIN = 10
+"""The minimum width of the timeline in columns, which applies even in a narrow terminal."""
+TIMELINE_COLUMNS_MAX = 60
+"""The maximum width of the timeline in columns. A wider one would be hard to read."""
 
 
 @click.command("trace", cls=DashArgumentCommand)
 @click.argument("key", type=KEY)
-# Without a variable: nothing in the environment may turn a look into a write.
-@click.option("--write", metavar="VALUE", help="Trace a write: this replaces the value. - is stdin, @FILE a file.")
+# This option has no environment variable, so that the environment can never turn a read into a write.
+@click.option(
+    "--write",
+    metavar="VALUE",
+    help="Trace a real write of VALUE, which replaces the key's value. - is stdin, and @FILE is a file.",
+)
 @tracing_options
 @click.pass_obj
-def trace_command(choices: CliOptions, /, *, key: str, write: str | None) -> None:
-    """Read KEY once, and draw the request's way over the nodes with its times.
+def trace_command(options: CliOptions, /, *, key: str, write: str | None) -> None:
+    """Read KEY and show where the request spent its time.
 
-    The first endpoint that answers is asked. A request that fails is drawn too; a key without a value is no failure.
+    The request goes to the first endpoint that responds, and its steps on each node are drawn as a waterfall chart. A
+    failed request is drawn too. A key that does not exist is not an error.
     """
     from kvstore.backends.cluster.encoding.requests import request_of  # noqa: PLC0415
-    from kvstore.backends.cluster.nodes import Nodes, Request  # noqa: PLC0415 - see cli/opening.py
+    from kvstore.backends.cluster.nodes import Nodes, Request  # noqa: PLC0415 - the client is slow to import
     from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes  # noqa: PLC0415
 
-    terms = terms_of(choices)
-    timeout_s = choices.timeout or TIMEOUT_S
-    plain = request_of(normalize_operation(Get(key) if write is None else Put(key, value_of(write, None))), terms)
-    query = {**plain.query, "timeout": duration_text(timeout_s)}
-    headers = {**plain.headers, HEADER: "true"}
+    call_options = to_call_options(options)
+    timeout_s = options.timeout or TIMEOUT_S
+    untraced = request_of(
+        normalize_operation(Get(key) if write is None else Put(key, read_value(write, None))), call_options
+    )
+    query = {**untraced.query, "timeout": duration_text(timeout_s)}
+    headers = {**untraced.headers, HEADER: "true"}
 
-    async def traced(nodes: Nodes) -> object:
-        greeting = Request("GET", WHOAMI, is_timed=False)
-        endpoint = (await send_skipping_older_nodes(nodes, greeting, max(timeout_s, TIMEOUT_S))).endpoint
-        request = replace(plain, query=query, headers=headers, only=endpoint, is_timed=False)
-        asking = nodes.send(request, timeout_s + FETCH_SPANS_TIMEOUT_S + 1)
-        answer = await (asking if write is None else track_change(f"the write of {escape_unprintable(key)!r}", asking))
-        if HEADER not in answer.headers:
-            told = f"the request was done, but {endpoint} tells no traces: upgrade that node, or ask another"
-            raise CommandFailed(told, ExitCode.UNEXPECTED)
-        return answer.json()["trace"]
+    async def send_traced(nodes: Nodes) -> object:
+        probe = Request("GET", WHOAMI, is_timed=False)
+        endpoint = (await send_skipping_older_nodes(nodes, probe, max(timeout_s, TIMEOUT_S))).endpoint
+        request = replace(untraced, query=query, headers=headers, only=endpoint, is_timed=False)
+        pending = nodes.send(request, timeout_s + FETCH_SPANS_TIMEOUT_S + 1)
+        response = await (
+            pending if write is None else track_change(f"the write of {escape_unprintable(key)!r}", pending)
+        )
+        if HEADER not in response.headers:
+            message = f"The request succeeded, but {endpoint} does not support tracing; upgrade it or use another node"
+            raise CommandFailed(message, ExitCode.UNEXPECTED)
+        return response.json()["trace"]
 
     try:
-        _show(key, with_nodes(choices, traced), choices.output)
+        _show_trace(key, with_nodes(options, send_traced), options.output)
     except KvstoreError as error:
         if "trace" not in error.fields:
             if error.status == 404:
-                raise CommandFailed("the node that answered tells no traces: upgrade it, or ask another") from None
+                raise CommandFailed("The node does not support tracing; upgrade it or use another node") from None
             raise
-        _show(key, error.fields["trace"], choices.output)
+        _show_trace(key, error.fields["trace"], options.output)
         if error.status != 404:
             raise
 
 
-def _show(key: str, told: object, output: str | None) -> None:
-    story = msgspec.convert(told, RequestTrace)
+def _show_trace(key: str, trace_json: object, output: str | None) -> None:
+    """Print a request's trace as JSON, or as a waterfall chart followed by a breakdown of the time."""
+    trace = msgspec.convert(trace_json, RequestTrace)
     if wants_json(output):
-        show_fields({"key": key, **msgspec.to_builtins(story)}, output)
+        show_fields({"key": key, **msgspec.to_builtins(trace)}, output)
         return
-    whole = story.span
-    status = f"{story.status} {HTTPStatus(story.status).phrase}"
+    root = trace.span
+    status = f"{trace.status} {HTTPStatus(trace.status).phrase}"
     print(
-        f"{whole.what} "
-        f"{escape_unprintable(key)}, {story.consistency}, through {whole.node}: {status} in {story.took_ms:.2f} ms\n"
+        f"{root.what} "
+        f"{escape_unprintable(key)}, {trace.consistency}, through {root.node}: {status} in {trace.took_ms:.2f} ms\n"
     )
-    print(*_waterfall(whole), "", "Where the time went", sep="\n")
-    for share in story.spent:
-        print(f"{share.ms:9.2f} ms {share.ms / story.took_ms:4.0%}  {describe_time_share(share)}")
+    print(*_waterfall(root), "", "Where the time went", sep="\n")
+    for share in trace.spent:
+        print(f"{share.ms:9.2f} ms {share.ms / trace.took_ms:4.0%}  {describe_time_share(share)}")
 
 
-def _waterfall(whole: TraceSpan) -> Iterator[str]:
+def _waterfall(root: TraceSpan) -> Iterator[str]:
+    """Yield one chart line for each span, and a legend if the response did not wait for some of the spans."""
     solid, faint = "█░" if sys.stdout.encoding.lower().startswith("utf") else "#."
-    rows = [(f"{'  ' * depth}{span.node} {span.what}", span) for depth, span in walk(whole)]
-    aside = {id(inner) for _, span in rows if not span.awaited for _, inner in walk(span)}
-    width = max(len(label) for label, _ in rows)
-    room = min(BAR_MAX, max(BAR_MIN, shutil.get_terminal_size().columns - width - len(" 12345.67 ms ||")))
+    rows = [(f"{'  ' * depth}{span.node} {span.what}", span) for depth, span in walk(root)]
+    background = {id(inner) for _, span in rows if not span.awaited for _, inner in walk(span)}
+    label_width = max(len(label) for label, _ in rows)
+    columns = min(
+        TIMELINE_COLUMNS_MAX,
+        max(TIMELINE_COLUMNS_MIN, shutil.get_terminal_size().columns - label_width - len(" 12345.67 ms ||")),
+    )
     for label, span in rows:
-        first = min(room - 1, int(room * span.start_ms / whole.end_ms))
-        last = min(room, max(first + 1, round(room * span.end_ms / whole.end_ms)))
-        bar = " " * first + (faint if id(span) in aside else solid) * (last - first)
-        edge = ">" if span.end_ms > whole.end_ms else "|"
-        yield f"{label:{width}} {span.end_ms - span.start_ms:8.2f} ms |{bar:{room}}{edge}"
-    if aside:
-        yield f"\n{solid} held the answer up   {faint} did not   > went on after it"
+        first = min(columns - 1, int(columns * span.start_ms / root.end_ms))
+        last = min(columns, max(first + 1, round(columns * span.end_ms / root.end_ms)))
+        bar = " " * first + (faint if id(span) in background else solid) * (last - first)
+        edge = ">" if span.end_ms > root.end_ms else "|"
+        yield f"{label:{label_width}} {span.end_ms - span.start_ms:8.2f} ms |{bar:{columns}}{edge}"
+    if background:
+        yield f"\n{solid} delayed the response   {faint} did not delay it   > continued after the response"

@@ -1,4 +1,4 @@
-"""`txn`: a transaction, written as the JSON that POST /v1/txn takes."""
+"""The `txn` command, which runs a transaction that is given in the JSON format of POST /v1/txn."""
 
 from __future__ import annotations
 
@@ -16,17 +16,19 @@ from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.api.operation_json import TxnComparison, TxnOperation
 from kvstore.backends.arguments import normalize_comparison, normalize_operation
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_requests import ask, described, fence_for, fence_of, fence_option, lifetime_of, version_of
+from kvstore.cli.common.key_options import fence_option, parse_fence, parse_if_match, parse_ttl, resolve_fence
+from kvstore.cli.common.key_output import entry_fields
+from kvstore.cli.common.key_requests import run_request
 from kvstore.cli.common.options import DashArgumentCommand, atomic_options
 from kvstore.cli.common.output import escape_unprintable, show_rows
 from kvstore.cli.common.value_files import read_file
 from kvstore.errors import KvstoreError
 from kvstore.values import Compare, Get, GetSet, Incr, Touch, TxnStep
 
-_KINDS = {kind.__name__.lower(): kind for kind in get_args(TxnStep)}
+_OPERATION_TYPES = {kind.__name__.lower(): kind for kind in get_args(TxnStep)}
 
 
-class _Document(msgspec.Struct, forbid_unknown_fields=True):
+class _TxnDocument(msgspec.Struct, forbid_unknown_fields=True):
     """A transaction whose elements are not validated yet, so that an error can name the element that is wrong."""
 
     compare: tuple[dict[str, Any], ...] = ()
@@ -38,66 +40,77 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
 @fence_option
 @atomic_options
 @click.pass_obj
-def txn_command(choices: CliOptions, *, source: str, fence: str | None) -> None:
-    """Compare, read and change several keys, all or nothing, as JSON_FILE or stdin says.
+def txn_command(options: CliOptions, *, source: str, fence: str | None) -> None:
+    """Run a transaction on several keys atomically.
+
+    The transaction is read as JSON from JSON_FILE or from stdin. For example:
 
     \b
     {"compare": [{"key": "order/1", "exists": false}],
      "operations": [{"op": "incr", "key": "stock", "by": -1, "min": 0},
                     {"op": "put", "key": "order/1", "value": "Ada"}]}
 
-    A comparison has a version, exists or a value; op is get, put, delete, incr, append, touch or getset. Where one
-    does not hold, nothing is changed and the exit code is 4.
+    Each comparison tests a key's `version`, its `value`, or whether it `exists`. Each `op` is get, put, delete, incr,
+    append, touch or getset. If any comparison or condition fails, nothing is changed and the exit code is 4.
     """
-    said = _document(source.removeprefix("@"))
-    given = fence_for(choices, fence)
-    compare = _each("compare", said.compare, _comparison)
-    steps = [replace(step, fence=step.fence or given) for step in _each("operations", said.operations, _step)]
-    only_reads = all(isinstance(step, Get) for step in steps) and choices.idempotency_key is None
+    document = _read_document(source.removeprefix("@"))
+    default_fence = resolve_fence(options, fence)
+    compare = _parse_each("compare", document.compare, _parse_comparison)
+    steps = [
+        replace(step, fence=step.fence or default_fence)
+        for step in _parse_each("operations", document.operations, _parse_operation)
+    ]
+    only_reads = all(isinstance(step, Get) for step in steps) and options.idempotency_key is None
     try:
-        changes = "" if only_reads else "the transaction"
-        results = ask(choices, lambda store, terms: store.txn(compare, steps, terms), changes)
+        change = "" if only_reads else "the transaction"
+        results = run_request(options, lambda store, call_options: store.txn(compare, steps, call_options), change)
     except KvstoreError as error:
         if "key" in error.fields:
-            error.detail = f"at {escape_unprintable(error.fields['key'])!r}: {error.detail}"
+            error.detail = f"key {escape_unprintable(error.fields['key'])!r}: {error.detail}"
         raise
-    show_rows("results", [*map(_row, steps, results)], ["key", "version", "value", "old"], choices.output)
+    show_rows("results", [*map(_result_row, steps, results)], ["key", "version", "value", "old"], options.output)
 
 
-def _document(source: str) -> _Document:
-    """In UTF-8, with a byte order mark or without, or in UTF-16 as PowerShell saves it. A list is one of operations."""
+def _read_document(source: str) -> _TxnDocument:
+    """Read and parse the transaction's JSON from a file or stdin. Raises UsageError if the JSON is invalid.
+
+    The text may be UTF-8, with or without a byte order mark, or UTF-16 as PowerShell writes it. A top-level list is
+    shorthand for a transaction that has only operations.
+    """
     try:
-        said = json.loads(read_file(source, BATCH_BODY_BYTES_MAX), object_pairs_hook=_unambiguous)
-        return msgspec.convert({"operations": said} if isinstance(said, list) else said, _Document)
-    except (ValueError, RecursionError, msgspec.ValidationError) as fault:
-        named = "standard input" if source == "-" else repr(source)
-        why = "save it as UTF-8" if isinstance(fault, UnicodeError) else fault
-        raise click.UsageError(f"nothing was done: {named} is not the JSON of a transaction: {why}") from None
+        document = json.loads(read_file(source, BATCH_BODY_BYTES_MAX), object_pairs_hook=_reject_duplicates)
+        return msgspec.convert({"operations": document} if isinstance(document, list) else document, _TxnDocument)
+    except (ValueError, RecursionError, msgspec.ValidationError) as error:
+        source_name = "standard input" if source == "-" else repr(source)
+        reason = "the text is not valid UTF-8" if isinstance(error, UnicodeError) else error
+        raise click.UsageError(f"Invalid transaction JSON in {source_name}: {reason}. Nothing was changed.") from None
 
 
-def _unambiguous(members: list[tuple[str, Any]]) -> dict[str, Any]:
-    if twice := [name for name, count in Counter(name for name, _ in members).items() if count > 1]:
-        raise ValueError(f"{twice[0]!r} stands twice in one object")
+def _reject_duplicates(members: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Build a JSON object from its members, and raise ValueError if a member's name is repeated."""
+    if duplicates := [name for name, count in Counter(name for name, _ in members).items() if count > 1]:
+        raise ValueError(f"{duplicates[0]!r} appears twice in one object")
     return dict(members)
 
 
-def _each(name: str, written: Sequence[dict[str, Any]], read: Callable[[dict[str, Any]], Any]) -> list[Any]:
-    made = []
-    for place, members in enumerate(written):
+def _parse_each(name: str, elements: Sequence[dict[str, Any]], parse: Callable[[dict[str, Any]], Any]) -> list[Any]:
+    """Parse each element of the JSON list called `name`. Raises UsageError with the index of an invalid element."""
+    parsed = []
+    for index, members in enumerate(elements):
         try:
-            made.append(read(members))
-        except (ValueError, msgspec.ValidationError, KvstoreError) as fault:
-            raise click.UsageError(f"nothing was done: {name}[{place}]: {fault}") from None
-    return made
+            parsed.append(parse(members))
+        except (ValueError, msgspec.ValidationError, KvstoreError) as error:
+            raise click.UsageError(f"Invalid {name}[{index}]: {str(error).rstrip('.')}. Nothing was changed.") from None
+    return parsed
 
 
-def _comparison(fields: dict[str, Any]) -> Compare:
+def _parse_comparison(fields: dict[str, Any]) -> Compare:
     return normalize_comparison(_convert(fields, TxnComparison, Compare))
 
 
-def _step(fields: dict[str, Any]) -> Any:
-    if (kind := _KINDS.get(str(fields.get("op")))) is None:
-        raise ValueError(f"op must be one of {', '.join(_KINDS)}")
+def _parse_operation(fields: dict[str, Any]) -> Any:
+    if (kind := _OPERATION_TYPES.get(str(fields.get("op")))) is None:
+        raise ValueError(f"op must be one of {', '.join(_OPERATION_TYPES)}")
     return normalize_operation(_convert(fields, TxnOperation, kind))
 
 
@@ -131,20 +144,21 @@ def _parse_field(name: str, value: Any) -> object:
         case "value_base64":
             return msgspec.convert(value, bytes)
         case "version" | "if_match" if value is not None:
-            return version_of(value)
+            return parse_if_match(value)
         case "ttl":
-            return lifetime_of(value)
+            return parse_ttl(value)
         case "fence":
-            return fence_of(unquote(value), {})
+            return parse_fence(unquote(value), {})
     return value
 
 
-def _row(step: TxnStep, result: Any) -> dict[str, Any]:
+def _result_row(step: TxnStep, result: Any) -> dict[str, Any]:
+    """Return the output fields for the result of one operation of the transaction."""
     match step:
         case Get():
-            return {"key": step.key, "version": None} if result is None else described(result)
+            return {"key": step.key, "version": None} if result is None else entry_fields(result)
         case GetSet():
-            return {"key": step.key, "old": result and described(result)}
+            return {"key": step.key, "old": result and entry_fields(result)}
         case Incr():
             return {"key": step.key, "value": result}
         case Touch():

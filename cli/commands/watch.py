@@ -1,4 +1,4 @@
-"""`watch`: what changes below a prefix, as lines or as runs of a command."""
+"""The `watch` command, which prints each change to the keys with a prefix, or runs a command for each change."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ from kvstore.cli.common.signals import run
 from kvstore.client.async_client import AsyncClient
 
 GRACE_S = 5.0
-"""The time between SIGTERM and SIGKILL for a command that still runs when the watch ends."""
+"""The time between SIGTERM and SIGKILL for a command that is still running when the watch ends."""
 
 
 @click.command("watch", cls=DashArgumentCommand)
 @click.argument("prefix", default="")
 @click.argument("command", nargs=-1)
-@option("--values", is_flag=True, help="Show the values, too.")
-@option("--initial", is_flag=True, help="Begin with a put for each key that is there.")
-@option("--after", metavar="ID", help="Go on behind the event with this id.")
+@option("--values", is_flag=True, help="Include the values.")
+@option("--initial", is_flag=True, help="Start with a put event for every existing key.")
+@option("--after", metavar="ID", help="Resume after the event with this id.")
 @option("--max-outage", type=DURATION, help="Exit with code 5 after being disconnected this long. [default: no limit]")
 @store_options
 @click.pass_obj
 def watch_command(
-    choices: CliOptions,
+    options: CliOptions,
     /,
     *,
     prefix: str,
@@ -48,77 +48,78 @@ def watch_command(
     after: str | None,
     max_outage: float | None,
 ) -> None:
-    """Show each change of the keys with PREFIX, or run a command for it.
+    """Print changes to the keys with PREFIX, or run a command.
 
     \b
       kvstore watch app/
       kvstore watch app/ -- systemctl reload app
-      kvstore watch '' -- ./log.sh     # all keys: before a command the prefix must stand
+      kvstore watch '' -- ./log.sh    # all keys; PREFIX is required before COMMAND
 
-    COMMAND runs for one event after the other, with the value on its standard input, and KVSTORE_EVENT_KEY, _KIND,
-    _VERSION and _ID in its environment. If it fails, that is said, and the watch goes on. When the watch is
-    stopped, a running COMMAND and the processes that it started get SIGTERM, and SIGKILL 5 s later.
+    COMMAND runs once per event, one event at a time. It gets the value on stdin, and the variables KVSTORE_EVENT_KEY,
+    KVSTORE_EVENT_KIND, KVSTORE_EVENT_VERSION and KVSTORE_EVENT_ID. If COMMAND fails, the watch prints a warning and
+    continues. When the watch is stopped, a running COMMAND and its child processes get SIGTERM, and SIGKILL 5 s later.
 
-    The watch reconnects by itself. It reports on standard error when it is disconnected, when it is connected again,
-    and when it reads the prefix again because it may have missed changes.
+    The watch reconnects automatically. It reports on stderr when it disconnects, when it reconnects, and when it
+    rereads all keys with the prefix because it may have missed changes.
     """
     if command and shutil.which(command[0]) is None:
-        raise click.UsageError(f"{command[0]!r} is no program that can be run; write: watch PREFIX -- COMMAND")
+        raise click.UsageError(f"Command not found: {command[0]!r}. The syntax is: kvstore watch PREFIX -- COMMAND")
     if sys.argv[-2:] == ["--", prefix] and not command and shutil.which(prefix):
-        note(f"kvstore: {prefix!r} is taken as the prefix; to run it for all keys, write: watch '' -- COMMAND")
+        note(f"kvstore: using {prefix!r} as the prefix; to run it as a command for all keys, use: watch '' -- COMMAND")
 
     async def follow() -> None:
-        async with AsyncClient(create_store(choices)) as client:
+        async with AsyncClient(create_store(options)) as client:
             with_values = values or bool(command)
             watch = await client.watch(prefix, values=with_values, initial=initial, after=after, max_outage=max_outage)
             note(f"kvstore: watching {prefix!r}")
             async for event in watch:
                 if command:
-                    await _run_for(event, command)
+                    await _run_command_for(event, command)
                 else:
-                    print(_json(event) if wants_json(choices.output) else _line(event), flush=True)
+                    print(_format_json(event) if wants_json(options.output) else _format_line(event), flush=True)
 
     log = logging.getLogger("kvstore.client")
-    warnings = _Warnings(logging.WARNING)
-    log.addHandler(warnings)
+    handler = _StderrLogHandler(logging.WARNING)
+    log.addHandler(handler)
     try:
         run(follow())
     finally:
-        log.removeHandler(warnings)
+        log.removeHandler(handler)
 
 
-class _Warnings(logging.Handler):
-    """Shows the client's warnings, which report outages and resets, on standard error."""
+class _StderrLogHandler(logging.Handler):
+    """A log handler that prints the client's warnings about outages and resets on stderr."""
 
     def emit(self, record: logging.LogRecord) -> None:
         note(f"kvstore: {escape_unprintable(record.getMessage())}")
 
 
-def _fields(event: Event) -> dict[str, str]:
+def _event_fields(event: Event) -> dict[str, str]:
     return {"key": event.key, "kind": event.kind, "version": event.version, "id": event.id}
 
 
-def _json(event: Event) -> str:
-    return json.dumps(_fields(event) | ({} if event.value is None else value_fields(event.value)))
+def _format_json(event: Event) -> str:
+    return json.dumps(_event_fields(event) | ({} if event.value is None else value_fields(event.value)))
 
 
-def _line(event: Event) -> str:
+def _format_line(event: Event) -> str:
     value = "" if event.value is None else f"  {event.value.decode(errors='backslashreplace')}"
     return escape_unprintable(f"{event.version}  {event.kind:6}  {event.key}{value}")
 
 
-async def _run_for(event: Event, command: Sequence[str]) -> None:
-    told = {f"KVSTORE_EVENT_{name.upper()}": text for name, text in _fields(event).items()}
-    # The start is shielded: if it is cancelled, asyncio kills the command but not what the command has started.
-    starting = asyncio.ensure_future(CommandProcess.start(command, os.environ | told, stdin=event.value or b""))
+async def _run_command_for(event: Event, command: Sequence[str]) -> None:
+    """Run the user's command for one event and wait for it to exit. On cancellation, terminate the command."""
+    variables = {f"KVSTORE_EVENT_{name.upper()}": text for name, text in _event_fields(event).items()}
+    # Shield the start, because on cancellation asyncio would kill the command but not the command's own children.
+    starting = asyncio.ensure_future(CommandProcess.start(command, os.environ | variables, stdin=event.value or b""))
     try:
-        code = await (await asyncio.shield(starting)).ended()
+        code = await (await asyncio.shield(starting)).wait()
     except CannotStart as error:
         raise CommandFailed(str(error), ExitCode.USAGE) from error
     except asyncio.CancelledError:
         with suppress(CannotStart):
-            await (await starting).end(GRACE_S)
+            await (await starting).terminate(GRACE_S)
         raise
     reap_orphans()
     if code:
-        note(f"kvstore: {command[0]} ended with {code} for {event.key!r}; the watch goes on")
+        note(f"kvstore: {command[0]} exited with code {code} for the key {event.key!r}; still watching")

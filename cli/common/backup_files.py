@@ -1,4 +1,4 @@
-"""What all commands do with the files of backups: check them, show them, and say what is wrong with them."""
+"""Helpers that `backup`, `restore` and `copy` share for verifying backup files and reporting on them."""
 
 from __future__ import annotations
 
@@ -8,23 +8,22 @@ from pathlib import Path
 
 from kvstore.api.error_mapping import rfc3339
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.output import note, show_fields
+from kvstore.cli.common.output import note
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
-from kvstore.tools.backup.chain import load_chain
 from kvstore.tools.backup.file import Backup, BackupError, CorruptBackup, OnProgress
 
 
 @contextmanager
-def failures_told() -> Iterator[None]:
-    """What is wrong with files, or with the nodes' version, becomes CommandFailed."""
+def backup_errors_as_failures() -> Iterator[None]:
+    """Turn an error about a backup file, or about a node that is too old for backups, into CommandFailed."""
     try:
         yield
     except KvstoreError as error:
         if error.status != 404:
             raise
-        words = "the node that answered knows no backups: upgrade it, and use `kvstore export` until then"
-        raise CommandFailed(words, ExitCode.CONDITION_FAILED) from None
+        message = "The node does not support backups. Upgrade the node, and use `kvstore export` until then."
+        raise CommandFailed(message, ExitCode.CONDITION_FAILED) from None
     except BackupError as error:
         raise CommandFailed(
             str(error), ExitCode.VIOLATION if isinstance(error, CorruptBackup) else ExitCode.USAGE
@@ -33,33 +32,30 @@ def failures_told() -> Iterator[None]:
         raise CommandFailed(f"{error.filename or 'the backup'}: {error.strerror}; no file was replaced") from None
 
 
-def checking(progress: ProgressDisplay, path: Path) -> OnProgress:
-    """Shows how far that is."""
-    return lambda share: progress.show(f"checking {path.name}: {share:.0%}", share, 1)
+def check_progress(progress: ProgressDisplay, path: Path) -> OnProgress:
+    """Return a callback that shows how much of a backup file has been verified."""
+    return lambda fraction: progress.show(f"checking {path.name}: {fraction:.0%}", fraction, 1)
 
 
-def described(backup: Backup) -> dict[str, object]:
-    """Of one that was read to its end; warns of what it lacks."""
-    head = backup.header
-    tail = backup.trailer
-    for what in tail.omitted:
-        note(f"kvstore: {backup.path.name} lacks {what}")
-    changes = {"since": head.base_file.decode(errors="replace"), "deleted": tail.deleted} if head.base else {}
-    lacks = {"lacks": list(tail.omitted)} if tail.omitted else {}
-    moment = rfc3339(head.moment_ms)
-    return {"file": str(backup.path), "moment": moment, "keys": tail.keys, **changes, "bytes": backup.size, **lacks}
+def summarize_backup(backup: Backup) -> dict[str, object]:
+    """Return the output fields for a backup, and print a warning for each kind of data that the backup omits.
 
-
-def check(path: Path, output: str | None) -> None:
-    """With those that it builds on, if they are found. Raises CommandFailed."""
-    with failures_told(), ProgressDisplay() as progress:
-        backup = load_chain([path])[-1] if path.is_dir() else Backup(path)
-        backup.check(checking(progress, backup.path))
-        try:
-            bases = load_chain([backup.path])[:-1]
-        except BackupError as missing:
-            bases = []
-            progress.print_line(f"kvstore: it can't be restored alone: {missing}")
-        for base in bases:
-            base.check(checking(progress, base.path))
-    show_fields({**described(backup), "sound": True, "restorable": bool(bases) or not backup.header.base}, output)
+    The backup must have been read to its end, because its totals are stored there.
+    """
+    header = backup.header
+    trailer = backup.trailer
+    for omission in trailer.omitted:
+        note(f"kvstore: the backup {backup.path.name} lacks {omission}")
+    incremental = (
+        {"since": header.base_file.decode(errors="replace"), "deleted": trailer.deleted} if header.base else {}
+    )
+    omitted = {"lacks": list(trailer.omitted)} if trailer.omitted else {}
+    moment = rfc3339(header.moment_ms)
+    return {
+        "file": str(backup.path),
+        "moment": moment,
+        "keys": trailer.keys,
+        **incremental,
+        "bytes": backup.size,
+        **omitted,
+    }

@@ -1,16 +1,18 @@
-"""The command under `lock run` or `watch`: starting it, passing signals on to it, ending it and its children.
+"""Runs the user's command for `lock run` and `watch`: starts it, forwards signals to it, and terminates its processes.
 
-Whose is Ctrl-C? A terminal sends its signals to one process group, the one in its foreground, and lets only that one
-read. So at a terminal the command stays in our group, as it would with `env` or `nice` in front of it: Ctrl-C and
-Ctrl-Z reach it as ever, a script around us ends with it, and it can read what is typed. It gets such a signal from
-the terminal itself and must not get it from us a second time. Anywhere else the command has a group of its own, which
-is signalled whole, and which no signal meant for our caller's group reaches unless we pass it on.
+A terminal sends signals such as Ctrl-C only to its foreground process group, and lets only that group read input. So
+when kvstore runs in the foreground of a terminal, the command stays in kvstore's process group, as it would under `env`
+or `nice`. Ctrl-C and Ctrl-Z then reach the command as usual, a calling script stops together with it, and it can read
+typed input. Because the command gets those signals directly from the terminal, kvstore must not forward them too.
+Everywhere else, the command gets its own process group. kvstore signals that whole group, and a signal for the caller's
+group reaches the command only if kvstore forwards it.
 
-At a terminal "all that it has started" can't be our group, which may hold the script that called us and the other
-ends of our pipes. There it is our descendants; the kernel hands us those whose parent ended before them.
+In a terminal, kvstore cannot terminate the command by signalling the shared process group, which may also contain the
+calling script and the other commands of a pipeline. It signals its own descendants instead. On Linux it registers as a
+subreaper, so that orphaned processes remain its descendants.
 
-Windows has neither process groups nor signals that can be passed on. The console sends Ctrl-C to the command itself,
-and ending the command terminates it and its descendants at once.
+Windows has neither process groups nor signals that can be forwarded. The console sends Ctrl-C to the command directly,
+and terminating the command kills it and its descendants immediately.
 """
 
 from __future__ import annotations
@@ -27,42 +29,51 @@ from contextlib import suppress
 from pathlib import Path
 
 from kvstore.api.platforms import IS_POSIX
-from kvstore.cli.common.process_trees import kill_windows_tree, running_trees
+from kvstore.cli.common.process_trees import descendants, kill_windows_tree, running_trees
 from kvstore.tools.local.node_process import die_with_parent_hook
 
-NOT_FOUND = 127
-NOT_EXECUTABLE = 126
-"""What shells exit with when a command can't be started."""
-POLL_EVERY_S = 0.02
-"""Nobody tells us when the last of a group is gone; a look costs microseconds."""
-_PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
+EXIT_NOT_FOUND = 127
+"""The exit code that shells use when a command does not exist."""
+EXIT_NOT_EXECUTABLE = 126
+"""The exit code that shells use when a command exists but cannot be executed."""
+POLL_INTERVAL_S = 0.02
+"""How often to check whether all of a command's processes have exited. No event reports that, and a check is cheap."""
+_PR_SET_CHILD_SUBREAPER = 36  # from linux/prctl.h
 
 
 class CommandProcess:
-    """The command, from its start to its end."""
+    """A running user command, which can be awaited, signalled and terminated together with its descendants."""
 
     def __init__(self, process: asyncio.subprocess.Process, own_group: bool) -> None:
         self._process = process
         self.own_group = own_group
-        """Whether it stands in a process group of its own; if not, the terminal's signals reach it without us."""
-        self._being_ended: list[int] = []
-        """On macOS, the descendants at the start of end(). They cannot be found again once their parent has exited."""
+        """Whether the command has its own process group. If not, it gets the terminal's signals directly."""
+        self._terminating_pids: list[int] = []
+        """On macOS, the command's descendants when `terminate()` began. They cannot be found again once their parent
+        has exited.
+        """
 
     @classmethod
     async def start(
         cls,
         command: Sequence[str],
         environment: Mapping[str, str],
-        blocked: Iterable[signal.Signals] = (),
+        blocked_signals: Iterable[signal.Signals] = (),
         *,
         stdin: bytes | None = None,
     ) -> CommandProcess:
-        """Starts the command on our stdin, stdout and stderr. Dies with us. Raises CannotStart.
+        """Start a command that shares this process's standard streams. On Linux, it dies when this process dies.
 
-        blocked: the signals that we keep from ourselves, and that it shall not inherit so.
-        stdin: what the command reads on its standard input, instead of ours.
+        Args:
+            command: The program and its arguments.
+            environment: The command's environment variables.
+            blocked_signals: The signals that this process has blocked. They are unblocked in the command.
+            stdin: The bytes to send to the command's standard input, or None to let it inherit standard input.
+
+        Raises:
+            CannotStart: The program does not exist or cannot be executed.
         """
-        own_group = IS_POSIX and not in_a_terminals_foreground()
+        own_group = IS_POSIX and not is_in_terminal_foreground()
         if IS_POSIX and not own_group:
             _adopt_orphans()
         try:
@@ -70,9 +81,10 @@ class CommandProcess:
                 *command,
                 stdin=None if stdin is None else asyncio.subprocess.PIPE,
                 env=environment,
-                close_fds=False,  # what our caller opened for it is the command's, too; what we open is never inherited
+                # Pass on the descriptors that kvstore inherited. Those that Python opens are not inheritable anyway.
+                close_fds=False,
                 process_group=0 if own_group else None,
-                preexec_fn=_in_the_child(blocked) if IS_POSIX else None,
+                preexec_fn=_child_setup(blocked_signals) if IS_POSIX else None,
             )
         except OSError as error:
             raise CannotStart(command[0], error) from error
@@ -81,49 +93,49 @@ class CommandProcess:
             process.stdin.close()
         return cls(process, own_group)
 
-    async def ended(self) -> int:
-        """Waits for the end: the exit code as a shell has it, 128 + the number of the signal that ended it."""
+    async def wait(self) -> int:
+        """Wait for the command to exit and return its exit code. As in a shell, death by signal N gives 128 + N."""
         code = await self._process.wait()
         return code if code >= 0 else 128 - code
 
-    def send(self, number: signal.Signals) -> None:
-        """Sends the signal to the command and all that it has started."""
+    def send_signal(self, number: signal.Signals) -> None:
+        """Send a signal to the command and to every process that the command has started."""
         if not IS_POSIX:
             self._terminate_on_windows()
         elif self.own_group:
-            with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter for a group of zombies
+            with suppress(ProcessLookupError, PermissionError):  # macOS raises PermissionError for a group of zombies.
                 os.killpg(self._process.pid, number)
         else:
             for pid in self._descendants():
                 with suppress(ProcessLookupError, PermissionError):
                     os.kill(pid, number)
 
-    async def end(self, grace_s: float) -> None:
-        """SIGTERM, and SIGKILL for whoever is left when the grace is over."""
+    async def terminate(self, grace_s: float) -> None:
+        """Send SIGTERM to the command's processes, and SIGKILL to any that still run after `grace_s` seconds."""
         if not IS_POSIX:
             self._terminate_on_windows()
             await self._process.wait()
             return
         if sys.platform != "linux" and not self.own_group:
-            self._being_ended = self._descendants()
-        self.send(signal.SIGTERM)
-        self.send(signal.SIGCONT)  # one that is stopped could not heed it
+            self._terminating_pids = self._descendants()
+        self.send_signal(signal.SIGTERM)
+        self.send_signal(signal.SIGCONT)  # A stopped process cannot handle SIGTERM until it is resumed.
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(grace_s):
                     await self._process.wait()
-                    while self._is_anyone_left():  # noqa: ASYNC110 - nobody tells
-                        await asyncio.sleep(POLL_EVERY_S)
-        finally:  # a cancellation shortens the grace period, but leaves no process behind
-            self.send(signal.SIGKILL)
+                    while self._has_running_processes():  # noqa: ASYNC110 - there is no event to wait for
+                        await asyncio.sleep(POLL_INTERVAL_S)
+        finally:  # A cancellation shortens the grace period, but leaves no process behind.
+            self.send_signal(signal.SIGKILL)
             await self._process.wait()
 
-    def _is_anyone_left(self) -> bool:
+    def _has_running_processes(self) -> bool:
         if not self.own_group:
             return bool(self._descendants())
         try:
             os.killpg(self._process.pid, 0)
-        except (ProcessLookupError, PermissionError):  # somebody else's, whom our signals don't reach either
+        except (ProcessLookupError, PermissionError):  # Another user's processes cannot be killed, so do not wait.
             return False
         return True
 
@@ -131,7 +143,7 @@ class CommandProcess:
         if sys.platform == "linux":
             return descendants(os.getpid())
         command = [self._process.pid] if self._process.returncode is None else []
-        return running_trees([*command, *self._being_ended])
+        return running_trees([*command, *self._terminating_pids])
 
     def _terminate_on_windows(self) -> None:
         if self._process.returncode is None:
@@ -141,22 +153,22 @@ class CommandProcess:
 
 
 class CannotStart(Exception):
-    """The command can't be started."""
+    """Raised when the user's command does not exist or cannot be executed."""
 
     def __init__(self, name: str, error: OSError) -> None:
-        super().__init__(f"{name!r} can't be started: {error.strerror}")
-        self.exit_code = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-        """What a shell would exit with."""
+        super().__init__(f"Cannot start {name!r}: {error.strerror}")
+        self.exit_code = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE
+        """The exit code that a shell would use for the same failure."""
 
 
-def refuse_what_is_missing(name: str) -> None:
-    """Raises CannotStart for a command that is nowhere: nobody should stand in line first, to learn that then."""
+def require_command_exists(name: str) -> None:
+    """Raise CannotStart if a program does not exist, so that `lock run` fails before it waits for the lock."""
     if shutil.which(name, os.F_OK) is None and not Path(name).is_dir():
         raise CannotStart(name, FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT)))
 
 
-def in_a_terminals_foreground() -> bool:
-    """Whether a terminal's keys send their signals to our process group."""
+def is_in_terminal_foreground() -> bool:
+    """Return whether this process is in a terminal's foreground process group, and therefore receives Ctrl-C."""
     try:
         terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY)
     except OSError:
@@ -169,100 +181,85 @@ def in_a_terminals_foreground() -> bool:
         os.close(terminal)
 
 
-def descendants(ancestor: int) -> list[int]:
-    """The processes below this one that run, by what /proc tells; parents before their children."""
-    children: dict[int, list[int]] = {}
-    ended = set()
-    for entry in Path("/proc").iterdir():
-        if not entry.name.isdigit():
-            continue
-        try:
-            state, parent = (entry / "stat").read_text().rpartition(")")[2].split()[:2]
-        except (OSError, ValueError):  # gone meanwhile
-            continue
-        children.setdefault(int(parent), []).append(int(entry.name))
-        if state in "ZX":
-            ended.add(int(entry.name))
-    found = []
-    unseen = [ancestor]
-    while unseen:
-        below = children.get(unseen.pop(0), [])
-        found += below
-        unseen += below
-    return [pid for pid in found if pid not in ended]
-
-
 def _adopt_orphans() -> None:
-    """Makes us, not init, the parent of descendants whose own parent has ended."""
+    """On Linux, make this process (instead of init) the new parent of any descendant whose own parent exits."""
     if sys.platform == "linux":
-        import ctypes  # noqa: PLC0415 - nobody else needs it
+        import ctypes  # noqa: PLC0415 - only needed in a terminal
 
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def reap_orphans() -> None:
-    """Collect the adopted processes that have exited, so that no zombies pile up. No command may be running."""
+    """Reap adopted child processes that have exited, so that zombies do not pile up.
+
+    Do not call this while a CommandProcess is running, because it could consume that command's exit status.
+    """
     with suppress(ChildProcessError):
         while IS_POSIX and os.waitpid(-1, os.WNOHANG)[0]:
             pass
 
 
-def _in_the_child(blocked: Iterable[signal.Signals]) -> Callable[[], None]:
-    """For preexec_fn: what the command must not inherit, and that it dies with us."""
-    bind_life = die_with_parent_hook(os.getpid())
+def _child_setup(blocked_signals: Iterable[signal.Signals]) -> Callable[[], None]:
+    """Return a `preexec_fn` that unblocks signals in the child and, on Linux, makes the child die with this process."""
+    die_with_parent = die_with_parent_hook(os.getpid())
 
     def prepare() -> None:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
-        if bind_life is not None:
-            bind_life()
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked_signals)
+        if die_with_parent is not None:
+            die_with_parent()
 
     return prepare
 
 
-def _signals(*names: str) -> tuple[signal.Signals, ...]:
-    """Return those of the named signals that this system has. SIGBREAK is Ctrl-Break on Windows."""
+def _available_signals(*names: str) -> tuple[signal.Signals, ...]:
+    """Return the named signals that exist on this system. SIGBREAK is Ctrl-Break on Windows."""
     return tuple(getattr(signal, name) for name in names if hasattr(signal, name))
 
 
-PASSED_ON = _signals("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGBREAK")
-"""Those that would end us and are meant for the command."""
-_OF_THE_TERMINAL = frozenset(_signals("SIGHUP", "SIGINT", "SIGQUIT", "SIGBREAK"))
-_SI_KERNEL = 0x80  # asm-generic/siginfo.h: from the kernel itself, as a terminal's are
+FORWARDED_SIGNALS = _available_signals("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGBREAK")
+"""The signals that `lock run` forwards to its command. By default, each of them would terminate kvstore itself."""
+_TERMINAL_SIGNALS = frozenset(_available_signals("SIGHUP", "SIGINT", "SIGQUIT", "SIGBREAK"))
+"""The signals that are assumed to come from the terminal on systems that do not report a signal's sender."""
+_SI_KERNEL = 0x80
+"""The `si_code` of a signal that the kernel sent, as it does for a terminal. From asm-generic/siginfo.h."""
 
-Heed = Callable[[signal.Signals, bool], None]
-"""(the signal, whether a terminal sent it, to everyone in its foreground)"""
+SignalHandler = Callable[[signal.Signals, bool], None]
+"""A callback that gets a signal, and whether a terminal sent that signal to its whole foreground process group."""
 
 
-def take_signals(heed: Heed) -> list[signal.Signals]:
-    """Calls heed on the running loop for each of those signals, to the end of this process; the signals it takes.
+def intercept_signals(handler: SignalHandler) -> list[signal.Signals]:
+    """Call `handler` on the running event loop for each of FORWARDED_SIGNALS that arrives, until this process exits.
 
-    One that our caller has us ignore, as nohup does, stays ignored. The signals are blocked from here on: a child must
-    be told not to inherit that.
+    A signal that the parent process set to be ignored, as nohup does, stays ignored.
+
+    Returns:
+        The signals that this function has blocked in order to receive them. Pass them to `CommandProcess.start()`, so
+        that the command does not inherit the block.
     """
     loop = asyncio.get_running_loop()
-    taken = [number for number in PASSED_ON if signal.getsignal(number) != signal.SIG_IGN]
-    if not IS_POSIX:  # the event loop of Windows has no add_signal_handler
+    intercepted = [number for number in FORWARDED_SIGNALS if signal.getsignal(number) != signal.SIG_IGN]
+    if not IS_POSIX:  # The Windows event loop has no add_signal_handler().
 
         def handle(number: int, _: object) -> None:
-            with suppress(RuntimeError):  # the loop is closed: nothing is left to interrupt
-                loop.call_soon_threadsafe(heed, signal.Signals(number), number in _OF_THE_TERMINAL)
+            with suppress(RuntimeError):  # The loop is closed, so there is nothing left to interrupt.
+                loop.call_soon_threadsafe(handler, signal.Signals(number), number in _TERMINAL_SIGNALS)
 
-        for number in taken:
+        for number in intercepted:
             signal.signal(number, handle)
         return []
-    if not hasattr(signal, "sigwaitinfo"):  # macOS: guess by the kind of signal
-        for number in taken:
-            loop.add_signal_handler(number, heed, number, number in _OF_THE_TERMINAL)
+    if not hasattr(signal, "sigwaitinfo"):  # macOS does not report the sender, so guess it from the signal.
+        for number in intercepted:
+            loop.add_signal_handler(number, handler, number, number in _TERMINAL_SIGNALS)
         return []
-    signal.pthread_sigmask(signal.SIG_BLOCK, taken)
+    signal.pthread_sigmask(signal.SIG_BLOCK, intercepted)
 
-    def wait_for_them() -> None:
+    def receive_signals() -> None:
         while True:
-            told = signal.sigwaitinfo(taken)
+            info = signal.sigwaitinfo(intercepted)
             try:
-                loop.call_soon_threadsafe(heed, signal.Signals(told.si_signo), told.si_code == _SI_KERNEL)
-            except RuntimeError:  # the loop is closed: nothing is left to interrupt
+                loop.call_soon_threadsafe(handler, signal.Signals(info.si_signo), info.si_code == _SI_KERNEL)
+            except RuntimeError:  # The loop is closed, so there is nothing left to interrupt.
                 return
 
-    threading.Thread(target=wait_for_them, name="signals", daemon=True).start()
-    return taken
+    threading.Thread(target=receive_signals, name="signals", daemon=True).start()
+    return intercepted

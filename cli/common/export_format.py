@@ -1,19 +1,15 @@
-"""The folder that an import reads: which files it has, what keys they become, and their bytes.
+"""The layout of the directory that `export` writes and `import` reads.
 
-Nothing is followed and nothing is written: a symbolic link may lead out of the folder or in circles, and opening
-a pipe would wait for ever, so both are told instead of read.
+Normally a file's path is its key, and its extension gives its content type. Everything that a plain file cannot express
+goes into a metadata directory:
 
-What an export noted (Note) holds wherever its folder stands: below the one that is imported, or above it.
+    .kvstore-export/notes.txt          The manifest. Each line is a JSON record with one file's key, content type and
+                                       expiry time, as far as the path does not imply them.
+    .kvstore-export/<digest>-<name>    The value of a key that cannot be used as a path on this file system.
+    .kvstore-export/partial-<digest>   A temporary file, which remains only if an export was killed.
 
-What the files of an exported folder can't say by themselves, and where it stands.
-
-    .kvstore-export/notes.txt            one line a file: its key, content type and expiry, where neither path nor
-                                         ending tell them
-    .kvstore-export/<digest>-<name>      the value of a key that can't be a file under its own name here
-    .kvstore-export/partial-<digest>     half a file, left by an export that was killed
-
-A folder whose files say it all has none of this, and a folder that nobody exported is just its files. People look at
-the notes and edit them: whatever an editor makes of a line is understood, or refused with its number.
+An export that needs no metadata has no such directory, so any ordinary directory can be imported. Users may edit the
+manifest. The parser accepts the changes that text editors make, and rejects an invalid line with its line number.
 """
 
 from __future__ import annotations
@@ -22,8 +18,7 @@ import hashlib
 import mimetypes
 import os
 import re
-import stat
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path, PurePosixPath
@@ -34,268 +29,185 @@ import msgspec
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.text_files import read_text
 from kvstore.cli.common.errors import CommandFailed
-from kvstore.cli.common.value_files import read_limited
-from kvstore.errors import TooLarge
 
-OWN_FOLDER = ".kvstore-export"
-NOTES_NAME = "notes.txt"
-NOTES = f"{OWN_FOLDER}/{NOTES_NAME}"
-PARTIAL = "partial-"
-HEAD = (
+METADATA_DIRECTORY = ".kvstore-export"
+MANIFEST_NAME = "notes.txt"
+MANIFEST_PATH = f"{METADATA_DIRECTORY}/{MANIFEST_NAME}"
+TEMPORARY_PREFIX = "partial-"
+MANIFEST_HEADER = (
     "# Written by `kvstore export`: what the files beside this folder don't say by their names and bytes.\n"
     "# One line a file. `key` is given where the path is not the key; `expires_at` is when the value expires.\n"
 )
+"""The comment at the top of the manifest. Keep it byte for byte: every release compares an existing manifest with the
+one it would write, and rewrites the file if they differ.
+"""
 
-SAME_MOMENT_S = 1.0
-"""Nodes tell the time that is left in tenths of a second, and the answer takes a while."""
+EXPIRY_TOLERANCE_S = 1.0
+"""The largest difference at which two expiry times count as equal. Nodes report the remaining TTL in tenths of a
+second, and the response takes time to arrive.
+"""
 
-_TYPES = mimetypes.MimeTypes()  # the built-in table alone: the same type for a name on every machine
+_MIME_TYPES = mimetypes.MimeTypes()
+"""Python's built-in table of media types. Unlike the system's table, it is the same on every machine."""
 _DIGEST_BYTES = 16
+"""The size of the key's hash in a fallback file name. It is large enough to rule out collisions."""
 _NAME_CHARACTERS_MAX = 80
+"""How much of the key a fallback file name shows. This keeps the name within the limits of file systems."""
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
-    """What a key has."""
+class StoredValue:
+    """A key's value, together with its content type and expiry time."""
 
     value: bytes
     content_type: str
     expires_at: datetime | None
-    """None is for ever."""
+    """The time at which the value expires, or None if it never does."""
 
-    def is_same(self, other: Stored | None) -> bool:
-        """Whether the other is equal, as far as times can be compared."""
+    def matches(self, other: StoredValue | None) -> bool:
+        """Return whether another value has the same bytes, the same content type and about the same expiry time."""
         return (
             other is not None
             and (other.value, other.content_type) == (self.value, self.content_type)
-            and is_same_moment(other.expires_at, self.expires_at)
+            and _is_same_expiry(other.expires_at, self.expires_at)
         )
 
 
-def is_same_moment(one: datetime | None, other: datetime | None) -> bool:
-    """Whether two values expire together, as far as that can be told."""
-    if one is None or other is None:
-        return one is other
-    return abs((one - other).total_seconds()) <= SAME_MOMENT_S
+def _is_same_expiry(first: datetime | None, second: datetime | None) -> bool:
+    """Return whether two expiry times are both None or differ by at most EXPIRY_TOLERANCE_S."""
+    if first is None or second is None:
+        return first is second
+    return abs((first - second).total_seconds()) <= EXPIRY_TOLERANCE_S
 
 
-class Note(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A file, and what its path and ending don't say."""
+class ManifestRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """One line of an export's manifest, with the properties of a key that the file's path does not imply."""
 
     file: str
-    """Its path below the exported folder."""
+    """The file's path relative to the exported directory."""
     key: str | None = None
+    """The key, or None if the key equals the path."""
     content_type: Annotated[str, msgspec.Meta(pattern=r"^[ -~]*\Z")] | None = None
+    """The content type, or None if it follows from the file's extension."""
     expires_at: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
 
-    def agrees_with(self, other: Note) -> bool:
-        """Whether both say the same of one file."""
-        return (self.key, self.content_type) == (other.key, other.content_type) and is_same_moment(
+    def matches(self, other: ManifestRecord) -> bool:
+        """Return whether another record has the same key, the same content type and about the same expiry time."""
+        return (self.key, self.content_type) == (other.key, other.content_type) and _is_same_expiry(
             self.expires_at, other.expires_at
         )
 
-    def is_over(self, now: datetime) -> bool:
-        """Whether the value has expired."""
+    def is_expired(self, now: datetime) -> bool:
+        """Return whether the file's value has expired at the time `now`."""
         return self.expires_at is not None and self.expires_at <= now
 
 
-def type_by_ending(path: str) -> str:
-    """The content type that a file's name tells; compressed files are just bytes."""
-    kind, encoding = _TYPES.guess_type("name" + PurePosixPath(path).suffix)
-    return kind if kind is not None and encoding is None else DEFAULT_CONTENT_TYPE
+def content_type_for_path(path: str) -> str:
+    """Return the content type that a file's extension implies. Unknown and compressed files get the default type."""
+    content_type, encoding = _MIME_TYPES.guess_type("name" + PurePosixPath(path).suffix)
+    return content_type if content_type is not None and encoding is None else DEFAULT_CONTENT_TYPE
 
 
-def note_of(path: str, key: str, stored: Stored) -> Note:
-    """What the file at this path does not say of the key."""
-    content_type = None if stored.content_type == type_by_ending(path) else stored.content_type
-    return Note(path, None if key == path else key, content_type, stored.expires_at)
+def manifest_record_for(path: str, key: str, stored: StoredValue) -> ManifestRecord:
+    """Return the manifest record for a key that is exported to `path`, omitting what the path implies."""
+    content_type = None if stored.content_type == content_type_for_path(path) else stored.content_type
+    return ManifestRecord(path, None if key == path else key, content_type, stored.expires_at)
 
 
-def own_place(key: str) -> str:
-    """The path of a key that can't have its own: no two keys share one, and people can guess whose it is."""
-    readable = re.sub(r"[^A-Za-z0-9_.-]+", "_", key)[-_NAME_CHARACTERS_MAX:].rstrip(".")
-    return f"{OWN_FOLDER}/{hashlib.blake2b(key.encode(), digest_size=_DIGEST_BYTES).hexdigest()}-{readable}"
+def fallback_path(key: str) -> str:
+    """Return the file path for a key that cannot be used as a path itself.
 
-
-def name_among_ours(path: str) -> str | None:
-    """The name of a file that stands in a folder of ours; None for others."""
-    above, _, name = path.rpartition("/")
-    return name if above.rpartition("/")[2] == OWN_FOLDER else None
-
-
-def is_no_key(path: str) -> bool:
-    """Whether the file is the notes, what an editor left of them, or half a file."""
-    name = name_among_ours(path)
-    return name is not None and name.lstrip(".#").startswith((NOTES_NAME, PARTIAL))
-
-
-lines_of = msgspec.json.Encoder().encode_lines
-"""Notes as lines of the file."""
-
-
-def text_of(said: Iterable[Note]) -> bytes:
-    """The whole file."""
-    return HEAD.encode() + lines_of(said)
-
-
-def parse_notes(text: str, *, may_be_cut: bool = False) -> dict[str, Note]:
-    """The notes by their files; the last line about a file counts. Raises ValueError.
-
-    may_be_cut: whether to pass over a last line that a power cut left unfinished.
+    A hash of the key makes the name unique, and a readable suffix lets users recognise the key.
     """
-    if not text and not may_be_cut:
-        raise ValueError("it is empty")
+    readable = re.sub(r"[^A-Za-z0-9_.-]+", "_", key)[-_NAME_CHARACTERS_MAX:].rstrip(".")
+    return f"{METADATA_DIRECTORY}/{hashlib.blake2b(key.encode(), digest_size=_DIGEST_BYTES).hexdigest()}-{readable}"
+
+
+encode_records = msgspec.json.Encoder().encode_lines
+"""Encodes manifest records as JSON, one record per line."""
+
+
+def encode_manifest(records: Iterable[ManifestRecord]) -> bytes:
+    """Return the complete contents of a manifest file with the given records."""
+    return MANIFEST_HEADER.encode() + encode_records(records)
+
+
+def parse_manifest(text: str, *, allow_truncated: bool = False) -> dict[str, ManifestRecord]:
+    """Parse a manifest and return its records by file path. If a file has several lines, the last one applies.
+
+    `allow_truncated` accepts an empty manifest or an incomplete last line, which a power failure can leave behind.
+    Raises ValueError if the manifest is invalid.
+    """
+    if not text and not allow_truncated:
+        raise ValueError("the file is empty")
     lines = text.split("\n")
-    notes = {}
+    records = {}
     for number, line in enumerate(lines, 1):
         if not line.strip() or line.startswith("#"):
             continue
         try:
-            note = msgspec.json.decode(line, type=Note)
+            record = msgspec.json.decode(line, type=ManifestRecord)
         except (msgspec.MsgspecError, UnicodeError) as error:
-            if may_be_cut and number == len(lines):
+            if allow_truncated and number == len(lines):
                 break
             raise ValueError(f"line {number}: {error}") from None
-        notes[note.file] = note
-    return notes
+        records[record.file] = record
+    return records
 
 
-def below(folder: str, notes: Iterable[Note]) -> dict[str, Note]:
-    """The notes of a folder as those of one above it; `folder` ends in a slash."""
-    return {
-        folder + note.file: msgspec.structs.replace(
-            note, file=folder + note.file, key=None if note.key is None else folder + note.key
-        )
-        for note in notes
-    }
+def read_manifest(directory: Path, *, allow_truncated: bool = False) -> dict[str, ManifestRecord] | None:
+    """Return the manifest records of an exported directory by file path, or None if the directory has no manifest.
 
-
-@dataclass(frozen=True, slots=True)
-class SourceFile:
-    """A file, by the key it becomes."""
-
-    key: str
-    path: str
-    content_type: str
-    expires_at: datetime | None
-
-
-@dataclass(frozen=True, slots=True)
-class Trouble:
-    """Something that was left out, and why."""
-
-    path: str
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class FoundPath:
-    """Something that stands in a folder."""
-
-    path: str
-    is_folder: bool
-    trouble: str | None = None
-    """Why it can't be read."""
-
-
-def printable(path: str) -> str:
-    """A path as people can read it, even when it is not UTF-8."""
-    return os.fsencode(path).decode(errors="backslashreplace")
-
-
-def entries_below(folder: Path) -> Iterator[FoundPath]:
-    """All that stands below the folder, in order. A folder that can't be read comes twice, the second time with why."""
-    waiting = [""]
-    while waiting:
-        inside = waiting.pop()
-        try:
-            with os.scandir(folder / inside) as listing:
-                found = sorted(listing, key=lambda entry: entry.name)
-        except OSError as error:
-            yield FoundPath(inside or ".", True, f"can't be read: {error.strerror}")
-            continue
-        entries = [_entry(one, f"{inside}/{one.name}" if inside else one.name) for one in found]
-        yield from entries
-        waiting.extend(entry.path for entry in reversed(entries) if entry.is_folder)
-
-
-def _entry(found: os.DirEntry[str], path: str) -> FoundPath:
-    if found.is_symlink():
-        return FoundPath(path, False, "a symbolic link: not followed")
-    if found.is_dir(follow_symlinks=False):
-        return FoundPath(path, True)
-    return FoundPath(path, False, None if found.is_file(follow_symlinks=False) else "no regular file")
-
-
-def read_notes(folder: Path, *, may_be_cut: bool = False) -> dict[str, Note] | None:
-    """What an export noted in this folder, by file; None where there is nothing of the kind. Raises CommandFailed."""
-    path = folder / NOTES
+    Raises CommandFailed if the manifest is unreadable or invalid.
+    """
+    path = directory / MANIFEST_PATH
     try:
-        return parse_notes(read_text(path), may_be_cut=may_be_cut) if path.is_file() else None
+        return parse_manifest(read_text(path), allow_truncated=allow_truncated) if path.is_file() else None
     except OSError as error:
-        why = f"{path} can't be read: {error.strerror}"
-        remedy = "Make it readable"
+        problem = f"Cannot read the export manifest {path}: {error.strerror}"
+        advice = "Make the file readable"
     except ValueError as error:
-        why = f"{path}, {error}"
-        remedy = "Correct that, or delete what is wrong to do without it"
+        problem = f"Invalid export manifest {path}, {error}"
+        advice = "Correct the error, or delete the invalid part to continue without its information"
     raise CommandFailed(
-        f"{why}. It holds what the files there can't say: keys, content types, times of expiry. "
-        f"So nothing was done. {remedy}"
+        f"{problem}. Nothing was changed, because the manifest holds the keys, content types and expiry times of the "
+        f"exported files. {advice}."
     )
 
 
-def files_below(folder: Path, prefix: str) -> Iterator[SourceFile | Trouble]:
-    """Every file below the folder, in order, and every entry that can't become a key. Raises CommandFailed."""
-    entries = list(entries_below(folder))
-    noted = _noted_above(folder)
-    for entry in entries:
-        if entry.path.endswith(NOTES) and is_no_key(entry.path):
-            exported = entry.path.removesuffix(NOTES)
-            noted |= below(exported, (read_notes(folder / exported) or {}).values())
-    there = {entry.path for entry in entries}
-    places = {note.key: file for file, note in noted.items() if note.key is not None and file in there}
-    for entry in entries:
-        if entry.trouble is not None:
-            yield Trouble(printable(entry.path), entry.trouble)
-        elif not entry.is_folder and not is_no_key(entry.path):
-            yield _judged(entry.path, prefix, noted.get(entry.path, Note(entry.path)), places)
+@dataclass(frozen=True, slots=True)
+class DirectoryEntry:
+    """A file, directory or other entry that `walk_directory()` found."""
+
+    path: str
+    """The path relative to the directory where the walk began."""
+    is_directory: bool
+    skip_reason: str | None = None
+    """The reason why the entry cannot be read, or None if it can."""
 
 
-def _noted_above(folder: Path) -> dict[str, Note]:
-    """For a part of an exported folder, what its whole says of it."""
-    part = folder.resolve()
-    for whole in part.parents:
-        found = read_notes(whole)
-        if found is not None:
-            inside = f"{part.relative_to(whole).as_posix()}/"
-            return {file.removeprefix(inside): note for file, note in found.items() if file.startswith(inside)}
-    return {}
+def walk_directory(root: Path) -> Iterator[DirectoryEntry]:
+    """Yield every entry under a directory, sorted by name within each directory, without following symbolic links.
+
+    An unreadable directory is yielded twice, and the second entry has a `skip_reason`.
+    """
+    pending = [""]
+    while pending:
+        parent = pending.pop()
+        try:
+            with os.scandir(root / parent) as listing:
+                children = sorted(listing, key=lambda child: child.name)
+        except OSError as error:
+            yield DirectoryEntry(parent or ".", True, f"cannot be read: {error.strerror}")
+            continue
+        entries = [_classify(child, f"{parent}/{child.name}" if parent else child.name) for child in children]
+        yield from entries
+        pending.extend(entry.path for entry in reversed(entries) if entry.is_directory)
 
 
-def _judged(path: str, prefix: str, note: Note, places: Mapping[str, str]) -> SourceFile | Trouble:
-    """places: the files of keys that could not be files by their own names."""
-    try:
-        path.encode()
-    except UnicodeEncodeError:
-        return Trouble(printable(path), "its name is not UTF-8, and keys are")
-    if note.key is None and name_among_ours(path) is not None:
-        return Trouble(path, f"no line of {NOTES_NAME} says which key it is")
-    key = path if note.key is None else note.key
-    if places.get(key, path) != path:
-        return Trouble(path, f"{places[key]} has this key's value")
-    return SourceFile(prefix + key, path, note.content_type or type_by_ending(path), note.expires_at)
-
-
-def read_file(folder: Path, file: SourceFile) -> Stored | Trouble:
-    """What the file has for its key, or why nothing."""
-    try:
-        # NOFOLLOW and NONBLOCK: it may have become a link or a pipe since it was listed.
-        extra = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # Windows has neither
-        with open(folder / file.path, "rb", opener=lambda path, flags: os.open(path, flags | extra)) as source:
-            if not stat.S_ISREG(os.fstat(source.fileno()).st_mode):
-                return Trouble(file.path, "no regular file")
-            return Stored(read_limited(source), file.content_type, file.expires_at)
-    except OSError as error:
-        return Trouble(file.path, f"can't be read: {error.strerror}")
-    except TooLarge as error:
-        return Trouble(file.path, str(error))
+def _classify(child: os.DirEntry[str], path: str) -> DirectoryEntry:
+    if child.is_symlink():
+        return DirectoryEntry(path, False, "symbolic links are not followed")
+    if child.is_dir(follow_symlinks=False):
+        return DirectoryEntry(path, True)
+    return DirectoryEntry(path, False, None if child.is_file(follow_symlinks=False) else "not a regular file")

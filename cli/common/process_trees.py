@@ -1,4 +1,4 @@
-"""Finds and ends the processes that a command has started, on the systems that have no /proc."""
+"""Finds and terminates a process's descendants, using /proc on Linux, `ps` on macOS and `taskkill` on Windows."""
 
 from __future__ import annotations
 
@@ -10,6 +10,30 @@ from contextlib import suppress
 from pathlib import Path
 
 TOOL_TIMEOUT_S = 5.0
+"""The timeout for `ps` and `taskkill`, so that a stuck system tool cannot block the shutdown of a command."""
+
+
+def descendants(ancestor: int) -> list[int]:
+    """Return the pids of a process's running descendants on Linux, with parents before their children."""
+    children: dict[int, list[int]] = {}
+    exited = set()
+    for entry in Path("/proc").iterdir():
+        if not entry.name.isdigit():
+            continue
+        try:
+            state, parent = (entry / "stat").read_text().rpartition(")")[2].split()[:2]
+        except (OSError, ValueError):  # The process has exited in the meantime.
+            continue
+        children.setdefault(int(parent), []).append(int(entry.name))
+        if state in "ZX":
+            exited.add(int(entry.name))
+    found = []
+    unvisited = [ancestor]
+    while unvisited:
+        child_pids = children.get(unvisited.pop(0), [])
+        found += child_pids
+        unvisited += child_pids
+    return [pid for pid in found if pid not in exited]
 
 
 def running_trees(roots: Collection[int]) -> list[int]:

@@ -1,4 +1,4 @@
-"""Values as commands are given them, and the files that they are written into."""
+"""Reads the value for a write from an argument, a file or stdin, and saves the value of a read to a file."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import run
 from kvstore.errors import TooLarge
 
-_IF_A_STORE = "to work on a file in place of nodes, name it before the command: kvstore --file PATH ..."
+_EMBEDDED_STORE_ADVICE = "To use the file as an embedded store, put --file before the command: kvstore --file PATH ..."
+"""Advice for a user who may have confused the `--file` of `put` and `get` with the program's own `--file`."""
 
 
 def read_limited(source: BinaryIO, json_bytes_max: int | None = None) -> bytes:
-    """Read all of it, but raise TooLarge instead of reading more than any node accepts.
+    """Read a stream to its end, but raise TooLarge instead of reading more than any node accepts.
 
-    json_bytes_max is the limit if the source is a JSON document that contains values, and not itself a value.
+    `json_bytes_max` is the limit if the stream is a JSON document that contains values, and not a single value. The
+    error's message completes the sentence "The file is ...".
     """
     if json_bytes_max is not None:
         if len(document := source.read(json_bytes_max + 1)) > json_bytes_max:
@@ -33,21 +35,24 @@ def read_limited(source: BinaryIO, json_bytes_max: int | None = None) -> bytes:
     value = source.read(VALUE_BYTES_CEILING + 1)
     if len(value) > VALUE_BYTES_CEILING:
         raise TooLarge(
-            f"larger than {VALUE_BYTES_CEILING:,} bytes, which is more than any node takes; "
-            "a node takes 1 MiB, if its --value-bytes-max does not say otherwise"
+            f"larger than {VALUE_BYTES_CEILING:,} bytes, which is more than any node accepts "
+            "(a node's limit is set by --value-bytes-max and is 1 MiB by default)"
         )
     return value
 
 
-def value_of(argument: str | None, file: str | None) -> bytes:
-    """The bytes to write: those of the file, or of VALUE: `-` is stdin, `@FILE` a file, all else is itself.
+def read_value(argument: str | None, file: str | None) -> bytes:
+    """Return the bytes that a command should write, given its VALUE argument and its `--file` option.
 
-    Raises UsageError.
+    As VALUE, `-` means stdin and `@FILE` means the contents of a file. Any other VALUE is used literally.
+
+    Raises:
+        UsageError: Both or neither of VALUE and `--file` are given, or the file is unreadable or too large.
     """
     if argument is None and file is None:
-        raise click.UsageError("nothing was written: give a VALUE, or the file that has it with --file")
+        raise click.UsageError("Missing value. Nothing was written. Give a VALUE, or --file to read it from a file.")
     if argument is not None and file is not None:
-        raise click.UsageError(f"nothing was written: give a VALUE or --file, not both; {_IF_A_STORE}")
+        raise click.UsageError(f"Give either VALUE or --file, not both. Nothing was written. {_EMBEDDED_STORE_ADVICE}")
     if argument is None:
         return read_file(file or "")
     if argument == "-":
@@ -57,63 +62,70 @@ def value_of(argument: str | None, file: str | None) -> bytes:
     try:
         return read_file(argument[1:])
     except click.UsageError as error:
-        hint = f"to write the text itself: printf %s {shlex.quote(argument)} | kvstore put KEY -"
-        raise click.UsageError(f"{error.message}; {hint}") from error
+        hint = f"To store text that starts with @, run: printf %s {shlex.quote(argument)} | kvstore put KEY -"
+        raise click.UsageError(f"{error.message} {hint}") from error
 
 
 def read_file(path: str, json_bytes_max: int | None = None) -> bytes:
-    """All of it; `-` is stdin. Raises UsageError."""
-    named = "standard input" if path == "-" else repr(path)
+    """Return the contents of a file, or of stdin for `-`. Raises UsageError if the input is unreadable or too large."""
+    source_name = "standard input" if path == "-" else repr(path)
     try:
         if path != "-":
             with Path(path).open("rb") as file:
                 return read_limited(file, json_bytes_max)
         if sys.stdin.isatty():
-            note("kvstore: what you type now is read; Ctrl-D at the beginning of a line ends it")
+            note("kvstore: reading from the terminal; to finish, press Ctrl-D at the start of a line")
         return read_limited(sys.stdin.buffer, json_bytes_max)
     except OSError as error:
-        raise click.UsageError(f"{named} can't be read, so nothing was written: {error.strerror}") from error
+        raise click.UsageError(f"Cannot read {source_name}: {error.strerror}. Nothing was written.") from error
     except TooLarge as error:
-        raise click.UsageError(f"nothing was written: {named} is {error}") from error
+        raise click.UsageError(f"Too large: {source_name} is {error}. Nothing was written.") from error
 
 
-def refuse_store(path: Path) -> None:
-    """Raises UsageError for a file that is a store: who names it to `get` hardly means it to be written over."""
-    from kvstore.storage.shared_file.schema import is_shared_file  # noqa: PLC0415 - only who names a file pays for it
+def refuse_to_overwrite_store(path: Path) -> None:
+    """Raise UsageError if the output file of `get --file` is an embedded store, which the user surely wants to keep."""
+    from kvstore.storage.shared_file.schema import is_shared_file  # noqa: PLC0415 - only needed with --file
 
     with suppress(OSError):
         if path.is_file():
             with path.open("rb") as file:
                 if is_shared_file(file.read(100)):
-                    raise click.UsageError(f"{str(path)!r} is a store, and the value would replace it; {_IF_A_STORE}")
+                    raise click.UsageError(
+                        f"Refusing to overwrite {str(path)!r} with the value, because the file is an embedded store. "
+                        f"{_EMBEDDED_STORE_ADVICE}"
+                    )
 
 
 def write_file(path: Path, value: bytes) -> None:
-    """Lets the file have this value, or leaves it as it was; a pipe or a device gets it as it comes.
+    """Save a value to a file. Raises CommandFailed if the file cannot be written.
 
-    Raises CommandFailed.
+    A regular file is replaced atomically, so it is unchanged after a failure. A pipe or a device is written directly.
     """
     try:
-        before = path.stat() if path.exists() else None
-        if before is None or stat.S_ISREG(before.st_mode):
-            run(_replace(path.resolve(), value, before))  # a symbolic link stays one
+        old_stat = path.stat() if path.exists() else None
+        if old_stat is None or stat.S_ISREG(old_stat.st_mode):
+            run(_replace_atomically(path.resolve(), value, old_stat))  # Resolving the path preserves a symbolic link.
         else:
             path.write_bytes(value)
     except OSError as error:
-        raise CommandFailed(f"{str(path)!r} can't be written and is as it was: {error.strerror}") from error
+        raise CommandFailed(f"Cannot write {str(path)!r}: {error.strerror}. The file was not changed.") from error
 
 
-async def _replace(path: Path, value: bytes, before: os.stat_result | None) -> None:
-    """It never waits for anything, so that no signal ends it before its time."""
-    beside = path.with_name(f".kvstore-{os.getpid()}")
+async def _replace_atomically(path: Path, value: bytes, old_stat: os.stat_result | None) -> None:
+    """Write the value to a temporary file with the old file's permissions, and rename that file to `path`.
+
+    This is a coroutine that never awaits. Under `signals.run()` a signal only cancels the task, so it cannot interrupt
+    the write and leave the temporary file behind.
+    """
+    temporary = path.with_name(f".kvstore-{os.getpid()}")
     try:
-        with beside.open("wb") as file:
-            if before is not None:
-                beside.chmod(stat.S_IMODE(before.st_mode))
+        with temporary.open("wb") as file:
+            if old_stat is not None:
+                temporary.chmod(stat.S_IMODE(old_stat.st_mode))
             file.write(value)
             file.flush()
             os.fsync(file.fileno())
-        beside.replace(path)
+        temporary.replace(path)
     except OSError:
-        beside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise

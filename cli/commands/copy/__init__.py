@@ -1,1 +1,5 @@
-"""`kvstore copy`."""
+"""The `copy` command, which copies keys between clusters, embedded stores, backups and etcd.
+
+Start reading at `command.py`. `endpoints.py` parses FROM and TO, `run.py` opens both and chooses how to copy, and
+`render.py` prints the result. The copying itself is in `kvstore/tools/copy/`.
+"""

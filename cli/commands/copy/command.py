@@ -1,15 +1,23 @@
-"""`kvstore copy`, as it is typed."""
+"""The command line of `kvstore copy`."""
 
 from __future__ import annotations
 
 import click
 
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, KEY, combine_options, credentials_options, option, output_option
+from kvstore.cli.common.options import (
+    DURATION,
+    KEY,
+    OUTPUT_HELP,
+    combine_options,
+    credentials_options,
+    option,
+    output_option,
+)
 
-_own_credentials = combine_options(
+_per_side_credentials = combine_options(
     [
-        option(f"--{side}-{name}", metavar="FILE", help=f"--{name} for {side.upper()} alone.")
+        option(f"--{side}-{name}", metavar="FILE", help=f"Like --{name}, but only for {side.upper()}.")
         for side in ("from", "to")
         for name in ("token-file", "ca", "cert", "key")
     ]
@@ -19,17 +27,21 @@ _own_credentials = combine_options(
 @click.command("copy")
 @click.argument("source", metavar="FROM")
 @click.argument("target", metavar="TO")
-@option("--prefix", type=KEY, default="", help="Only the keys that begin so, on both sides.")
-@option("--follow", is_flag=True, help="Go on with what changes. Ctrl-C or SIGTERM brings the rest over and exits 0.")
-@option("--check", "--check-only", "only_checks", is_flag=True, help="Only compare; write nothing.")
-@option("--delete", is_flag=True, help="Delete the keys that only TO has.")
-@option("--timeout", type=DURATION, default="1m", help="How long to wait for a side that has stopped answering.")
+@option("--prefix", type=KEY, default="", help="Copy, compare and delete only the keys that start with this prefix.")
+@option(
+    "--follow",
+    is_flag=True,
+    help="Keep copying changes as they happen. On Ctrl-C or SIGTERM, copy the remaining changes and exit with code 0.",
+)
+@option("--check", "--check-only", "only_checks", is_flag=True, help="Only compare FROM and TO, and write nothing.")
+@option("--delete", is_flag=True, help="Delete the keys that exist in TO but not in FROM.")
+@option("--timeout", type=DURATION, default="1m", help="How long to keep retrying when FROM or TO stops responding.")
 @credentials_options
-@_own_credentials
-@output_option("How to show the result: a table at a terminal, JSON when piped, unless said.")
+@_per_side_credentials
+@output_option(OUTPUT_HELP)
 @click.pass_obj
 def copy_command(
-    choices: CliOptions,
+    options: CliOptions,
     /,
     source: str,
     target: str,
@@ -39,32 +51,35 @@ def copy_command(
     only_checks: bool,
     delete: bool,
     timeout: float,
-    **files: str | None,
+    **side_credential_files: str | None,
 ) -> None:
     """Copy keys between files, clusters, backups and etcd.
 
     \b
-    a file      app.db, or file:PATH
-    a cluster   http://a:7001,b:7001, https://..., or HOST:PORT
-    a backup    backup:PATH, or NAME.kvbackup; as FROM any name will do
-    etcd        etcd://a,b,c
+    FROM and TO can each be:
+      an embedded store  app.db or file:PATH
+      a cluster          http://a:7001,b:7001 or https://... or HOST:PORT
+      a backup           backup:PATH or NAME.kvbackup (any name works for FROM)
+      etcd               etcd://a,b,c
 
-    Values, content types and times to live travel, and replace what TO has at those keys. Versions, locks, fences,
-    votes and tokens don't. The result is checked key by key: exit 9 if any differs or was refused. If it breaks off,
-    the same command resumes. KVSTORE_FROM_TOKEN and KVSTORE_TO_TOKEN hold a token for one side.
+    Values, content types and TTLs are copied, and overwrite the same keys in TO. Versions, locks, fencing tokens, votes
+    and access tokens are not copied. Afterwards every key is compared, and the exit code is 9 if a key differs or was
+    rejected. To resume an interrupted copy, run the same command again.
+
+    To use a different access token for each side, set KVSTORE_FROM_TOKEN and KVSTORE_TO_TOKEN.
     """
-    from kvstore.cli.commands.copy import endpoints, render, run  # noqa: PLC0415
-    from kvstore.cli.common.backup_files import failures_told  # noqa: PLC0415 - help does not pay for them
+    from kvstore.cli.commands.copy import endpoints, render, run  # noqa: PLC0415 - `--help` starts faster without them
+    from kvstore.cli.common.backup_files import backup_errors_as_failures  # noqa: PLC0415
 
     if only_checks and (follow or delete):
-        raise click.UsageError("--check writes nothing, so it goes with neither --follow nor --delete")
-    given = choices.credential_files | {name: file for name, file in files.items() if file}
-    with failures_told():
-        here = endpoints.place_of("FROM", source, given, is_read=True)
-        there = endpoints.place_of("TO", target, given, is_read=only_checks)
-        if here.overlaps(there):
-            raise click.UsageError(endpoints.THE_SAME)
-        if follow and "backup" in (here.kind, there.kind):
-            raise click.UsageError("a backup is of one moment, and takes no part in changes: leave --follow out")
-        report = run.Job(here, there, prefix, follow, only_checks, delete, timeout).run()
-    render.conclude(report, choices.output, only_checks=only_checks)
+        raise click.UsageError("--check writes nothing, so it cannot be combined with --follow or --delete")
+    credential_files = options.credential_files | {name: file for name, file in side_credential_files.items() if file}
+    with backup_errors_as_failures():
+        source_location = endpoints.parse_location("FROM", source, credential_files, must_exist=True)
+        target_location = endpoints.parse_location("TO", target, credential_files, must_exist=only_checks)
+        if source_location.overlaps(target_location):
+            raise click.UsageError(endpoints.SAME_STORE_MESSAGE)
+        if follow and "backup" in (source_location.kind, target_location.kind):
+            raise click.UsageError("--follow cannot be used with a backup, which is a fixed snapshot")
+        report = run.CopyJob(source_location, target_location, prefix, follow, only_checks, delete, timeout).run()
+    render.show_copy_report(report, options.output, only_checks=only_checks)

@@ -1,4 +1,4 @@
-"""What FROM and TO mean, and who we are to each."""
+"""Parses the FROM and TO arguments of `kvstore copy`, and selects the credentials for each."""
 
 from __future__ import annotations
 
@@ -19,87 +19,103 @@ from kvstore.client.stores import store_for_address
 from kvstore.tools.backup.file import is_backup
 
 BACKUP_SUFFIXES = (".kvbackup", ".backup", ".kvb")
-THE_SAME = "FROM and TO are the same, and nothing was copied; name another target"
-_SERVERS = re.compile(r"[\s\"']*([a-z][a-z0-9+.-]*://|[^/]*:\d+/?([,\s\"']|$))", re.IGNORECASE)
+"""The file extensions that mark a path as a backup without the `backup:` prefix."""
+SAME_STORE_MESSAGE = "FROM and TO are the same store. Nothing was copied. Choose a different target."
+_SERVER_ADDRESS = re.compile(r"[\s\"']*([a-z][a-z0-9+.-]*://|[^/]*:\d+/?([,\s\"']|$))", re.IGNORECASE)
+"""Matches text that starts with a URL scheme or with HOST:PORT, and is therefore not a path."""
 
 
 @dataclass(frozen=True)
-class Place:
-    """One side, of which nothing is touched yet."""
+class CopyLocation:
+    """The parsed source or target of a copy, before it is opened."""
 
     role: str
-    """FROM or TO."""
+    """Either "FROM" or "TO", for messages and for choosing credentials."""
     kind: Literal["file", "backup", "cluster", "engine"]
     address: str
-    """Of files and backups the whole path."""
+    """The absolute path of a file or backup, or the address of a cluster or engine."""
     credentials: Credentials = NO_CREDENTIALS
 
     @property
     def is_local(self) -> bool:
-        """Whether its address is a path."""
+        """Return whether the location is a path on this machine."""
         return self.kind in ("file", "backup")
 
     @property
-    def names(self) -> list[str]:
-        """Its path, or its hosts without passwords."""
+    def identifiers(self) -> list[str]:
+        """Return the strings that identify the location: its path, or its sorted hosts without passwords."""
         if self.is_local:
             return [self.address]
         return sorted(re.findall(r"[^,\s\"'/]+", re.sub(r"[^,\s]*(@|://)", "", self.address.lower())))
 
-    def overlaps(self, other: Place) -> bool:
-        """Whether their names show that they are one."""
+    def overlaps(self, other: CopyLocation) -> bool:
+        """Return whether two locations are the same file or have a host in common."""
         if self.is_local and other.is_local:
             return os.path.exists(other.address) and os.path.samefile(self.address, other.address)
-        return self.kind == other.kind and not set(self.names).isdisjoint(other.names)
+        return self.kind == other.kind and not set(self.identifiers).isdisjoint(other.identifiers)
 
-    def store(self) -> Store:
-        """Of all but a backup. Raises ValueError."""
+    def create_store(self) -> Store:
+        """Return an unopened Store for a location that is not a backup. Raises ValueError for an invalid address."""
         if self.is_local:
             return FileStore(self.address)
         return store_for_address(self.address, self.credentials, routing=False, idempotent=False)
 
 
-def place_of(role: str, text: str, files: Mapping[str, str], *, is_read: bool) -> Place:
-    """files: the credentials that options name. is_read: it must be there. Raises UsageError, OSError."""
+def parse_location(role: str, text: str, credential_files: Mapping[str, str], *, must_exist: bool) -> CopyLocation:
+    """Parse the FROM or TO argument of a copy.
+
+    Args:
+        role: Either "FROM" or "TO".
+        text: The argument as the user typed it.
+        credential_files: The credential files from the command line, by option name, such as "ca" or "from_ca".
+        must_exist: Whether a local file is only read, and therefore has to exist.
+
+    Raises:
+        UsageError: The argument is invalid.
+        OSError: A local file cannot be inspected.
+    """
     try:
         if backend_kind(text) == "file":
-            return _local(role, parse_file_address(text), "file", is_read)
-        if re.match(r"backup:(?!\d+(,|$))", text):
-            return _local(role, parse_file_address(text.replace("backup", "file", 1)), "backup", is_read)
-        if not _SERVERS.match(text) or os.path.isfile(text):
-            return _local(role, os.path.expanduser(text), None, is_read)
-        place = Place(role, backend_kind(text), text, _credentials(role, files))
-        place.store()
-    except ValueError as fault:
-        raise click.UsageError(f"{role}: {fault}") from None
-    return place
+            return _local_location(role, parse_file_address(text), "file", must_exist)
+        if re.match(r"backup:(?!\d+(,|$))", text):  # `backup:7001` is a host and a port.
+            return _local_location(role, parse_file_address(text.replace("backup", "file", 1)), "backup", must_exist)
+        if not _SERVER_ADDRESS.match(text) or os.path.isfile(text):
+            return _local_location(role, os.path.expanduser(text), None, must_exist)
+        location = CopyLocation(role, backend_kind(text), text, _credentials_for(role, credential_files))
+        location.create_store()  # This validates the address.
+    except ValueError as error:
+        raise click.UsageError(f"Invalid {role}: {error}") from None
+    return location
 
 
-def _local(role: str, name: str, said: Literal["file", "backup"] | None, is_read: bool) -> Place:
-    if name in ("", "-", ":memory:") or (not said and re.match(r"(etcds?|https?)(:|//)", name)):
-        raise ValueError(f"{name!r} is no address; write a path, backup:PATH, http://HOST:PORT or etcd://HOST")
+def _local_location(
+    role: str, name: str, explicit_kind: Literal["file", "backup"] | None, must_exist: bool
+) -> CopyLocation:
+    """Return the location for a path, and determine whether it is a store or a backup. Raises ValueError if invalid."""
+    if name in ("", "-", ":memory:") or (not explicit_kind and re.match(r"(etcds?|https?)(:|//)", name)):
+        raise ValueError(f"{name!r} is not an address; give a path, backup:PATH, http://HOST:PORT or etcd://HOST")
     path = Path(name).resolve()
-    kind = said or ("backup" if Path(name).suffix.lower() in BACKUP_SUFFIXES else "file")
-    if is_read:
+    kind = explicit_kind or ("backup" if Path(name).suffix.lower() in BACKUP_SUFFIXES else "file")
+    if must_exist:
         if not path.exists():
-            raise ValueError(f"there is no file {name}; a cluster is written HOST:PORT")
+            raise ValueError(f"the file {name} does not exist; if you meant a cluster, give HOST:PORT")
         if path.is_file() and not path.stat().st_size:
-            raise ValueError(f"{name} is empty: neither a file of kvstore nor a backup")
-        return Place(role, "backup" if path.is_dir() or is_backup(path) else kind, str(path))
+            raise ValueError(f"the file {name} is empty, so it is neither an embedded store nor a backup")
+        return CopyLocation(role, "backup" if path.is_dir() or is_backup(path) else kind, str(path))
     if path.is_dir() or name.endswith("/"):
-        raise ValueError(f"{name} is a folder; name a file in it")
+        raise ValueError(f"{name} is a directory; give the path of a file")
     if not path.parent.is_dir():
-        raise ValueError(f"there is no folder {path.parent}; make it first")
+        raise ValueError(f"the directory {path.parent} does not exist; create it first")
     if kind == "file" and is_backup(path):
-        raise ValueError(f"{name} is a backup, and was left alone; to replace it write backup:{name}")
-    return Place(role, kind, str(path))
+        raise ValueError(f"{name} is an existing backup and was not changed; to overwrite it, give backup:{name}")
+    return CopyLocation(role, kind, str(path))
 
 
-def _credentials(role: str, files: Mapping[str, str]) -> Credentials:
-    """What is given for this side, else what is given for both."""
-    own = {name: file for name in VARIABLES if (file := files.get(f"{role.lower()}_{name}"))}
+def _credentials_for(role: str, credential_files: Mapping[str, str]) -> Credentials:
+    """Return the credentials for FROM or TO. A setting for that side overrides a setting for both sides."""
+    own = {name: file for name in VARIABLES if (file := credential_files.get(f"{role.lower()}_{name}"))}
     if "token_file" not in own and (token := os.environ.get(f"KVSTORE_{role}_TOKEN")) is not None:
         own |= {"token": token, "token_file": ""}
     if "cert" in own:
         own.setdefault("key", "")
-    return Credentials.resolve(os.environ, **{name: own.get(name, files.get(name)) for name in VARIABLES})
+    return Credentials.resolve(os.environ, **{name: own.get(name, credential_files.get(name)) for name in VARIABLES})

@@ -1,4 +1,4 @@
-"""What is said at the end of a copy."""
+"""Prints the result of `kvstore copy`."""
 
 from __future__ import annotations
 
@@ -8,38 +8,39 @@ from kvstore.errors import NotAllowed
 from kvstore.tools.copy.report import CopyReport, Differences
 
 
-def conclude(report: CopyReport, output: str | None, *, only_checks: bool) -> None:
-    """Raises CommandFailed unless the target has all of the source."""
+def show_copy_report(report: CopyReport, output: str | None, *, only_checks: bool) -> None:
+    """Print the differences and totals of a copy. Raises CommandFailed if a key differs or the target rejected one."""
     different = report.different
     kept = report.kept
-    refused = report.refused
-    _name(different)
-    _name(kept)
+    rejected = report.refused
+    _show_differences(different)
+    _show_differences(kept)
     if kept.count:
-        note("kvstore: keys that only the target has were left alone; --delete removes them")
+        note("kvstore: keys that exist only in TO were kept; use --delete to remove them")
     fields: dict[str, object] = {"keys": report.keys}
     if not only_checks:
-        fields |= {"written": report.written, "deleted": report.deleted, "kept": kept.count, "refused": len(refused)}
+        fields |= {"written": report.written, "deleted": report.deleted, "kept": kept.count, "refused": len(rejected)}
     fields |= {"checked": report.checked, "different": different.count}
     if wants_json(output):
-        fields["problems"] = different.examples | {key: why.detail for key, why in refused.items()}
+        fields["problems"] = different.examples | {key: error.detail for key, error in rejected.items()}
     show_fields(fields, output)
-    if refused:
-        code = (
-            ExitCode.NOT_ALLOWED if all(isinstance(why, NotAllowed) for why in refused.values()) else ExitCode.VIOLATION
-        )
+    if rejected:
+        are_all_denied = all(isinstance(error, NotAllowed) for error in rejected.values())
         raise CommandFailed(
-            f"the target refused {len(refused):,} of the keys, named above; the others were copied", code
+            f"The target rejected {len(rejected):,} of the keys, which are listed above. The other keys were copied.",
+            ExitCode.NOT_ALLOWED if are_all_denied else ExitCode.VIOLATION,
         )
     if different.count:
         advice = (
-            "" if only_checks else ": one side is being written. Stop its writers; between two stores, --follow will do"
+            ""
+            if only_checks
+            else ", because one side changed during the copy. Stop its writers, or use --follow if neither is a backup."
         )
         raise CommandFailed(f"FROM and TO differ in {different.count:,} of their keys{advice}", ExitCode.VIOLATION)
 
 
-def _name(differences: Differences) -> None:
-    for key, how in differences.examples.items():
-        note(f"{how}: {key!r}")
+def _show_differences(differences: Differences) -> None:
+    for key, difference in differences.examples.items():
+        note(f"{difference}: {key!r}")
     if more := differences.count - len(differences.examples):
         note(f"and {more:,} more")

@@ -1,4 +1,4 @@
-"""Opens both sides, and carries out the kind of copy that suits them."""
+"""Opens the source and the target of `kvstore copy`, and runs the kind of copy that suits them."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ import click
 from kvstore.api.addresses import parse_endpoints
 from kvstore.api.connection_problems import CERTIFICATE, connection_problem
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.cli.commands.backup.save import save_snapshot
-from kvstore.cli.commands.copy.endpoints import THE_SAME, Place
+from kvstore.cli.commands.copy.endpoints import SAME_STORE_MESSAGE, CopyLocation
 from kvstore.cli.common import signals
-from kvstore.cli.common.backup_files import checking, described
+from kvstore.cli.common.backup_files import check_progress, summarize_backup
+from kvstore.cli.common.cluster_backup import save_snapshot
 from kvstore.cli.common.connect import no_response_as_unreachable
 from kvstore.cli.common.errors import CommandFailed, describe_error, exit_code_of
 from kvstore.cli.common.progress import ProgressDisplay
@@ -29,34 +29,41 @@ from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, StoreEndpoint
 from kvstore.tools.copy.follower import Follower
 from kvstore.tools.copy.report import CopyReport
 
-COMPLETE = "the copy is complete"
-UNFINISHED = "the copy is not complete: the same command resumes it"
-UNSAVED = "the backup is not complete: the same command begins it anew"
-WHAT_TRAVELS = "values, content types and times to live travel; versions, locks, fences, votes and tokens don't"
-TROUBLE_EVERY_S = 5.0
+COMPLETE_STATUS = "the copy is complete"
+UNFINISHED_COPY_STATUS = "the copy is not complete; run the same command again to resume"
+UNFINISHED_BACKUP_STATUS = "the backup is not complete; run the same command again to start over"
+SCOPE_NOTICE = (
+    "copying values, content types and TTLs; versions, locks, fencing tokens, votes and access tokens are not copied"
+)
+RETRY_NOTICE_INTERVAL_S = 5.0
+"""The minimum time between two messages about retries, so that an outage does not flood the terminal."""
 
 
 @dataclass
-class Job:
-    """One command."""
+class CopyJob:
+    """One execution of `kvstore copy`, with the parsed arguments and options."""
 
-    source: Place
-    target: Place
+    source: CopyLocation
+    target: CopyLocation
     prefix: str
     follows: bool
     only_checks: bool
     deletes: bool
-    patience_s: float
+    timeout_s: float
+    """How long to keep retrying when the source or the target does not respond."""
 
     def run(self) -> CopyReport:
-        """Raises CommandFailed, UsageError, BackupError, OSError."""
+        """Run the copy or the comparison, and return its report.
+
+        Raises CommandFailed, UsageError, BackupError or OSError on failure.
+        """
         with ProgressDisplay() as self._progress:
             self._report = CopyReport(self._progress.show, self._progress.print_line)
-            self._quiet_until_s = 0.0
+            self._next_retry_notice_s = 0.0
             try:
                 signals.run(self._run())
             except KvstoreError as error:
-                raise _failed(error, signals.change_status(), "a step failed: ") from None
+                raise _command_error(error, signals.change_status(), "A request failed: ") from None
             except OSError as error:
                 if not signals.change_status():
                     raise
@@ -65,110 +72,126 @@ class Job:
 
     async def _run(self) -> None:
         async with AsyncExitStack() as stack:
-            source = await self._opened(self.source, stack)
+            source = await self._open(self.source, stack)
             if self.only_checks:
-                await check(source, await self._opened(self.target, stack), self._report)
+                await check(source, await self._open(self.target, stack), self._report)
             elif self.target.kind == "backup":
-                await self._into_backup(source, Path(self.target.address))
+                await self._copy_to_backup(source, Path(self.target.address))
             else:
-                await self._into_store(source, await self._reached(self.target, stack))
+                await self._copy_to_store(source, await self._open_store(self.target, stack))
 
-    async def _opened(self, place: Place, stack: AsyncExitStack) -> StoreEndpoint | BackupSource:
-        if place.kind != "backup":
-            return await self._reached(place, stack)
-        chain = load_chain([Path(place.address)])
+    async def _open(self, location: CopyLocation, stack: AsyncExitStack) -> StoreEndpoint | BackupSource:
+        """Open a store, or verify and open a backup together with the backups that it builds on."""
+        if location.kind != "backup":
+            return await self._open_store(location, stack)
+        chain = load_chain([Path(location.address)])
         for backup in chain:
-            backup.check(checking(self._progress, backup.path))
-        described(chain[-1])
+            backup.check(check_progress(self._progress, backup.path))
+        summarize_backup(chain[-1])  # This warns about data that the backup omits.
         return BackupSource(chain, self.prefix)
 
-    async def _reached(self, place: Place, stack: AsyncExitStack) -> StoreEndpoint:
-        def on_trouble(error: Exception) -> None:
-            if monotonic() > self._quiet_until_s:
-                self._quiet_until_s = monotonic() + TROUBLE_EVERY_S
-                self._progress.print_line(f"trying {place.role} again: {error}")
+    async def _open_store(self, location: CopyLocation, stack: AsyncExitStack) -> StoreEndpoint:
+        """Open a cluster, engine or file, and check that it responds. Raises CommandFailed if it does not."""
 
-        side = StoreEndpoint(place.store(), self.prefix, self.patience_s, on_trouble)
-        stack.push_async_callback(side.store.close)
+        def on_retry(error: Exception) -> None:
+            if monotonic() > self._next_retry_notice_s:
+                self._next_retry_notice_s = monotonic() + RETRY_NOTICE_INTERVAL_S
+                self._progress.print_line(f"retrying a request to {location.role}: {error}")
+
+        endpoint = StoreEndpoint(location.create_store(), self.prefix, self.timeout_s, on_retry)
+        stack.push_async_callback(endpoint.store.close)
         try:
             with no_response_as_unreachable():
-                await side.store.open()
-                await side.sample_keys()
+                await endpoint.store.open()
+                await endpoint.sample_keys()
         except KvstoreError as error:
-            raise _failed(error, _own_credentials(error, place.role), f"{place.role}: ") from None
-        return side
+            raise _command_error(error, _credentials_advice(error, location.role), f"{location.role}: ") from None
+        return endpoint
 
-    async def _into_backup(self, source: StoreEndpoint | BackupSource, path: Path) -> None:
+    async def _copy_to_backup(self, source: StoreEndpoint | BackupSource, path: Path) -> None:
+        """Write a backup file by merging a chain of backups, taking a cluster snapshot, or reading a store's keys."""
         report = self._report
         credentials = self.source.credentials
         if isinstance(source, BackupSource):
-            if path in [one.path.resolve() for one in source.chain]:
-                raise click.UsageError(f"FROM builds on {path}, and nothing was copied; name another target")
+            if path in [backup.path.resolve() for backup in source.chain]:
+                raise click.UsageError(
+                    f"Cannot overwrite {path}, because the backup in FROM builds on it. Nothing was copied. "
+                    "Choose a different target."
+                )
             backup = merge(source, path)
         elif self.source.kind == "cluster":
             async with Nodes(parse_endpoints(self.source.address, credentials.scheme), credentials) as nodes:
                 backup = await save_snapshot(nodes, lambda _: path, [], self._progress, self.prefix)
         else:
-            report.print_line(WHAT_TRAVELS)
-            signals.set_change_status(UNSAVED)
+            report.print_line(SCOPE_NOTICE)
+            signals.set_change_status(UNFINISHED_BACKUP_STATUS)
             backup = await save(source, path, report)
-            signals.set_change_status("the backup is written, but not compared with FROM: --check does that")
+            signals.set_change_status("the backup is written, but was not compared with FROM; use --check to compare")
             await check(source, BackupSource([backup], self.prefix), report)
-        signals.set_change_status(COMPLETE)
-        described(backup)
-        report.keys = report.written = report.checked = backup.trailer.keys
+        signals.set_change_status(COMPLETE_STATUS)
+        summarize_backup(backup)  # This warns about data that the backup omits.
+        report.keys = backup.trailer.keys
+        report.written = backup.trailer.keys
+        report.checked = backup.trailer.keys
 
-    async def _into_store(self, source: StoreEndpoint | BackupSource, target: StoreEndpoint) -> None:
+    async def _copy_to_store(self, source: StoreEndpoint | BackupSource, target: StoreEndpoint) -> None:
+        """Copy keys into a cluster, engine or file, and delete the checkpoint if the copy is complete."""
         if isinstance(source, StoreEndpoint) and self.source.kind == self.target.kind != "file":
-            with suppress(*PROBE_REJECTIONS):  # the keys will tell whether they are refused, too
+            with suppress(
+                *PROBE_REJECTIONS
+            ):  # If the target rejects the probe, the copy shows whether it rejects keys too.
                 if await source.is_same_as(target):
-                    raise click.UsageError(THE_SAME)
-        self._report.print_line(WHAT_TRAVELS)
-        signals.set_change_status(UNFINISHED)
-        with closing(self._ledger()) as ledger:
-            copier = Copier(source, target, ledger, self._report, deletes=self.deletes)
+                    raise click.UsageError(SAME_STORE_MESSAGE)
+        self._report.print_line(SCOPE_NOTICE)
+        signals.set_change_status(UNFINISHED_COPY_STATUS)
+        with closing(self._open_checkpoint()) as checkpoint:
+            copier = Copier(source, target, checkpoint, self._report, deletes=self.deletes)
             if self.follows and isinstance(source, StoreEndpoint):
                 await self._follow(Follower(source, copier))
             else:
                 await copier.run()
             if not self._report.different.count and not self._report.refused:
-                ledger.delete()
-                signals.set_change_status(COMPLETE)
+                checkpoint.delete()
+                signals.set_change_status(COMPLETE_STATUS)
 
-    def _ledger(self) -> CopyCheckpoint:
+    def _open_checkpoint(self) -> CopyCheckpoint:
+        """Open the checkpoint file of this copy. If that fails, warn and use a checkpoint that is not persistent."""
         try:
-            return CopyCheckpoint(*self.source.names, "to", *self.target.names, self.prefix)
+            # These arguments are hashed into the file's name. Changing them would orphan existing checkpoints.
+            return CopyCheckpoint(*self.source.identifiers, "to", *self.target.identifiers, self.prefix)
         except UnknownCheckpointVersion as error:
             raise CommandFailed(str(error)) from None
         except OSError as error:
             self._report.print_line(
-                f"{error.filename}: {error.strerror}; a resumed copy will need --delete to end exact"
+                f"cannot open the checkpoint {error.filename}: {error.strerror}; if this copy is interrupted, "
+                "resume it with --delete to remove the keys that were deleted from FROM in the meantime"
             )
             return CopyCheckpoint()
 
     async def _follow(self, follower: Follower) -> None:
-        """The first signal has it finish, the second ends it."""
+        """Copy changes until a signal arrives. The first signal finishes the copy cleanly, and the second aborts it."""
         running = asyncio.ensure_future(follower.run())
         with suppress(asyncio.CancelledError):
             await asyncio.wait([running])
         if not running.done():
             follower.finish()
-            left = "the last changes" if follower.has_caught_up else "all that is left, which may take a while"
-            self._report.print_line(f"finishing: bringing over {left}; a second Ctrl-C gives up")
+            remaining = "the last changes" if follower.has_caught_up else "all remaining keys, which may take a while"
+            self._report.print_line(f"finishing: copying {remaining}; press Ctrl-C again to abort")
         await running
 
 
-def _failed(error: KvstoreError, advice: str, where: str) -> CommandFailed:
+def _command_error(error: KvstoreError, advice: str, message_prefix: str) -> CommandFailed:
+    """Return a CommandFailed with the error's exit code and the message "<prefix><error>; <advice>"."""
     return CommandFailed(
-        where + "; ".join(filter(None, [describe_error(error).rstrip("."), advice])), exit_code_of(error)
+        message_prefix + "; ".join(filter(None, [describe_error(error).rstrip("."), advice])), exit_code_of(error)
     )
 
 
-def _own_credentials(error: KvstoreError, role: str) -> str:
-    """Advice, where they may be the fault."""
+def _credentials_advice(error: KvstoreError, role: str) -> str:
+    """Return advice on setting credentials for FROM or TO, or "" if the error is not related to credentials."""
     flag = f"--{role.lower()}"
     if isinstance(error, NotAllowed):
-        return f"a cluster's token goes in KVSTORE_{role}_TOKEN or {flag}-token-file"
+        return f"pass a cluster's access token in KVSTORE_{role}_TOKEN or with {flag}-token-file"
     if connection_problem(error) == CERTIFICATE:
-        return f"for {role} alone: {flag}-ca, {flag}-cert, {flag}-key"
+        return f"to set certificates only for {role}, use {flag}-ca, {flag}-cert and {flag}-key"
     return ""

@@ -1,4 +1,4 @@
-"""`kvstore demo`: the acts in their order, and how it all ends."""
+"""The command line of `kvstore demo`, and the order of the demo's steps."""
 
 from __future__ import annotations
 
@@ -6,17 +6,9 @@ import sys
 
 import click
 
-from kvstore.cli.commands.demo.steps import (
-    cluster_comes_up,
-    convergence,
-    fencing,
-    heal,
-    levels,
-    majority_lost,
-    node_killed,
-    vote,
-)
-from kvstore.cli.commands.demo.narrator import NotSeen, Stage, Story
+from kvstore.cli.commands.demo import fencing, steps
+from kvstore.cli.commands.demo.cluster import DemoCluster
+from kvstore.cli.commands.demo.narrator import DemoAborted, Narrator
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.local_ports import base_port_option
 from kvstore.cli.common.options import option, output_option
@@ -27,38 +19,41 @@ from kvstore.tools.local.cluster import ClusterFailed
 
 
 @click.command("demo")
-@option("--keep", is_flag=True, help="Leave the nodes' folders and logs behind, and say where.")
-@base_port_option("Any that are free when absent.")
-@output_option("json: the verdict on stdout, as data, and the story on stderr.")
+@option("--keep", is_flag=True, help="Keep the nodes' data directories and logs, and print their location.")
+@base_port_option("[default: any free ports]")
+@output_option("Output format. With json, the results go to stdout as JSON and the explanations go to stderr.")
 @click.pass_obj
-def demo_command(choices: CliOptions, *, keep: bool, base_port: int | None) -> int:
-    """Show what this store does, on three real nodes of its own.
+def demo_command(options: CliOptions, *, keep: bool, base_port: int | None) -> int:
+    """Demonstrate kvstore on a temporary three-node cluster.
 
-    It takes less than a minute.
-    The three levels, a vote, a node killed, a majority lost and refused, the heal, the convergence, a paused lock
-    holder fenced off. Exit code 0 if every single thing was seen, 9 if not. Nothing is left running, nor on the disk.
+    In less than a minute, the demo shows the three consistency levels, a vote, a node crash, the loss of a majority,
+    recovery, replica convergence, and fencing of a paused lock holder. It checks every claim that it makes, and exits
+    with code 0 if all are confirmed and code 9 otherwise. Afterwards it stops the nodes and deletes their data.
     """
-    as_data = choices.output == "json"
-    story = Story(sys.stderr if as_data else sys.stdout)
+    as_json = options.output == "json"
+    narrator = Narrator(sys.stderr if as_json else sys.stdout)
     try:
-        run(_perform(story, keep, base_port))
+        run(_run_steps(narrator, keep, base_port))
     except KeyboardInterrupt:
-        note("kvstore demo: ended before its end; nothing is left running")
+        note("kvstore demo: interrupted; all demo processes have been stopped")
         raise
-    return story.conclude(as_data)
+    return narrator.print_summary(as_json)
 
 
-async def _perform(story: Story, keep: bool, base_port: int | None) -> None:
-    """The whole story. What goes wrong ends it; the verdict says what was missed. Raises CommandFailed."""
+async def _run_steps(narrator: Narrator, keep: bool, base_port: int | None) -> None:
+    """Run the demo's steps in order, and stop at the first error. The summary then lists the unchecked claims.
+
+    Raises CommandFailed if the requested ports are in use.
+    """
     try:
-        async with Stage(keep, base_port) as stage:
-            await cluster_comes_up(stage, story)
-            await levels(stage, story)
-            await vote(stage, story)
-            dead = await node_killed(stage, story)
-            alone, refused = await majority_lost(stage, story, dead)
-            await heal(stage, story, alone, refused)
-            await convergence(stage, story)
-            await fencing(stage, story)
-    except (NotSeen, ClusterFailed, KvstoreError, OSError) as error:
-        note(f"\nkvstore demo: the story can't go on: {error}")
+        async with DemoCluster(keep, base_port) as cluster:
+            await steps.start_cluster(cluster, narrator)
+            await steps.show_consistency_levels(cluster, narrator)
+            await steps.hold_vote(cluster, narrator)
+            killed_node = await steps.kill_primary(cluster, narrator)
+            survivor, rejected_value = await steps.lose_majority(cluster, narrator, killed_node)
+            await steps.restart_nodes(cluster, narrator, survivor, rejected_value)
+            await steps.wait_for_convergence(cluster, narrator)
+            await fencing.fence_paused_holder(cluster, narrator)
+    except (DemoAborted, ClusterFailed, KvstoreError, OSError) as error:
+        note(f"\nkvstore demo: cannot continue: {error}")

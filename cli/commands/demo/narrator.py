@@ -1,8 +1,7 @@
-"""The demo's cluster, and its narrator, who tells what happens while it happens and takes down what was seen of it.
+"""Prints the demo's explanations as it runs, and records which of its claims were confirmed.
 
-The list of claims is fixed before the story begins, and nothing counts as seen unless a check has seen it. A claim that
-no act came to, because an earlier one failed or somebody forgot to write the check, is missing just as one that turned
-out false.
+The list of claims is fixed in advance, and a claim counts as confirmed only if a check has observed it. A claim that is
+never checked, because an earlier step failed or its check is missing, fails the demo just like a false claim.
 """
 
 from __future__ import annotations
@@ -10,218 +9,157 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-import socket
 import sys
-import tempfile
 import textwrap
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from pathlib import Path
-from typing import TYPE_CHECKING, TextIO, TypeVar
+from typing import TextIO, TypeVar
 
 from kvstore.cli.common.errors import ExitCode
-from kvstore.cli.common.local_ports import refuse_busy_ports
-from kvstore.cli.common.output import escape_unprintable, json_text, note
-from kvstore.tools.local.cluster import Layout, LocalCluster, free_layout, plain_environment
-
-if TYPE_CHECKING:
-    from kvstore.backends.cluster.nodes import Nodes
-    from kvstore.client.async_client import AsyncClient
+from kvstore.cli.common.output import escape_unprintable, json_text
 
 CLAIMS = {
-    "cluster": "Three processes make a cluster within seconds",
-    "strong": "A strong write is on a majority's disks, and every node shows it at once",
-    "weak": "A weak request pays for a single replica, and says so",
-    "eventual": "An eventual write is taken by whichever node you reach",
-    "vote": "Of three candidates at once one wins, and all three are told the same",
-    "vote-stands": "A decision stands: a late candidate is told who won",
-    "node-lost": "A node is killed, and strong writes go on",
-    "nothing-lost": "No acknowledged strong write died with it",
-    "refused": "A strong write without a majority is refused, with how many were found",
-    "taken": "At that very moment an eventual write is taken",
-    "healed": "With the nodes back, strong writes go on",
-    "not-applied": "What was refused was not applied",
-    "converged": "All replicas hold the same versions, asked from each node",
-    "taken-over": "The lock of a paused process goes to the next when its lease is over",
-    "fenced": "The paused process wakes up, writes, and the store itself refuses",
-    "kept": "What its successor wrote is untouched",
+    "cluster": "Three processes form a cluster within seconds",
+    "strong": "A strong write is on disk on a majority, and every node returns it immediately",
+    "weak": "A weak request waits for only one replica, and its receipt says so",
+    "eventual": "Any node accepts an eventual write",
+    "vote": "Of three concurrent candidates, exactly one wins, and all see the same winner",
+    "vote-stands": "A vote's result is final: a late candidate gets the same winner",
+    "node-lost": "Strong writes continue after a node is killed",
+    "nothing-lost": "No acknowledged strong write is lost when a node is killed",
+    "refused": "Without a majority, a strong write is rejected with the replica count",
+    "taken": "Without a majority, an eventual write still succeeds",
+    "healed": "Strong writes succeed again after the killed nodes restart",
+    "not-applied": "The rejected strong write was not applied",
+    "converged": "All replicas converge to the same versions, as reported by every node",
+    "taken-over": "A paused process loses its lock to the next waiter when its lease expires",
+    "fenced": "When the paused process resumes, the store rejects its write",
+    "kept": "The value that the new lock holder wrote is unchanged",
 }
-"""By name, in words that a newcomer understands."""
-
-
-@dataclass
-class DemoFinding:
-    """What became of one claim."""
-
-    seen: bool | None = None
-    """None where the story did not come to it."""
-    evidence: str = ""
-
-    @property
-    def mark(self) -> str:
-        """In a word."""
-        return {True: "seen", False: "NOT SEEN", None: "not reached"}[self.seen]
-
+"""The claims that the demo checks, by the name under which they appear in the JSON output."""
 
 COLUMNS_MAX = 100
-"""Longer lines are hard to read."""
-PATIENCE_S = 15.0
-"""For one thing to come true: what takes a second on an idle machine has room on a busy one."""
-POLL_EVERY_S = 0.05
+"""The maximum width of the demo's output, because longer lines are hard to read."""
+WAIT_TIMEOUT_S = 15.0
+"""The default timeout for waiting on a condition. It allows for a busy machine; an idle one needs about a second."""
+POLL_INTERVAL_S = 0.05
+"""How often a condition is polled. The delay is too short for a viewer to notice."""
 _GREEN = "\x1b[32m"
 _RED = "\x1b[1;31m"
 _BOLD = "\x1b[1m"
 _PLAIN = "\x1b[0m"
 
-Seen = TypeVar("Seen")
+Result = TypeVar("Result")
 
 
-class NotSeen(Exception):
-    """Something did not come true in time, so the story can't go on."""
+@dataclass
+class ClaimResult:
+    """The result of checking one of the demo's claims."""
 
-
-class Story:
-    """The narrator: chapters, what is about to happen, and what was seen."""
-
-    def __init__(self, to: TextIO = sys.stdout) -> None:
-        self._to = to
-        self._findings = {claim: DemoFinding() for claim in CLAIMS}
-        self._colours = to.isatty() and not os.environ.get("NO_COLOR")
-        self._columns = min(COLUMNS_MAX, shutil.get_terminal_size((COLUMNS_MAX, 24)).columns)
-        self._chapters = 0
-        self._began_at = time.monotonic()
+    passed: bool | None = None
+    """Whether the check passed, or None if the demo has not reached the check."""
+    evidence: str = ""
+    """A description of what the check observed."""
 
     @property
-    def seconds(self) -> float:
-        """Since the story began."""
-        return time.monotonic() - self._began_at
+    def label(self) -> str:
+        """Return the status word that is printed before the claim."""
+        return {True: "ok", False: "FAILED", None: "not reached"}[self.passed]
 
-    def chapter(self, title: str) -> None:
-        """Begins the next chapter."""
-        self._chapters += 1
-        self._print(f"\n{self._styled(f'{self._chapters}. {title}', _BOLD)}")
 
-    def tell(self, text: str) -> None:
-        """Says what is about to happen, or what to look for."""
+class DemoAborted(Exception):
+    """Raised when something that the demo waits for does not happen, so that the remaining steps cannot run."""
+
+
+class Narrator:
+    """Prints the demo's headings, explanations and check results, and keeps the results for the final summary."""
+
+    def __init__(self, stream: TextIO = sys.stdout) -> None:
+        self._stream = stream
+        self._results = {claim: ClaimResult() for claim in CLAIMS}
+        self._use_colour = stream.isatty() and not os.environ.get("NO_COLOR")
+        self._columns = min(COLUMNS_MAX, shutil.get_terminal_size((COLUMNS_MAX, 24)).columns)
+        self._step_count = 0
+        self._started_s = time.monotonic()
+
+    @property
+    def elapsed_s(self) -> float:
+        """Return the number of seconds since the demo started."""
+        return time.monotonic() - self._started_s
+
+    def begin_step(self, title: str) -> None:
+        """Print the numbered heading of the demo's next step."""
+        self._step_count += 1
+        self._print(f"\n{self._styled(f'{self._step_count}. {title}', _BOLD)}")
+
+    def explain(self, text: str) -> None:
+        """Print a paragraph that explains what the demo is about to do."""
         self._print(self._wrapped(text, "   "))
 
-    def see(self, claim: str, seen: bool, evidence: str) -> None:
-        """Takes down whether the claim was seen, and says by what."""
-        finding = self._findings[claim]
-        if finding.seen is not False:  # once not seen, a claim stays so
-            finding.seen = seen
-            finding.evidence = evidence
-        indent = " " * (5 + len(finding.mark))
-        self._print(f"   {self._mark(finding)}  {self._wrapped(finding.evidence, indent).removeprefix(indent)}")
+    def record(self, claim: str, passed: bool, evidence: str) -> None:
+        """Record and print the result of checking a claim. A claim that has failed once stays failed."""
+        result = self._results[claim]
+        if result.passed is not False:
+            result.passed = passed
+            result.evidence = evidence
+        indent = " " * (5 + len(result.label))
+        self._print(f"   {self._styled_label(result)}  {self._wrapped(result.evidence, indent).removeprefix(indent)}")
 
     @property
-    def missing(self) -> list[str]:
-        """Claims that were not seen, or not come to."""
-        return [claim for claim, finding in self._findings.items() if finding.seen is not True]
+    def unconfirmed(self) -> list[str]:
+        """Return the names of the claims that failed or were never checked."""
+        return [claim for claim, result in self._results.items() if result.passed is not True]
 
-    def conclude(self, as_data: bool = False) -> ExitCode:
-        """Tells of every claim whether it was seen, or prints that as JSON. The exit code: 0 if all were."""
-        missing = self.missing
-        if as_data:
+    def print_summary(self, as_json: bool = False) -> ExitCode:
+        """Print the result of every claim as text or JSON, and return exit code 0 if all passed and 9 otherwise."""
+        unconfirmed = self.unconfirmed
+        if as_json:
             claims = [
                 {
                     "name": claim,
                     "claim": CLAIMS[claim],
-                    "seen": bool(finding.seen),
-                    "reached": finding.seen is not None,
-                    "evidence": finding.evidence or None,
+                    "seen": bool(result.passed),
+                    "reached": result.passed is not None,
+                    "evidence": result.evidence or None,
                 }
-                for claim, finding in self._findings.items()
+                for claim, result in self._results.items()
             ]
-            told = {"all_seen": not missing, "seconds": round(self.seconds, 1), "claims": claims}
-            print(json_text(told))
-            return ExitCode.VIOLATION if missing else ExitCode.DONE
-        width = max(len(finding.mark) for finding in self._findings.values())
+            print(json_text({"all_seen": not unconfirmed, "seconds": round(self.elapsed_s, 1), "claims": claims}))
+            return ExitCode.VIOLATION if unconfirmed else ExitCode.DONE
+        width = max(len(result.label) for result in self._results.values())
         self._print("")
-        for claim, finding in self._findings.items():
-            self._print(f"{self._mark(finding)}{' ' * (width - len(finding.mark))}  {CLAIMS[claim]}")
-        if missing:
-            self._print(f"\n{len(missing)} of {len(CLAIMS)} claims were not seen: {', '.join(missing)}.")
+        for claim, result in self._results.items():
+            self._print(f"{self._styled_label(result)}{' ' * (width - len(result.label))}  {CLAIMS[claim]}")
+        if unconfirmed:
+            self._print(f"\n{len(unconfirmed)} of {len(CLAIMS)} claims were not confirmed: {', '.join(unconfirmed)}.")
             return ExitCode.VIOLATION
-        self._print(f"\nAll {len(CLAIMS)} claims were seen, in {self.seconds:.0f} s.")
+        self._print(f"\nAll {len(CLAIMS)} claims were confirmed in {self.elapsed_s:.0f} s.")
         return ExitCode.DONE
 
-    async def until(
-        self, look: Callable[[], Awaitable[Seen | None]], what: str, patience_s: float = PATIENCE_S
-    ) -> Seen:
-        """Looks again and again until there is something to see. Raises NotSeen, naming what was waited for."""
-        deadline = time.monotonic() + patience_s
-        while (seen := await look()) is None:
-            if time.monotonic() > deadline:
-                raise NotSeen(f"waited {patience_s:g} s in vain for {what}")
-            await asyncio.sleep(POLL_EVERY_S)
-        return seen
-
-    def _mark(self, finding: DemoFinding) -> str:
-        return self._styled(finding.mark, _GREEN if finding.seen else _RED)
+    def _styled_label(self, result: ClaimResult) -> str:
+        return self._styled(result.label, _GREEN if result.passed else _RED)
 
     def _wrapped(self, text: str, indent: str) -> str:
         return textwrap.fill(escape_unprintable(text), self._columns, initial_indent=indent, subsequent_indent=indent)
 
     def _styled(self, text: str, style: str) -> str:
-        return f"{style}{text}{_PLAIN}" if self._colours else text
+        return f"{style}{text}{_PLAIN}" if self._use_colour else text
 
     def _print(self, text: str) -> None:
-        print(text, file=self._to, flush=True)
+        print(text, file=self._stream, flush=True)
 
 
-REQUEST_TIMEOUT_S = 5.0
+async def poll_until(
+    probe: Callable[[], Awaitable[Result | None]], description: str, timeout_s: float = WAIT_TIMEOUT_S
+) -> Result:
+    """Call `probe` repeatedly until it returns something other than None, and return that result.
 
-
-class Stage(LocalCluster):
-    """Three nodes, and a client of each. An async context manager; it leaves nothing running and no folder."""
-
-    clients: dict[str, AsyncClient]
-    """One for each node, by its name, that asks this node only."""
-    everyone: AsyncClient
-    """One that goes on with another node when one is away, as applications have it."""
-    nodes: Nodes
-    """For what is not about keys: asks the node that it is told to."""
-
-    def __init__(self, keep_folder: bool, base_port: int | None = None) -> None:
-        """keep_folder: the folder stays, and a note says where. base_port: any that are free when absent.
-
-        Raises ClusterFailed or CommandFailed where ports are not free.
-        """
-        self._claim: socket.socket | None = None
-        if base_port is None:
-            self.layout, self._claim = free_layout()
-        else:
-            self.layout = Layout(base_port=base_port)
-            refuse_busy_ports(self.layout, "end it, or choose another --base-port; without one, free ports are taken")
-        self._keep_folder = keep_folder
-        self.folder = Path(tempfile.mkdtemp(prefix="kvstore-demo-"))
-        super().__init__(self.layout.plans(self.folder, plain_environment()), note)
-
-    async def __aenter__(self) -> Stage:
-        from kvstore.backends.cluster.nodes import Nodes  # noqa: PLC0415
-        from kvstore.backends.cluster.store import HttpStore  # noqa: PLC0415
-        from kvstore.client.async_client import AsyncClient  # noqa: PLC0415
-
-        self.clients = {
-            name: AsyncClient(HttpStore([url], timeout_s=REQUEST_TIMEOUT_S)) for name, url in self.urls.items()
-        }
-        self.everyone = AsyncClient(HttpStore(list(self.urls.values()), timeout_s=REQUEST_TIMEOUT_S))
-        self.nodes = Nodes(list(self.urls.values()), retry=False)
-        self.nodes.open()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        try:
-            for client in (*self.clients.values(), self.everyone):
-                await client.close()
-            await self.nodes.close()
-        finally:
-            await self.stop()
-            if self._claim is not None:
-                self._claim.close()
-            if self._keep_folder:
-                note(f"the nodes' folders and logs are in {self.folder}")
-            else:
-                shutil.rmtree(self.folder, ignore_errors=True)
+    Raises DemoAborted after `timeout_s` seconds. `description` completes the message "... waiting for".
+    """
+    deadline = time.monotonic() + timeout_s
+    while (result := await probe()) is None:
+        if time.monotonic() > deadline:
+            raise DemoAborted(f"Timeout after {timeout_s:g} s of waiting for {description}")
+        await asyncio.sleep(POLL_INTERVAL_S)
+    return result

@@ -1,8 +1,7 @@
-"""Process A of the demo: takes a lock, is stopped, and writes under its fence without looking at a clock.
+"""The demo's "process A", which acquires a lock, is paused, and then writes without checking whether its lease expired.
 
-A program of its own, so that the system can really stop it:
-
-    python -m kvstore.cli.commands.demo.paused_holder ENDPOINTS LOCK KEY TTL_S
+It is a separate program so that the operating system can really pause it. The demo starts it with `python -m` and the
+arguments ENDPOINTS LOCK KEY TTL_S.
 """
 
 from __future__ import annotations
@@ -19,23 +18,25 @@ from kvstore.values import Fence
 
 
 def main(endpoints: str, lock_name: str, key: str, ttl_s: str) -> None:
-    """Tells on stdout, a line of JSON each, what it holds and what became of its write."""
+    """Acquire the lock, pause, and write the key. Print one JSON line for the fencing token and one for the write."""
     with kvstore.connect(endpoints.split(",")) as client:
         lock = client.lock(lock_name, ttl=float(ttl_s), wait=0, owner="process A")
         lock.acquire()
         fence = Fence(lock_name, lock.fence)
-        _tell("holds", fence=fence.fence)
-        os.kill(os.getpid(), signal.SIGSTOP)  # at the worst moment; whoever sends SIGCONT decides how long it takes
+        _print_event("holds", fence=fence.fence)
+        os.kill(os.getpid(), signal.SIGSTOP)  # Pause at the worst possible moment, until the demo sends SIGCONT.
         try:
             written = client.put(key, "written by A", fence=fence)
         except KvstoreError as error:
-            _tell("wrote", status=error.status, code=error.code, outcome=error.outcome, fence=error.fields.get("fence"))
+            _print_event(
+                "wrote", status=error.status, code=error.code, outcome=error.outcome, fence=error.fields.get("fence")
+            )
         else:
-            _tell("wrote", status=None, version=written.version)
+            _print_event("wrote", status=None, version=written.version)
 
 
-def _tell(event: str, **more: Any) -> None:
-    print(json.dumps({"event": event, **more}), flush=True)
+def _print_event(event: str, **fields: Any) -> None:
+    print(json.dumps({"event": event, **fields}), flush=True)
 
 
 if __name__ == "__main__":

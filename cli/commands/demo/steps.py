@@ -1,426 +1,337 @@
-"""The acts of the demo, in their order.
+"""The steps of the demo that show consistency levels, votes, node failures and recovery, in the order they run.
 
-Three nodes come up, and each of the three levels gives its receipt. Three candidates take part in a vote. Nodes are
-killed: what goes on, what is refused, and how it heals. Last, a lock holder is paused past its lease, wakes up and
-writes; the store refuses it.
+The last step, about fencing, is in `fencing.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import signal
-import subprocess
-import sys
 import time
 from typing import TYPE_CHECKING, Any
 
 from kvstore.api.paths import CLUSTER, PLACEMENT
-from kvstore.cli.commands.demo.narrator import NotSeen, Stage, Story
+from kvstore.cli.commands.demo.cluster import DemoCluster
+from kvstore.cli.commands.demo.narrator import Narrator, poll_until
 from kvstore.errors import NotApplied, OutcomeUnknown, QuorumUnavailable
-from kvstore.tools.local.cluster import HOST, plain_environment
-from kvstore.tools.local.node_process import NodePlan, NodeProcess
 
 if TYPE_CHECKING:
     from kvstore.client.async_client import AsyncClient
     from kvstore.values import Receipt, Value
 
+CANDIDATES = ("anna", "ben", "chloe")
+"""The candidates in the demo's vote, one for each node."""
+RETRY_DELAY_S = 0.02
+"""The delay after a failed write, so that the counter loop does not spin while no node is reachable."""
+WRITE_COUNT = 25
+"""The number of acknowledged writes to wait for before a node is killed, and again afterwards."""
+RECOVERY_TIMEOUT_S = 30.0
+"""The timeout for restarted nodes to become ready, and for replicas to converge. It allows for a busy machine."""
+NO_MAJORITY_TIMEOUT_S = 2.0
+"""The timeout of a strong write that is expected to fail. It is short so that the demo does not stall."""
+SURVIVOR_VALUE = "from the surviving node"
+"""The value that the last running node accepts in an eventual write, and that must later reach all replicas."""
 
-async def cluster_comes_up(stage: Stage, story: Story) -> None:
-    """Three processes, ready to answer."""
-    story.chapter("A cluster")
-    story.tell(
-        f"Three processes start on this machine: {', '.join(stage.names)}. Each has a folder of its own and speaks "
-        "plain HTTP, as if it stood on a machine of its own. Each keeps a copy of every key."
+
+async def start_cluster(cluster: DemoCluster, narrator: Narrator) -> None:
+    """Start the three nodes, and check that each one sees all three as alive."""
+    narrator.begin_step("Start a cluster")
+    narrator.explain(
+        f"Three nodes start on this machine: {', '.join(cluster.names)}. Each is a separate process with its own data "
+        "directory and HTTP port, as it would be on its own machine. Each stores a replica of every key."
     )
-    began = story.seconds
-    await stage.start()
-    await stage.wait_ready()
-    ready_s = story.seconds - began
+    started_s = narrator.elapsed_s
+    await cluster.start()
+    await cluster.wait_ready()
+    ready_s = narrator.elapsed_s - started_s
 
-    async def all_see_all() -> list[int] | None:
-        views = [await stage.nodes.get_json(CLUSTER, only=stage.urls[name]) for name in stage.names]
+    async def alive_counts_if_complete() -> list[int] | None:
+        views = [await cluster.nodes.get_json(CLUSTER, only=cluster.urls[name]) for name in cluster.names]
         alive = [sum(member["state"] in {"self", "alive"} for member in view["members"]) for view in views]
-        return alive if min(alive) == len(stage.names) else None
+        return alive if min(alive) == len(cluster.names) else None
 
-    alive = await story.until(all_see_all, "each node to see all three")
-    ports = ", ".join(str(node.plan.http_port) for node in stage.processes.values())
-    story.see(
+    alive = await poll_until(alive_counts_if_complete, "each node to see all three members")
+    ports = ", ".join(str(node.plan.http_port) for node in cluster.processes.values())
+    narrator.record(
         "cluster",
-        alive == [len(stage.names)] * len(stage.names),
-        f"ready after {ready_s:.1f} s, on ports {ports}; each node sees {min(alive)} members alive",
+        alive == [len(cluster.names)] * len(cluster.names),
+        f"Ready after {ready_s:.1f} s on ports {ports}. Each node sees {min(alive)} live members.",
     )
 
 
-async def levels(stage: Stage, story: Story) -> None:
-    """One write and one read at each level, each through another node where that matters."""
-    story.chapter("Each request chooses how much agreement it pays for")
-    story.tell("Every answer carries a receipt: the level it was given at, and which replicas stood behind it.")
-    written = await stage.clients["n1"].put("greeting", "hello", consistency="strong")
-    reads = [await stage.clients[name].get("greeting", consistency="strong") for name in stage.names]
-    shown = [read for read in reads if read is not None and (read.version, read.text) == (written.version, "hello")]
-    story.see(
+async def show_consistency_levels(cluster: DemoCluster, narrator: Narrator) -> None:
+    """Send requests at each consistency level, and check how many replicas each one needed."""
+    narrator.begin_step("Each request chooses its consistency level")
+    narrator.explain("Every response includes a receipt, which shows the consistency level and the replicas involved.")
+    written = await cluster.clients["n1"].put("greeting", "hello", consistency="strong")
+    reads = [await cluster.clients[name].get("greeting", consistency="strong") for name in cluster.names]
+    current = [read for read in reads if read is not None and (read.version, read.text) == (written.version, "hello")]
+    narrator.record(
         "strong",
-        written.level == "strong" and written.acks >= 2 and len(shown) == len(stage.names),
-        f"strong write through n1: {in_words(written.receipt)}. "
-        f"Strong reads through {', '.join(stage.names)}: {len(shown)} of {len(stage.names)} show it",
+        written.level == "strong" and written.acks >= 2 and len(current) == len(cluster.names),
+        f"Strong write through n1: {describe_receipt(written.receipt)}. "
+        f"Strong reads through {', '.join(cluster.names)}: {len(current)} of {len(cluster.names)} return it.",
     )
 
-    client = stage.clients["n2"]
+    client = cluster.clients["n2"]
     written = await client.put("visits", "1", consistency="weak")
 
-    async def read() -> Value | None:
+    async def read_new_version() -> Value | None:
         found = await client.get("visits", consistency="weak")
         return found if found is not None and found.version == written.version else None
 
-    found = await story.until(read, "the weak write to be read")
-    paid = [receipt.needed for receipt in (written.receipt, found.receipt) if receipt is not None]
-    story.see(
+    found = await poll_until(read_new_version, "a weak read to return the weak write")
+    needed = [receipt.needed for receipt in (written.receipt, found.receipt) if receipt is not None]
+    narrator.record(
         "weak",
-        written.level == "weak" and found.text == "1" and paid == [1, 1],
-        f"weak write through n2: {in_words(written.receipt)}. Weak read: {in_words(found.receipt)}",
+        written.level == "weak" and found.text == "1" and needed == [1, 1],
+        f"Weak write through n2: {describe_receipt(written.receipt)}. Weak read: {describe_receipt(found.receipt)}.",
     )
 
-    all_written = [
-        await stage.clients[name].put(f"seen/{name}", "was here", consistency="eventual") for name in stage.names
+    writes = [
+        await cluster.clients[name].put(f"seen/{name}", "was here", consistency="eventual") for name in cluster.names
     ]
-    story.see(
+    narrator.record(
         "eventual",
-        all(one.level == "eventual" and one.receipt is not None and one.receipt.needed == 1 for one in all_written),
-        f"one eventual write through each node; the last: {in_words(all_written[-1].receipt)}",
+        all(write.level == "eventual" and write.receipt is not None and write.receipt.needed == 1 for write in writes),
+        f"Each node accepted an eventual write. The last write: {describe_receipt(writes[-1].receipt)}.",
     )
 
 
-def in_words(receipt: Receipt | None) -> str:
-    """A receipt for people."""
+def describe_receipt(receipt: Receipt | None) -> str:
+    """Describe how many replicas a request needed and which ones responded."""
     if receipt is None:
         return "no receipt"
-    kept = ", kept for the absent" if receipt.hinted else ""
-    who = " and ".join(receipt.replicas) or "none"
-    return f"{receipt.needed} of {receipt.n} replicas needed, {receipt.acks} answered ({who}){kept}"
+    hints = ", with hints stored for the unreachable replicas" if receipt.hinted else ""
+    replicas = " and ".join(receipt.replicas) or "none"
+    return f"{receipt.needed} of {receipt.n} replicas needed, {receipt.acks} responded ({replicas}){hints}"
 
 
-CANDIDATES = ("anna", "ben", "chloe")
-
-
-async def vote(stage: Stage, story: Story) -> None:
-    """Exactly one wins, all are told the same, and so is who comes late."""
-    story.chapter("A vote")
-    story.tell(
-        f"{', '.join(CANDIDATES)} propose themselves at the same moment, each through another node. Whoever has a "
-        "majority of the replicas first has won, once and for ever."
+async def hold_vote(cluster: DemoCluster, narrator: Narrator) -> None:
+    """Propose three candidates concurrently and one later, and check that all of them get the same winner."""
+    narrator.begin_step("A vote")
+    narrator.explain(
+        f"The candidates {', '.join(CANDIDATES)} propose themselves at the same time, each through a different node. "
+        "The first proposal that reaches a majority of the replicas wins permanently."
     )
-    clients = list(stage.clients.values())
-    told = await asyncio.gather(
+    clients = list(cluster.clients.values())
+    decisions = await asyncio.gather(
         *(client.vote("captain", candidate) for client, candidate in zip(clients, CANDIDATES, strict=True))
     )
-    winners = {decision.winner for decision in told}
-    story.see(
-        "vote",
-        len(winners) == 1 and winners <= set(CANDIDATES) and sum(decision.is_new for decision in told) <= 1,
-        f"{' and '.join(sorted(winners))} won; told to "
-        + ", ".join(f"{candidate}: {decision.winner}" for candidate, decision in zip(CANDIDATES, told, strict=True)),
+    winners = {decision.winner for decision in decisions}
+    views = ", ".join(
+        f"{candidate} sees {decision.winner}" for candidate, decision in zip(CANDIDATES, decisions, strict=True)
     )
-    late = await stage.clients["n3"].vote("captain", "dora")
-    story.see(
+    narrator.record(
+        "vote",
+        len(winners) == 1 and winners <= set(CANDIDATES) and sum(decision.is_new for decision in decisions) <= 1,
+        f"The winner is {' and '.join(sorted(winners))}: {views}.",
+    )
+    late = await cluster.clients["n3"].vote("captain", "dora")
+    narrator.record(
         "vote-stands",
         {late.winner} == winners and not late.is_new,
-        f"dora comes late, through n3, and is told: {late.winner}",
+        f"A fourth candidate, dora, votes later through n3 and learns that {late.winner} won.",
     )
 
 
-PAUSE_S = 0.02
-"""After a write that was not acknowledged, so that nobody spins while all nodes are away."""
-
-
-class SteadyWriter:
-    """The only writer of its key, one write at a time. An async context manager."""
+class CounterWriter:
+    """An async context manager that writes 1, 2, 3, ... to one key in the background, one strong write at a time."""
 
     KEY = "counter"
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._over = asyncio.Event()
+        self._stop = asyncio.Event()
         self._task: asyncio.Task[None]
         self.acknowledged: list[int] = []
         self.unknown: list[int] = []
-        """Those that may be applied, or not."""
-        self.longest_wait_s = 0.0
-        """From one acknowledged write to the next."""
+        """The numbers whose writes have an unknown outcome, and therefore may or may not have been applied."""
+        self.longest_gap_s = 0.0
+        """The longest time between two consecutive acknowledged writes."""
 
-    async def __aenter__(self) -> SteadyWriter:
-        self._task = asyncio.get_running_loop().create_task(self._write())
+    async def __aenter__(self) -> CounterWriter:
+        self._task = asyncio.get_running_loop().create_task(self._write_loop())
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._over.set()
-        if kind is not None:
+    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self._stop.set()
+        if error_type is not None:
             self._task.cancel()
         await asyncio.wait([self._task])
-        if kind is None:
+        if error_type is None:
             self._task.result()
 
     async def has_acknowledged(self, count: int) -> bool | None:
-        """True once so many writes were acknowledged, None before. Raises what ended the writer."""
+        """Return True once `count` writes are acknowledged, and None until then. Raises if the write loop failed."""
         if self._task.done():
             self._task.result()
         return True if len(self.acknowledged) >= count else None
 
-    def may_be_read(self, number: int) -> bool:
-        """Whether a strong read after the last write may show this number: the last acknowledged, or an unknown one."""
+    def is_valid_final_value(self, number: int) -> bool:
+        """Return whether a final strong read may return `number`: the last acknowledged write or an unknown one."""
         return number in self.acknowledged[-1:] or number in self.unknown
 
-    async def _write(self) -> None:
+    async def _write_loop(self) -> None:
         number = 0
-        last_at = time.monotonic()
-        while not self._over.is_set():
+        last_acknowledged_s = time.monotonic()
+        while not self._stop.is_set():
             number += 1
             try:
                 await self._client.put(self.KEY, str(number), consistency="strong")
             except (OutcomeUnknown, NotApplied) as error:
                 self.unknown += [number] if isinstance(error, OutcomeUnknown) else []
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
             else:
                 self.acknowledged.append(number)
-                self.longest_wait_s = max(self.longest_wait_s, time.monotonic() - last_at)
-                last_at = time.monotonic()
+                self.longest_gap_s = max(self.longest_gap_s, time.monotonic() - last_acknowledged_s)
+                last_acknowledged_s = time.monotonic()
 
 
-WRITES = 25
-"""Acknowledged before the kill, and again after it."""
-READY_S = 30.0
-"""For nodes to come back, on a busy machine."""
-WITHOUT_MAJORITY_TIMEOUT_S = 2.0
-
-
-async def node_killed(stage: Stage, story: Story) -> str:
-    """The busiest node is killed while strong writes run; which one."""
-    story.chapter("A node dies")
-    victim = str((await stage.nodes.get_json(PLACEMENT, {"key": SteadyWriter.KEY}))["primary"])
-    story.tell(
-        f"A program counts up a number with strong writes, one after another. In the midst of it {victim}, through "
-        "which all writes of this key go, gets kill -9: no goodbye, as when the power fails."
+async def kill_primary(cluster: DemoCluster, narrator: Narrator) -> str:
+    """Kill a key's primary during strong writes, check that no write is lost, and return the killed node's name."""
+    narrator.begin_step("A node crashes")
+    primary = str((await cluster.nodes.get_json(PLACEMENT, {"key": CounterWriter.KEY}))["primary"])
+    narrator.explain(
+        f"A client increments a counter with one strong write after another. All writes to this key go through its "
+        f"primary, {primary}. The demo now kills that node with SIGKILL, so that it cannot shut down cleanly."
     )
-    async with SteadyWriter(stage.everyone) as writer:
-        await story.until(lambda: writer.has_acknowledged(WRITES), f"{WRITES} acknowledged writes")
-        pid = stage.processes[victim].pid
-        await stage.kill(victim)
+    async with CounterWriter(cluster.failover_client) as writer:
+        await poll_until(lambda: writer.has_acknowledged(WRITE_COUNT), f"{WRITE_COUNT} acknowledged writes")
+        pid = cluster.processes[primary].pid
+        await cluster.kill(primary)
         before = len(writer.acknowledged)
-        await story.until(lambda: writer.has_acknowledged(before + WRITES), f"{WRITES} writes after the kill")
-    story.see(
+        await poll_until(lambda: writer.has_acknowledged(before + WRITE_COUNT), f"{WRITE_COUNT} writes after the crash")
+    narrator.record(
         "node-lost",
-        pid is not None and len(writer.acknowledged) >= before + WRITES,
-        f"{victim} (process {pid}) is gone; {before} writes were acknowledged before and "
-        f"{len(writer.acknowledged) - before} after, with {writer.longest_wait_s:.2f} s between two of them at most. "
-        f"{len(writer.unknown)} got no answer: the program was told that nobody knows whether it was applied",
+        pid is not None and len(writer.acknowledged) >= before + WRITE_COUNT,
+        f"Killed {primary} (process {pid}). {before} writes were acknowledged before the crash and "
+        f"{len(writer.acknowledged) - before} after it, with a longest gap of {writer.longest_gap_s:.2f} s. "
+        f"Writes with an unknown outcome: {len(writer.unknown)}.",
     )
-    survivor = stage.others(victim)[0]
-    read = await stage.clients[survivor].get(SteadyWriter.KEY, consistency="strong")
+    survivor = cluster.others(primary)[0]
+    read = await cluster.clients[survivor].get(CounterWriter.KEY, consistency="strong")
     found = int(read.text) if read is not None else None
-    story.see(
+    narrator.record(
         "nothing-lost",
-        found is not None and writer.may_be_read(found),
-        f"a strong read through {survivor} shows {found}; the last acknowledged was {writer.acknowledged[-1]}",
+        found is not None and writer.is_valid_final_value(found),
+        f"A strong read through {survivor} returns {found}. The last acknowledged write was {writer.acknowledged[-1]}.",
     )
-    return victim
+    return primary
 
 
-async def majority_lost(stage: Stage, story: Story, dead: str) -> tuple[str, str]:
-    """A second node is killed; the node that is left, and the text that it refused."""
-    story.chapter("The majority is lost")
-    second, alone = stage.others(dead)
-    await stage.everyone.put("motto", "small steps", consistency="strong")
-    await stage.kill(second)
-    story.tell(
-        f"{second} is killed, too. {alone} is alone and can't know whether the other two are dead or just can't be "
-        "reached. A strong write that it took now could contradict one of theirs."
+async def lose_majority(cluster: DemoCluster, narrator: Narrator, killed_node: str) -> tuple[str, str]:
+    """Kill a second node, and check that the last node rejects strong writes but accepts eventual ones.
+
+    Returns:
+        The name of the surviving node, and the value of the strong write that it rejected.
+    """
+    narrator.begin_step("The majority is lost")
+    second, survivor = cluster.others(killed_node)
+    await cluster.failover_client.put("motto", "small steps", consistency="strong")
+    await cluster.kill(second)
+    narrator.explain(
+        f"The demo kills {second} too. {survivor} cannot tell whether the other two are down or only unreachable. "
+        "If it accepted a strong write now, that write could conflict with one that they accept."
     )
-    refused, text = await _refusal(stage, story, alone)
-    story.see(
+    rejection, rejected_value = await _write_until_rejected(cluster, survivor)
+    narrator.record(
         "refused",
-        (refused.status, refused.outcome) == (503, "not-applied")
-        and refused.fields.get("needed", 0) >= 2
-        and refused.fields.get("got") == 1,
-        f"strong write through {alone}: {refused.status} {refused.code}, needed={refused.fields.get('needed')}, "
-        f"got={refused.fields.get('got')}, outcome: {refused.outcome}",
+        (rejection.status, rejection.outcome) == (503, "not-applied")
+        and rejection.fields.get("needed", 0) >= 2
+        and rejection.fields.get("got") == 1,
+        f"Strong write through {survivor}: {rejection.status} {rejection.code}, "
+        f"needed={rejection.fields.get('needed')}, got={rejection.fields.get('got')}, outcome: {rejection.outcome}.",
     )
-    taken = await stage.clients[alone].put("note", "from a lonely node", consistency="eventual")
-    read = await stage.clients[alone].get("note", consistency="eventual")
-    story.see(
+    written = await cluster.clients[survivor].put("note", SURVIVOR_VALUE, consistency="eventual")
+    read = await cluster.clients[survivor].get("note", consistency="eventual")
+    narrator.record(
         "taken",
-        taken.level == "eventual" and read is not None and read.version == taken.version,
-        f"eventual write through {alone}: {in_words(taken.receipt)}",
+        written.level == "eventual" and read is not None and read.version == written.version,
+        f"Eventual write through {survivor}: {describe_receipt(written.receipt)}.",
     )
-    return alone, text
+    return survivor, rejected_value
 
 
-async def heal(stage: Stage, story: Story, alone: str, refused: str) -> None:
-    """Both nodes come back on the folders that they left."""
-    story.chapter("The cluster heals")
-    back = stage.others(alone)
-    story.tell(f"{' and '.join(back)} start again, on the folders that they left behind.")
-    began = story.seconds
-    await stage.start(*back)
-    await stage.wait_ready(within_s=READY_S)
-    before = await stage.clients[back[0]].get("motto", consistency="strong")
-    shown = None if before is None else before.text
-    story.see(
-        "not-applied",
-        shown is not None and shown != refused,
-        f"a strong read through {back[0]} shows {shown!r}, not the refused {refused!r}",
-    )
-    written = await stage.clients[back[1]].put("motto", "great leaps", consistency="strong")
-    story.see(
-        "healed",
-        written.level == "strong" and written.acks >= 2,
-        f"strong write through {back[1]}, {story.seconds - began:.1f} s after: {in_words(written.receipt)}",
-    )
+async def _write_until_rejected(cluster: DemoCluster, survivor: str) -> tuple[QuorumUnavailable, str]:
+    """Send strong writes to the surviving node until one is rejected, and return the error and the rejected value.
 
-
-async def convergence(stage: Stage, story: Story) -> None:
-    """Each node is asked which version each replica holds of each key, until all say the same."""
-    story.chapter("The replicas converge")
-    keys = ["greeting", "visits", "note", "motto", SteadyWriter.KEY, *(f"seen/{name}" for name in stage.names)]
-    story.tell(
-        f"Two nodes were away while others wrote. Nobody repairs anything by hand. Each node is asked which versions "
-        f"all three replicas hold of {len(keys)} keys."
-    )
-    began = story.seconds
-
-    async def same_everywhere() -> list[str] | None:
-        held = [await _held(stage, key) for key in keys]
-        same = all(len(versions) == 1 and None not in versions for versions in held)
-        return [str(versions.pop()) for versions in held] if same else None
-
-    await story.until(same_everywhere, "all replicas to hold the same versions", READY_S)
-    read = [await stage.clients[name].get("note", consistency="weak") for name in stage.names]
-    texts = {value.text if value is not None else None for value in read}
-    story.see(
-        "converged",
-        texts == {"from a lonely node"},
-        f"{len(keys)} keys x 3 replicas, as told by each of the 3 nodes: one version per key, "
-        f"{story.seconds - began:.1f} s after the question. What the lonely node took is on all three",
-    )
-
-
-async def _held(stage: Stage, key: str) -> set[Any]:
-    """All versions that the nodes tell of the key's replicas; a replica without one is None."""
-    versions = set()
-    for name in stage.names:
-        query = {"key": key, "versions": "true"}
-        replicas = (await stage.nodes.get_json(PLACEMENT, query, only=stage.urls[name]))["replicas"]
-        versions |= {replica["version"] for replica in replicas}
-        if len(replicas) != len(stage.names):
-            versions.add(None)
-    return versions
-
-
-async def _refusal(stage: Stage, story: Story, alone: str) -> tuple[QuorumUnavailable, str]:
-    """The first refusal, and what it refused.
-
-    Until the node has noticed that it is alone, a write may begin, and end unknown; such a one has another text.
+    Until the node notices that its peers are down, a write may start and end with an unknown outcome. Such a write may
+    be applied later, so every attempt uses a different value.
     """
     attempts = 0
 
     async def attempt() -> tuple[QuorumUnavailable, str] | None:
         nonlocal attempts
         attempts += 1
-        text = f"attempt {attempts} without a majority"
+        value = f"attempt {attempts} without a majority"
         try:
-            await stage.clients[alone].put("motto", text, consistency="strong", timeout=WITHOUT_MAJORITY_TIMEOUT_S)
-        except QuorumUnavailable as refused:
-            return refused, text
+            await cluster.clients[survivor].put("motto", value, consistency="strong", timeout=NO_MAJORITY_TIMEOUT_S)
+        except QuorumUnavailable as rejection:
+            return rejection, value
         except OutcomeUnknown:
             pass
         return None
 
-    return await story.until(attempt, f"{alone} to refuse a strong write")
+    return await poll_until(attempt, f"{survivor} to reject a strong write")
 
 
-LOCK = "report"
-KEY = "report"
-TTL_S = 2.0
-"""The lease: short, because the story waits for its end."""
-TAKE_OVER_S = 30.0
-"""How long the successor waits in line."""
-
-
-async def fencing(stage: Stage, story: Story) -> None:
-    """A real process holds a lock, is stopped by the system, and goes on as if no time had passed."""
-    story.chapter("A paused lock holder")
-    story.tell(
-        f"Process A, a program of its own, takes the lock {LOCK!r} for {TTL_S:g} s and is about to write. Then the "
-        "system stops it (SIGSTOP), as a long pause or an overloaded machine would. It can't notice."
+async def restart_nodes(cluster: DemoCluster, narrator: Narrator, survivor: str, rejected_value: str) -> None:
+    """Restart the two killed nodes, and check that the rejected write was not applied and that strong writes work."""
+    narrator.begin_step("The cluster recovers")
+    restarted = cluster.others(survivor)
+    narrator.explain(f"{' and '.join(restarted)} restart with their existing data directories.")
+    started_s = narrator.elapsed_s
+    await cluster.start(*restarted)
+    await cluster.wait_ready(within_s=RECOVERY_TIMEOUT_S)
+    read = await cluster.clients[restarted[0]].get("motto", consistency="strong")
+    current_value = None if read is None else read.text
+    narrator.record(
+        "not-applied",
+        current_value is not None and current_value != rejected_value,
+        f"A strong read through {restarted[0]} returns {current_value!r}, not the rejected value {rejected_value!r}.",
     )
-    command = [sys.executable, "-P", "-m", "kvstore.cli.commands.demo.paused_holder"]
-    command += [",".join(stage.urls.values()), LOCK, KEY, str(TTL_S)]
-    holder = NodeProcess(NodePlan("process A", HOST, 0, stage.folder / "process-a", command, plain_environment()))
-    await holder.start()
-    try:
-        await _succeeded(stage, story, holder)
-    finally:
-        holder.send_signal(signal.SIGKILL)
-        await holder.wait_for_exit()
+    written = await cluster.clients[restarted[1]].put("motto", "great leaps", consistency="strong")
+    narrator.record(
+        "healed",
+        written.level == "strong" and written.acks >= 2,
+        f"Strong write through {restarted[1]}, {narrator.elapsed_s - started_s:.1f} s after the restart: "
+        f"{describe_receipt(written.receipt)}.",
+    )
 
 
-async def _succeeded(stage: Stage, story: Story, holder: NodeProcess) -> None:
-    """B takes the lock over and writes; then A goes on."""
+async def wait_for_convergence(cluster: DemoCluster, narrator: Narrator) -> None:
+    """Poll every node until all replicas of each demo key have the same version."""
+    narrator.begin_step("The replicas converge")
+    keys = ["greeting", "visits", "note", "motto", CounterWriter.KEY, *(f"seen/{name}" for name in cluster.names)]
+    narrator.explain(
+        "Two nodes missed writes while they were down, and the cluster repairs them automatically. The demo asks each "
+        f"node which versions of {len(keys)} keys the three replicas have."
+    )
+    started_s = narrator.elapsed_s
 
-    async def told(event: str, stopped: bool) -> dict[str, Any] | None:
-        return _told(holder, event) if _is_stopped(holder) is stopped else None
+    async def versions_if_converged() -> list[str] | None:
+        versions_by_key = [await _replica_versions(cluster, key) for key in keys]
+        is_converged = all(len(versions) == 1 and None not in versions for versions in versions_by_key)
+        return [str(versions.pop()) for versions in versions_by_key] if is_converged else None
 
-    first = await story.until(lambda: told("holds", stopped=True), "process A to hold the lock and to be stopped")
-    story.tell(f"A holds it with fence {first['fence']} and is stopped now. Process B asks for the same lock.")
-    asked = story.seconds
-    lock = stage.everyone.lock(LOCK, ttl=TTL_S * 10, wait=TAKE_OVER_S, owner="process B")
-    async with lock:
-        written = await stage.everyone.put(KEY, "written by B", fence=lock)
-        story.see(
-            "taken-over",
-            lock.fence > first["fence"] and _is_stopped(holder),
-            f"B has it after {story.seconds - asked:.1f} s, under the higher fence {lock.fence}, and writes",
-        )
-        story.tell("A goes on (SIGCONT). By its own account it still holds the lock, and it writes.")
-        holder.send_signal(signal.SIGCONT)
-        last = await story.until(lambda: told("wrote", stopped=False), "process A to write")
-        story.see(
-            "fenced",
-            (last.get("status"), last.get("code"), last.get("outcome")) == (412, "fenced", "not-applied"),
-            f"A writes with fence {first['fence']}: {_outcome(last)}",
-        )
-        read = await stage.everyone.get(KEY, consistency="strong")
-        story.see(
-            "kept",
-            read is not None and (read.text, read.version) == ("written by B", written.version),
-            f"a strong read shows {read.text if read is not None else None!r}",
-        )
+    await poll_until(versions_if_converged, "all replicas to have the same versions", RECOVERY_TIMEOUT_S)
+    reads = [await cluster.clients[name].get("note", consistency="weak") for name in cluster.names]
+    values = {read.text if read is not None else None for read in reads}
+    narrator.record(
+        "converged",
+        values == {SURVIVOR_VALUE},
+        f"After {narrator.elapsed_s - started_s:.1f} s, every node reports one version for each of the {len(keys)} "
+        "keys. The eventual write that the surviving node accepted has reached all three replicas.",
+    )
 
 
-def _told(holder: NodeProcess, event: str) -> dict[str, Any] | None:
-    """What it has said of that event, if it has. Raises NotSeen when it has ended without a word of it."""
-    told: dict[str, Any]
-    for line in holder.log_tail().splitlines():
-        if line.strip().startswith("{") and (told := json.loads(line))["event"] == event:
-            return told
-    if holder.pid is None:
-        raise NotSeen(f"process A ended early; it wrote last:{holder.log_tail()}")
-    return None
-
-
-def _is_stopped(holder: NodeProcess) -> bool:
-    """Whether it is stopped, by the word of the system."""
-    if holder.pid is None:
-        return False
-    if not hasattr(os, "waitid"):  # macOS before Python 3.13
-        state = subprocess.run(["ps", "-o", "stat=", "-p", str(holder.pid)], capture_output=True, check=False).stdout
-        return state.strip().startswith(b"T")
-    found = os.waitid(os.P_PID, holder.pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT)
-    return found is not None and found.si_status == signal.SIGSTOP
-
-
-def _outcome(told: dict[str, Any]) -> str:
-    """What became of the write, for people."""
-    if told.get("status") is None:
-        return f"taken, version {told.get('version')}"
-    return f"{told['status']} {told['code']}, outcome: {told['outcome']}; the key has seen fence {told.get('fence')}"
+async def _replica_versions(cluster: DemoCluster, key: str) -> set[Any]:
+    """Return all versions that any node reports for a key's replicas. None stands for a replica without the key."""
+    versions = set()
+    for name in cluster.names:
+        query = {"key": key, "versions": "true"}
+        replicas = (await cluster.nodes.get_json(PLACEMENT, query, only=cluster.urls[name]))["replicas"]
+        versions |= {replica["version"] for replica in replicas}
+        if len(replicas) != len(cluster.names):
+            versions.add(None)
+    return versions

@@ -1,13 +1,13 @@
-"""The folder that an export writes: every file appears whole or not at all, and nothing outside is ever touched.
+"""Writes the files of an export atomically, and never touches anything outside the target directory.
 
-Keys come from strangers. Each step of a path is opened below the one before and never through a symbolic link,
-so no key can lead out of the folder. A file is written aside first, under a name that follows from its own, so that
-even what a killed export left there is used up by the next.
+Keys are untrusted input. Each path component is opened relative to its parent and never through a symbolic link, so no
+key can escape the directory. Each file is first written under a temporary name that is derived from its path and then
+renamed. The next export removes any temporary files that a killed export left behind.
 
-A key's file has the key's own path where that can be. Where it can't, the file stands in a folder of ours and a note
-says whose it is (Note). What can be is for the file system to say: some take `a` for `A`, and some write a name
-in another form. So a path counts as there only if it was listed or made by us, letter for letter, and a new name must
-be free. Nothing is ever deleted but our own remains.
+A key's file uses the key as its path if possible. Otherwise the file goes into the metadata directory, and the manifest
+records its key (see `cli/common/export_format.py`). Which paths are possible depends on the file system: some ignore
+case, and some normalise Unicode. So a path counts as existing only if exactly that spelling was listed or created here,
+and a new name must not resolve to any existing file. An export never deletes the user's files.
 """
 
 from __future__ import annotations
@@ -25,261 +25,277 @@ from functools import cached_property
 from pathlib import Path
 from threading import RLock
 
-from kvstore.cli.common.export_format import (
-    NOTES,
-    NOTES_NAME,
-    OWN_FOLDER,
-    PARTIAL,
-    Note,
-    Stored,
-    entries_below,
-    lines_of,
-    note_of,
-    own_place,
-    read_notes,
-    text_of,
-)
 from kvstore.cli.common.errors import CommandFailed
+from kvstore.cli.common.export_format import (
+    MANIFEST_NAME,
+    MANIFEST_PATH,
+    METADATA_DIRECTORY,
+    TEMPORARY_PREFIX,
+    ManifestRecord,
+    StoredValue,
+    encode_manifest,
+    encode_records,
+    fallback_path,
+    manifest_record_for,
+    read_manifest,
+    walk_directory,
+)
 
-OF_THE_DISK = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO})
-"""What no other name would help against, and no other key either."""
+DISK_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO})
+"""The errors that affect the whole disk, so that trying another file name or another key is pointless."""
 
-_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-_PLAIN = re.compile(r"\.?[a-z0-9_-]+(\.[a-z0-9_-]+)*")
-"""A name that every file system keeps as it is."""
-_FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-_NEW = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
-
-
-def folders_of(paths: Iterable[str]) -> set[str]:
-    """Every folder that these paths need."""
-    return {path[:at] for path in paths for at, sign in enumerate(path) if sign == "/"}
+_PORTABLE_NAME = re.compile(r"\.?[a-z0-9_-]+(\.[a-z0-9_-]+)*")
+"""Matches file names that every file system stores unchanged."""
+_DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_READ_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+_CREATE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
-def is_path(key: str) -> bool:
-    """Whether the key can be a path below a folder, and not one of ours."""
-    return not any(part in ("", ".", "..") or part.casefold() == OWN_FOLDER for part in key.split("/"))
+def _parent_directories(paths: Iterable[str]) -> set[str]:
+    """Return all ancestor directories of the given relative paths."""
+    return {path[:index] for path in paths for index, character in enumerate(path) if character == "/"}
 
 
-class TargetFolder:
-    """A folder that one export at a time writes to. Use it as a context manager."""
+def _is_safe_path(key: str) -> bool:
+    """Return whether a key is a normalised relative path that stays outside the metadata directory."""
+    return not any(part in ("", ".", "..") or part.casefold() == METADATA_DIRECTORY for part in key.split("/"))
 
-    def __init__(self, folder: Path) -> None:
-        self.path = folder
-        self._root = -1
+
+class TargetDirectory:
+    """The directory that an export writes to. It is a context manager that locks out other exports."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._root_fd = -1
         self._lock = RLock()
         self._files: set[str] = set()
-        """What is there and is no folder."""
-        self._folders: set[str] = set()
-        self._untouched: set[str] = set()
-        """Files that no key was stored in."""
-        self._needed_folders: set[str] = set()
-        self._notes: dict[str, Note] = {}
-        self._had_notes = False
-        self._log = -1
-        """The file of notes, open for more; -1 as long as there was nothing new to say."""
+        """The relative paths of all existing entries that are not directories."""
+        self._directories: set[str] = set()
+        self._unrelated_files: set[str] = set()
+        """The regular files that existed before the export and that no exported key has been matched to so far."""
+        self._reserved_directories: set[str] = set()
+        self._records: dict[str, ManifestRecord] = {}
+        self._had_manifest = False
+        self._manifest_fd = -1
+        """The manifest, opened for appending, or -1 if no record has changed yet."""
 
-    def __enter__(self) -> TargetFolder:
-        """Makes the folder and takes it. Raises CommandFailed when it can't."""
+    def __enter__(self) -> TargetDirectory:
+        """Create, lock and scan the directory. Raises CommandFailed if it is not writable or is already locked."""
         try:
             self.path.mkdir(parents=True, exist_ok=True)
-            self._root = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            fcntl.flock(self._root, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._root_fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            fcntl.flock(self._root_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            raise CommandFailed(f"another export is writing to {self.path}") from error
+            raise CommandFailed(f"Directory in use: another export is writing to {self.path}") from error
         except OSError as error:
-            raise CommandFailed(f"{self.path} can't be written to: {error.strerror}") from error
-        noted = read_notes(self.path, may_be_cut=True)
-        self._had_notes = noted is not None
-        self._notes = noted or {}
-        for entry in entries_below(self.path):
-            if entry.is_folder:
-                self._folders.add(entry.path)
-            elif entry.path.startswith(f"{OWN_FOLDER}/{PARTIAL}"):
+            raise CommandFailed(f"Cannot write to {self.path}: {error.strerror}") from error
+        records = read_manifest(self.path, allow_truncated=True)
+        self._had_manifest = records is not None
+        self._records = records or {}
+        for entry in walk_directory(self.path):
+            if entry.is_directory:
+                self._directories.add(entry.path)
+            elif entry.path.startswith(f"{METADATA_DIRECTORY}/{TEMPORARY_PREFIX}"):
                 with suppress(OSError):
                     (self.path / entry.path).unlink()
             else:
                 self._files.add(entry.path)
-                if entry.trouble is None:
-                    self._untouched.add(entry.path)
+                if entry.skip_reason is None:
+                    self._unrelated_files.add(entry.path)
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is None:
-            with suppress(OSError):  # the notes are right as they are, only longer than need be
-                self._tidy_notes()
-        with suppress(OSError):  # there is something in it, or it never was
-            (self.path / OWN_FOLDER).rmdir()
-        with self._lock:  # after a second Ctrl-C threads may still be at work: they must not meet others' numbers
-            if self._log >= 0:
-                os.close(self._log)
-            os.close(self._root)
-            self._root = self._log = -1
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type is None:
+            with suppress(OSError):  # Without compaction the manifest is still correct, only longer.
+                self._compact_manifest()
+        with suppress(OSError):  # The metadata directory is not empty, or was never created.
+            (self.path / METADATA_DIRECTORY).rmdir()
+        # After a second Ctrl-C, worker threads may still run. They must not use a descriptor number that was reused.
+        with self._lock:
+            if self._manifest_fd >= 0:
+                os.close(self._manifest_fd)
+            os.close(self._root_fd)
+            self._root_fd = -1
+            self._manifest_fd = -1
 
-    def expect(self, keys: Iterable[str]) -> None:
-        """Says what will be stored: a key that others make a folder leaves them its place."""
-        self._needed_folders = folders_of(key for key in keys if is_path(key))
+    def reserve_directories(self, keys: Iterable[str]) -> None:
+        """Reserve the directories that the keys need. If both `a` and `a/b` are keys, `a` gets a fallback path."""
+        self._reserved_directories = _parent_directories(key for key in keys if _is_safe_path(key))
 
-    def store(self, key: str, stored: Stored) -> bool:
-        """Makes a file hold this value, with what is known of it. False when one already did. Raises OSError.
+    def store(self, key: str, stored: StoredValue) -> bool:
+        """Write a key's file and manifest record, and return False if both were already up to date.
 
-        Safe to call from several threads, for different keys.
+        Several threads may call this method at the same time for different keys. Raises OSError if the write fails.
         """
-        place = own_place(key)
-        if place not in self._files and self._may_have_its_path(key):
+        fallback = fallback_path(key)
+        if fallback not in self._files and self._can_use_key_as_path(key):
             try:
                 return self._store_at(key, key, stored)
             except OSError as error:
-                if error.errno in OF_THE_DISK:
+                if error.errno in DISK_ERRORS:
                     raise
-        return self._store_at(place, key, stored)
+        return self._store_at(fallback, key, stored)
 
-    def refuses_all(self, error: OSError) -> bool:
-        """Whether what one key met here would meet all others."""
-        return error.errno in OF_THE_DISK or not os.access(self.path, os.W_OK | os.X_OK)
+    def affects_all_keys(self, error: OSError) -> bool:
+        """Return whether an error from `store()` would occur for every other key too, as with a full disk."""
+        return error.errno in DISK_ERRORS or not os.access(self.path, os.W_OK | os.X_OK)
 
-    def other_keys(self) -> list[str]:
-        """The keys of files that were there and got nothing: an import would store them, too."""
+    def unrelated_keys(self) -> list[str]:
+        """Return the keys under which an import would store the existing files that are not part of this export."""
         now = datetime.now(UTC)
         keys = []
-        for path in sorted(self._untouched):
-            note = self._notes.get(path, Note(path))
-            key = path if note.key is None else note.key
-            if (key != path or is_path(path)) and not note.is_over(now):
+        for path in sorted(self._unrelated_files):
+            record = self._records.get(path, ManifestRecord(path))
+            key = path if record.key is None else record.key
+            if (key != path or _is_safe_path(path)) and not record.is_expired(now):
                 keys.append(key)
         return keys
 
-    def _may_have_its_path(self, key: str) -> bool:
-        return is_path(key) and (key not in self._needed_folders or key in self._files)
+    def _can_use_key_as_path(self, key: str) -> bool:
+        return _is_safe_path(key) and (key not in self._reserved_directories or key in self._files)
 
-    def _store_at(self, path: str, key: str, stored: Stored) -> bool:
-        *folders, name = path.split("/")
-        note = note_of(path, key, stored)
-        with self._opened(folders) as folder:
+    def _store_at(self, path: str, key: str, stored: StoredValue) -> bool:
+        *parents, name = path.split("/")
+        record = manifest_record_for(path, key, stored)
+        with self._open_directory(parents) as directory_fd:
             is_new = path not in self._files
-            if not is_new and _holds(folder, name, stored.value):
-                is_written = self._say(note)
+            if not is_new and _file_equals(directory_fd, name, stored.value):
+                is_written = self._append_record(record)
             else:
-                self._write(folder, name, stored.value, note, is_new)
+                self._write_file(directory_fd, name, stored.value, record, is_new)
                 is_written = True
         self._files.add(path)
-        self._untouched.discard(path)
+        self._unrelated_files.discard(path)
         return is_written
 
     @contextmanager
-    def _opened(self, folders: list[str]) -> Iterator[int]:
-        """The folder at the end of these steps; made where it is missing."""
-        current = os.dup(self._root)
+    def _open_directory(self, components: list[str]) -> Iterator[int]:
+        """Yield a descriptor for the subdirectory with the given path components, and create any that are missing."""
+        current_fd = os.dup(self._root_fd)
         try:
-            for depth, step in enumerate(folders, 1):
-                self._make_folder(current, step, "/".join(folders[:depth]))
-                below = os.open(step, _FOLDER, dir_fd=current)
-                os.close(current)
-                current = below
-            yield current
+            for depth, name in enumerate(components, 1):
+                self._ensure_directory(current_fd, name, "/".join(components[:depth]))
+                child_fd = os.open(name, _DIRECTORY_FLAGS, dir_fd=current_fd)
+                os.close(current_fd)
+                current_fd = child_fd
+            yield current_fd
         finally:
-            os.close(current)
+            os.close(current_fd)
 
-    def _make_folder(self, above: int, name: str, path: str) -> None:
+    def _ensure_directory(self, parent_fd: int, name: str, path: str) -> None:
         with self._lock:
-            if path not in self._folders:
-                self._require_kept(name)
-                os.mkdir(name, dir_fd=above)  # what is there already goes by another name, or is no folder
-                self._folders.add(path)
+            if path not in self._directories:
+                self._require_name_preserved(name)
+                # This fails on purpose if the name is taken by a file, or by a directory with another spelling.
+                os.mkdir(name, dir_fd=parent_fd)
+                self._directories.add(path)
 
-    def _write(self, folder: int, name: str, value: bytes, note: Note, is_new: bool) -> None:
-        """Gives the file these bytes, and the note before it. Raises FileExistsError where a new name is taken."""
+    def _write_file(self, directory_fd: int, name: str, value: bytes, record: ManifestRecord, is_new: bool) -> None:
+        """Atomically write a file, and save its manifest record before the file appears.
+
+        Raises FileExistsError if a new name resolves to an existing file, as on a case-insensitive file system.
+        """
         if is_new:
-            self._require_kept(name)
-        with self._set_aside(note.file, value) as (own_folder, aside), self._lock:
-            if is_new and _is_taken(folder, name):
-                raise FileExistsError(errno.EEXIST, "another file goes by this name, too")
-            self._say(note)
-            os.replace(aside, name, src_dir_fd=own_folder, dst_dir_fd=folder)
+            self._require_name_preserved(name)
+        with self._temporary_file(record.file, value) as (metadata_fd, temporary_name), self._lock:
+            if is_new and _name_exists(directory_fd, name):
+                raise FileExistsError(errno.EEXIST, "the name refers to another existing file")
+            self._append_record(record)
+            os.replace(temporary_name, name, src_dir_fd=metadata_fd, dst_dir_fd=directory_fd)
 
     @contextmanager
-    def _set_aside(self, path: str, value: bytes) -> Iterator[tuple[int, str]]:
-        """A whole file in our own folder, to be moved to its place; gone afterwards if it was not."""
-        name = PARTIAL + hashlib.blake2b(path.encode(), digest_size=8).hexdigest()
-        with self._opened([OWN_FOLDER]) as folder:
+    def _temporary_file(self, path: str, value: bytes) -> Iterator[tuple[int, str]]:
+        """Write a temporary file in the metadata directory, and yield the directory's descriptor and the file's name.
+
+        The caller renames the file to `path`. If an exception occurs first, the file is deleted.
+        """
+        name = TEMPORARY_PREFIX + hashlib.blake2b(path.encode(), digest_size=8).hexdigest()
+        with self._open_directory([METADATA_DIRECTORY]) as metadata_fd:
             try:
-                with open(os.open(name, _NEW, 0o666, dir_fd=folder), "wb") as file:
+                with open(os.open(name, _CREATE_FLAGS, 0o666, dir_fd=metadata_fd), "wb") as file:
                     file.write(value)
-                    if path == NOTES:  # a power cut that emptied it would take the names of keys along
+                    if path == MANIFEST_PATH:  # If a power failure emptied the manifest, key names would be lost.
                         file.flush()
                         os.fsync(file.fileno())
-                yield folder, name
+                yield metadata_fd, name
             except BaseException:
                 with suppress(FileNotFoundError):
-                    os.unlink(name, dir_fd=folder)
+                    os.unlink(name, dir_fd=metadata_fd)
                 raise
 
-    def _require_kept(self, name: str) -> None:
-        """Raises OSError where the file system would write a new name in another form."""
-        if not _PLAIN.fullmatch(name) and not self._keeps_all_names and not self._keeps(name):
-            raise OSError(errno.EILSEQ, "the file system changes this name")
+    def _require_name_preserved(self, name: str) -> None:
+        """Raise OSError if the file system would store a new name with a different spelling."""
+        if not _PORTABLE_NAME.fullmatch(name) and not self._preserves_all_names and not self._preserves_name(name):
+            raise OSError(errno.EILSEQ, "the file system would change this name")
 
     @cached_property
-    def _keeps_all_names(self) -> bool:
-        return self._keeps("E\u0301\u00c9 A.")
+    def _preserves_all_names(self) -> bool:
+        """Return whether the file system preserves case, both Unicode normal forms, spaces and a trailing dot."""
+        return self._preserves_name("E\u0301\u00c9 A.")
 
-    def _keeps(self, name: str) -> bool:
-        tried = PARTIAL + name
-        with self._lock, self._opened([OWN_FOLDER]) as folder:
-            os.close(os.open(tried, _NEW, 0o666, dir_fd=folder))
+    def _preserves_name(self, name: str) -> bool:
+        """Create a probe file with the given name, and return whether the file system lists it with that spelling."""
+        probe = TEMPORARY_PREFIX + name
+        with self._lock, self._open_directory([METADATA_DIRECTORY]) as metadata_fd:
+            os.close(os.open(probe, _CREATE_FLAGS, 0o666, dir_fd=metadata_fd))
             try:
-                return tried in os.listdir(folder)
+                return probe in os.listdir(metadata_fd)
             finally:
-                os.unlink(tried, dir_fd=folder)
+                os.unlink(probe, dir_fd=metadata_fd)
 
-    def _say(self, note: Note) -> bool:
-        """Has the note on disk. False when it was."""
+    def _append_record(self, record: ManifestRecord) -> bool:
+        """Append a record to the manifest file. Return False without writing if the manifest is already up to date."""
         with self._lock:
-            if self._notes.get(note.file, Note(note.file)).agrees_with(note):
+            if self._records.get(record.file, ManifestRecord(record.file)).matches(record):
                 return False
-            if self._log < 0:
-                self._write_notes(self._notes.values())
-                self._log = os.open(self.path / NOTES, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC)
-            line = lines_of([note])
-            length = os.fstat(self._log).st_size
-            if os.write(self._log, line) < len(line):
-                os.ftruncate(self._log, length)
+            if self._manifest_fd < 0:
+                self._write_manifest(self._records.values())
+                flags = os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
+                self._manifest_fd = os.open(self.path / MANIFEST_PATH, flags)
+            line = encode_records([record])
+            length = os.fstat(self._manifest_fd).st_size
+            if os.write(self._manifest_fd, line) < len(line):
+                os.ftruncate(self._manifest_fd, length)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            self._notes[note.file] = note
+            self._records[record.file] = record
             return True
 
-    def _write_notes(self, said: Iterable[Note]) -> None:
-        with self._set_aside(NOTES, text_of(said)) as (folder, aside):
-            os.replace(aside, NOTES_NAME, src_dir_fd=folder, dst_dir_fd=folder)
+    def _write_manifest(self, records: Iterable[ManifestRecord]) -> None:
+        with self._temporary_file(MANIFEST_PATH, encode_manifest(records)) as (metadata_fd, temporary_name):
+            os.replace(temporary_name, MANIFEST_NAME, src_dir_fd=metadata_fd, dst_dir_fd=metadata_fd)
 
-    def _tidy_notes(self) -> None:
-        """Leaves the notes of files that are there and have any, in order."""
-        path = self.path / NOTES
-        said = [note for file, note in sorted(self._notes.items()) if file in self._files and note != Note(file)]
-        if said:
-            if path.read_bytes() != text_of(said):
-                self._write_notes(said)
-        elif self._had_notes or self._log >= 0:
+    def _compact_manifest(self) -> None:
+        """Rewrite the manifest with one sorted line per existing file that needs one, or delete it if none does."""
+        path = self.path / MANIFEST_PATH
+        records = [
+            record
+            for file, record in sorted(self._records.items())
+            if file in self._files and record != ManifestRecord(file)
+        ]
+        if records:
+            if path.read_bytes() != encode_manifest(records):
+                self._write_manifest(records)
+        elif self._had_manifest or self._manifest_fd >= 0:
             path.unlink()
 
 
-def _holds(folder: int, name: str, value: bytes) -> bool:
-    """Whether the file has these bytes. Raises OSError when something that is no file is in the way."""
+def _file_equals(directory_fd: int, name: str, value: bytes) -> bool:
+    """Return whether a file contains exactly `value`. Raises OSError if the name is not that of a regular file."""
     try:
-        descriptor = os.open(name, _FILE, dir_fd=folder)
-    except (FileNotFoundError, PermissionError):  # one that can't be read may be replaced all the same
+        descriptor = os.open(name, _READ_FLAGS, dir_fd=directory_fd)
+    except (FileNotFoundError, PermissionError):  # An unreadable file can still be replaced.
         return False
     with open(descriptor, "rb") as file:
-        found = os.fstat(descriptor)
-        if not stat.S_ISREG(found.st_mode):
-            raise FileExistsError(errno.EEXIST, "something that is no regular file is in the way")
-        return found.st_size == len(value) and file.read() == value
+        file_stat = os.fstat(descriptor)
+        if not stat.S_ISREG(file_stat.st_mode):
+            raise FileExistsError(errno.EEXIST, "the path exists and is not a regular file")
+        return file_stat.st_size == len(value) and file.read() == value
 
 
-def _is_taken(folder: int, name: str) -> bool:
-    """Whether anything goes by this name."""
+def _name_exists(directory_fd: int, name: str) -> bool:
+    """Return whether a name resolves to any entry of the directory, including a dangling symbolic link."""
     try:
-        os.stat(name, dir_fd=folder, follow_symlinks=False)
+        os.stat(name, dir_fd=directory_fd, follow_symlinks=False)
     except FileNotFoundError:
         return False
     return True

@@ -1,1 +1,5 @@
-"""Locks, votes and elections, of nodes or of a file on this machine."""
+"""The `lock` command, which manages distributed locks.
+
+Start reading at `command.py`, which defines the subcommands. `run.py` implements `lock run`. The code that `lock`
+shares with `elect` is in `cli/common/lock_options.py` and `cli/common/lock_requests.py`.
+"""

@@ -1,187 +1,93 @@
-"""`kvstore lock run`: holds a lock while a command runs, and ends the command when the lock is lost.
+"""The `lock run` subcommand, which holds a lock while a command runs and terminates the command if the lock is lost.
 
-The lease is renewed in the background. When no renewal has come through and less of the lease is left than the grace,
-the command is asked to end, so that it is gone, killed if need be, before anybody else may hold the lock. Should the
-lock be taken from us all the same, the fence stops what the command still writes.
-
-The commands of locks and elections share who holds, which token, and how a refusal reads; that stands here, too.
+The lease is renewed in the background. If renewals fail and less than the grace period remains of the lease, the
+command gets SIGTERM and then SIGKILL, so that it has exited before another client can acquire the lock. If the command
+still outlives the lock, the fencing token makes the store reject its writes.
 """
 
 from __future__ import annotations
 
 import asyncio
-import getpass
 import logging
-import math
 import os
-import re
 import signal
-import socket
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.api.durations import parse_duration
 from kvstore.backends.credentials import VARIABLES
-from kvstore.cli.common.child_process import CannotStart, CommandProcess, refuse_what_is_missing, take_signals
+from kvstore.cli.common.child_process import CannotStart, CommandProcess, intercept_signals, require_command_exists
 from kvstore.cli.common.connect import create_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import (
-    DURATION,
-    KEY,
-    DashArgumentCommand,
-    ParsedType,
-    combine_options,
-    env_variable_for,
-    option,
-    store_options,
-)
+from kvstore.cli.common.lock_options import default_owner, lease_options, name_argument, permits_option
+from kvstore.cli.common.lock_requests import LOCK, lock_held_error
+from kvstore.cli.common.options import DashArgumentCommand, env_variable_for, option, store_options
 from kvstore.cli.common.output import escape_unprintable, note
 from kvstore.errors import KvstoreError, LockHeld, LockLost, NotAllowed
 
 if TYPE_CHECKING:
     from kvstore.client.locks import AsyncLock
 
-OWNER_BYTES_MAX = 256
-"""More is refused by who keeps the lock."""
-PERMITS_MAX = 100
-TOKEN_CHARACTERS_MIN = 20
-"""A shorter one could be guessed; no option is as long."""
-_LOCK_TOKEN = re.compile("[0-9a-f]{48}")
-
-
-def _lock_token(context: click.Context, parameter: click.Parameter, given: str | None) -> str:
-    """Where none is given, a lock's may stand in KVSTORE_TOKEN. Nodes are then not shown it as an access token."""
-    if given is not None:
-        return given
-    if _LOCK_TOKEN.fullmatch(os.environ.get("KVSTORE_TOKEN", "")):
-        return os.environ.pop("KVSTORE_TOKEN")
-    raise click.MissingParameter(
-        "The lock's token may also stand in KVSTORE_LOCK_TOKEN.", context, parameter, "'TOKEN'"
-    )
-
-
-def _wait_seconds(text: str) -> float:
-    """Parse the value of --wait. Raises ValueError."""
-    if text.lower() in ("forever", "inf"):
-        return math.inf
-    try:
-        return parse_duration(text)
-    except ValueError as error:
-        raise ValueError(f"{error}, or `forever` to wait without limit") from None
-
-
-name_argument = click.argument("name", type=KEY)
-token_argument = click.argument("token", envvar="KVSTORE_LOCK_TOKEN", required=False, callback=_lock_token)
-lease_options = combine_options(
-    [
-        option("--ttl", type=DURATION, default="10s", help="The lease: it lasts so long unrenewed."),
-        option(
-            "--wait",
-            type=ParsedType("duration", _wait_seconds),
-            default="0s",
-            help="How long to wait while others hold it: 30s, 12h, or `forever`. The wait goes on through an outage.",
-        ),
-    ]
-)
-permits_option = option(
-    "--permits",
-    type=click.IntRange(1, PERMITS_MAX),
-    default=1,
-    help="How many may hold it at once; all who ask must say the same.",
-)
-
-
-class TokenCommand(DashArgumentCommand):
-    """A command that takes a token, which may begin with a dash: whoever drew it had no options in mind."""
-
-    def is_argument(self, word: str, known: set[str]) -> bool:
-        """As ever, and a long unknown option is the token."""
-        is_long = word[:1] == "-" and len(word) >= TOKEN_CHARACTERS_MIN
-        return (is_long and word.partition("=")[0] not in known) or super().is_argument(word, known)
-
-
-def default_owner(pid: int) -> str:
-    """user@host:pid, for people who wonder who holds a lock."""
-    try:
-        user = getpass.getuser()
-    except (KeyError, OSError, ImportError):  # a container's user id without a name, or Windows without USERNAME
-        user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
-    tail = f":{pid}"
-    named = f"{user}@{socket.gethostname()}".encode("utf-8", "replace")[: OWNER_BYTES_MAX - len(tail)]
-    return named.decode("utf-8", "ignore") + tail
-
-
-def token_of(argument: str) -> str:
-    """The token itself: `-` is a line of stdin, so that it stands neither in the process list nor in a history."""
-    try:
-        token = sys.stdin.readline().strip() if argument == "-" else argument
-    except OSError as error:
-        raise click.UsageError(f"the token can't be read from standard input: {error.strerror}") from error
-    if not token:
-        raise click.UsageError("no token was given; `lock acquire` and `elect campaign` show it")
-    return token
-
-
-def held(name: str, what: str, error: LockHeld, waited_s: float) -> CommandFailed:
-    """The end of a command that did not get the lock: by whom it is held, and what to do."""
-    by = f"held by {escape_unprintable(error.holder)}" if error.holder else "held by others"
-    when = ""
-    if error.retry_after is not None:
-        when = f"; unless that lease is renewed, it may be free in {error.retry_after:.0f} s"
-    hint = f"after waiting for {waited_s:g} s" if waited_s else "--wait 30s stands in line"
-    return CommandFailed(f"{what} {escape_unprintable(name)!r} is {by}{when} ({hint})", ExitCode.CONDITION_FAILED)
-
-
 GRACE_S = 2.0
-"""From SIGTERM to SIGKILL, for a command whose lock is being lost."""
-GRACE_SHARE = 1 / 3
-"""Of the lease, at most: a short one must leave time to renew it."""
+"""The time between SIGTERM and SIGKILL for a command whose lock is being lost."""
+GRACE_FRACTION_MAX = 1 / 3
+"""The largest fraction of the lease that the grace period may take, so that a short lease can still be renewed."""
 
-_OWN_OPTIONS = ("--ttl", "--wait", "--owner", "--permits")
+_LOCK_RUN_FLAGS = ("--ttl", "--wait", "--owner", "--permits")
+"""The options of `lock run` whose environment variables the user's command must not inherit."""
 
 
 @click.command("run", cls=DashArgumentCommand)
 @name_argument
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @lease_options
-@option("--owner", help="Who holds it, for others to see. [default: user@host:pid of this process]")
+@option("--owner", help="Name under which others see the holder. [default: user@host:pid of this process]")
 @permits_option
 @store_options
 @click.pass_obj
-def run_command(choices: CliOptions, /, *, command: tuple[str, ...], owner: str | None, **lease: Any) -> int:
-    """Hold the lock NAME while COMMAND runs: kvstore lock run NAME -- COMMAND...
+def run_command(options: CliOptions, /, *, command: tuple[str, ...], owner: str | None, **lease_settings: Any) -> int:
+    """Run COMMAND while holding the lock NAME.
 
-    The lock is renewed meanwhile, and released at the end. The command finds its fence in KVSTORE_FENCE (not with
-    --permits, where several hold it rightly) and the lock's name in KVSTORE_LOCK: `kvstore get`, `put` and `delete`
-    under it carry the fence by themselves. Signals are passed on. Where the lock can't be renewed in time the command
-    gets SIGTERM 2 s before the lease ends, or a third of a short lease, and SIGKILL when it does. Exit code: the
-    command's, 128 + the signal that ended it, 127 or 126 if it can't be started; 4 when the lock is held by others, or
-    lost; 7 when the token may not take it, or renew it any more.
+    \b
+      kvstore lock run NAME -- COMMAND...
+
+    The lease is renewed while COMMAND runs, and the lock is released when COMMAND exits. Signals are forwarded to
+    COMMAND. If the lease cannot be renewed, COMMAND gets SIGTERM 2 s before the lease expires (or a third of the lease
+    before, if that is shorter), and SIGKILL when it expires.
+
+    COMMAND gets the lock's name in KVSTORE_LOCK and the fencing token in KVSTORE_FENCE, so `kvstore get`, `put` and
+    `delete` inside it are fenced automatically. KVSTORE_FENCE is not set if --permits allows several holders.
+
+    \b
+    The exit code is that of COMMAND, or one of these:
+      4      another client holds the lock, or the lock was lost
+      7      permission denied to acquire or renew the lock
+      126    COMMAND cannot be executed
+      127    COMMAND was not found
+      128+N  COMMAND was killed by signal N
     """
-    who = default_owner(os.getpid()) if owner is None else owner
-    logging.getLogger("kvstore.client").setLevel(logging.ERROR)  # what it would warn of is told here
-    run = LockRun(choices, command, who, **lease)
+    owner_name = default_owner(os.getpid()) if owner is None else owner
+    logging.getLogger("kvstore.client").setLevel(logging.ERROR)  # This command reports lease problems itself.
+    lock_run = LockRun(options, command, owner_name, **lease_settings)
     try:
-        refuse_what_is_missing(command[0])
-        return asyncio.run(run.to_its_end())
+        require_command_exists(command[0])
+        return asyncio.run(lock_run.run())
     except CannotStart as error:
         note(f"kvstore: {error}")
         return error.exit_code
     except asyncio.CancelledError:
-        return 128 + (run.interrupted_by or signal.SIGINT)
+        return 128 + (lock_run.interrupted_by or signal.SIGINT)
 
 
 class LockRun:
-    """One run, from the wish for the lock to its release."""
+    """One execution of `lock run`, which acquires the lock, runs the user's command and releases the lock."""
 
     def __init__(
         self,
-        choices: CliOptions,
+        options: CliOptions,
         command: Sequence[str],
         owner: str,
         *,
@@ -190,7 +96,7 @@ class LockRun:
         wait: float,
         permits: int,
     ) -> None:
-        self._choices = choices
+        self._options = options
         self._command = command
         self._owner = owner
         self._name = name
@@ -198,119 +104,139 @@ class LockRun:
         self._wait_s = wait
         self._permits = permits
         self._process: CommandProcess | None = None
-        self._is_over = False
-        self._task: asyncio.Task[object] | None = None
-        """Ours, for as long as a signal may cancel it: until the command is being started."""
-        self._early: list[signal.Signals] = []
-        """Signals that came while the command was being started, for it to get as soon as it is."""
+        self._has_command_exited = False
+        self._acquiring_task: asyncio.Task[object] | None = None
+        """The task that waits for the lock, which a signal cancels. It is None once the command is being started."""
+        self._pending_signals: list[signal.Signals] = []
+        """The signals that arrived while the command was being started. They are forwarded as soon as it runs."""
         self.interrupted_by: signal.Signals | None = None
-        """The signal that came before that."""
+        """The signal that cancelled the wait for the lock, if any."""
 
-    async def to_its_end(self) -> int:
-        """The exit code. Raises CannotStart, CommandFailed, KvstoreError; CancelledError when a signal came first."""
-        from kvstore.client.async_client import AsyncClient  # noqa: PLC0415 - see cli/opening.py
+    async def run(self) -> int:
+        """Run the user's command under the lock, and return the command's exit code.
 
-        self._task = asyncio.current_task()
-        taken = take_signals(self._heed)
-        async with AsyncClient(create_store(self._choices)) as client:
+        Raises:
+            CannotStart: The command cannot be executed.
+            CommandFailed: Another client holds the lock, or the lock was lost.
+            KvstoreError: The request for the lock failed.
+            CancelledError: A signal arrived before the command was started.
+        """
+        from kvstore.client.async_client import AsyncClient  # noqa: PLC0415 - the client is slow to import
+
+        self._acquiring_task = asyncio.current_task()
+        blocked_signals = intercept_signals(self._on_signal)
+        async with AsyncClient(create_store(self._options)) as client:
             lock = client.lock(self._name, ttl=self._ttl_s, wait=self._wait_s, owner=self._owner, permits=self._permits)
             try:
                 await lock.acquire()
             except LockHeld as error:
-                raise held(self._name, "the lock", error, self._wait_s) from error
+                raise lock_held_error(self._name, LOCK, error, self._wait_s) from error
             try:
-                code = await self._run_command(lock, taken)
+                code = await self._run_command(lock, blocked_signals)
             except BaseException:
-                await self._given_back(lock)
+                await self._release(lock)
                 raise
-            if not await self._given_back(lock):
-                raise self._lost(f"the command ended with exit code {code}, but others may have held it before that")
+            if not await self._release(lock):
+                raise self._lock_lost_error(
+                    f"the command exited with code {code}, but another client may have held the lock while it ran"
+                )
             return code
 
-    async def _run_command(self, lock: AsyncLock, taken: Sequence[signal.Signals]) -> int:
-        """Starts the command and waits for its end, or brings it about."""
+    async def _run_command(self, lock: AsyncLock, blocked_signals: Sequence[signal.Signals]) -> int:
+        """Run the command and return its exit code. If the lock is lost, terminate it and raise CommandFailed."""
         loop = asyncio.get_running_loop()
-        grace_s = grace_s_of(self._ttl_s)
+        grace_s = grace_period_s(self._ttl_s)
         fence = lock.fence if self._permits == 1 else None
-        environment = environment_of(os.environ, self._choices, self._name, fence)
-        self._task = None
-        self._process = process = await CommandProcess.start(self._command, environment, taken)
-        for number in self._early:
-            process.send(number)
-        ended = loop.create_task(process.ended())
+        environment = command_environment(os.environ, self._options, self._name, fence)
+        self._acquiring_task = None
+        process = await CommandProcess.start(self._command, environment, blocked_signals)
+        self._process = process
+        for number in self._pending_signals:
+            process.send_signal(number)
+        exited = loop.create_task(process.wait())
         lost = loop.create_task(lock.until_lost(grace_s))
         try:
-            await asyncio.wait([ended, lost], return_when=asyncio.FIRST_COMPLETED)
-            if not ended.done():
-                why, code = self._why_lost(lock)
-                note(f"kvstore: {why} The command is being ended.")
-                await process.end(grace_s)
-                raise self._lost(f"the command was ended, with exit code {await ended}", code)
-            return ended.result()
+            await asyncio.wait([exited, lost], return_when=asyncio.FIRST_COMPLETED)
+            if not exited.done():
+                reason, code = self._loss_reason(lock)
+                note(f"kvstore: {reason} Terminating the command.")
+                await process.terminate(grace_s)
+                raise self._lock_lost_error(f"the command was terminated and exited with code {await exited}", code)
+            return exited.result()
         finally:
             self._process = None
-            self._is_over = True
+            self._has_command_exited = True
             lost.cancel()
 
-    def _heed(self, number: signal.Signals, from_terminal: bool) -> None:
-        """Passes a signal on. One that comes before the command ends the wait, one after it changes nothing."""
+    def _on_signal(self, number: signal.Signals, from_terminal: bool) -> None:
+        """Forward a signal to the command.
+
+        Before the command starts, a signal cancels the wait for the lock. After the command exits, signals are ignored.
+        """
         if self._process is not None:
             if self._process.own_group or not from_terminal:
-                self._process.send(number)
-        elif self._task is not None:
+                self._process.send_signal(number)
+        elif self._acquiring_task is not None:
             self.interrupted_by = number
-            self._task.cancel()
-        elif not self._is_over:
-            self._early.append(number)
+            self._acquiring_task.cancel()
+        elif not self._has_command_exited:
+            self._pending_signals.append(number)
 
-    async def _given_back(self, lock: AsyncLock) -> bool:
-        """Whether it was held until now. Other trouble is only told."""
+    async def _release(self, lock: AsyncLock) -> bool:
+        """Release the lock, and return False if it had already been lost. Any other failure only prints a warning."""
         try:
             await lock.release()
         except LockLost:
             return False
         except KvstoreError as error:
             note(
-                f"kvstore: the lock "
-                f"{escape_unprintable(self._name)!r} could not be given back; its lease frees it within "
-                f"{self._ttl_s:g} s: {error}"
+                f"kvstore: could not release the lock {escape_unprintable(self._name)!r}; "
+                f"it will be free when its lease expires, within {self._ttl_s:g} s: {error}"
             )
         return True
 
-    def _why_lost(self, lock: AsyncLock) -> tuple[str, ExitCode]:
+    def _loss_reason(self, lock: AsyncLock) -> tuple[str, ExitCode]:
+        """Return a sentence that explains why the lock is lost or about to be lost, and the matching exit code."""
         try:
             lock.check()
         except LockLost as error:
-            is_refused = isinstance(error.__cause__, NotAllowed)
-            return escape_unprintable(error.detail), ExitCode.NOT_ALLOWED if is_refused else ExitCode.CONDITION_FAILED
-        why = f"The lock {escape_unprintable(self._name)!r} could not be renewed, and its lease is almost over."
-        return why, ExitCode.CONDITION_FAILED
+            is_denied = isinstance(error.__cause__, NotAllowed)
+            return escape_unprintable(error.detail), ExitCode.NOT_ALLOWED if is_denied else ExitCode.CONDITION_FAILED
+        reason = f"The lock {escape_unprintable(self._name)!r} could not be renewed, and its lease is about to expire."
+        return reason, ExitCode.CONDITION_FAILED
 
-    def _lost(self, what: str, code: ExitCode = ExitCode.CONDITION_FAILED) -> CommandFailed:
-        return CommandFailed(f"the lock {escape_unprintable(self._name)!r} was lost: {what}", code)
-
-
-def grace_s_of(ttl_s: float) -> float:
-    """How long a command may take to end once it must."""
-    return min(GRACE_S, ttl_s * GRACE_SHARE)
+    def _lock_lost_error(self, consequence: str, code: ExitCode = ExitCode.CONDITION_FAILED) -> CommandFailed:
+        return CommandFailed(f"the lock {escape_unprintable(self._name)!r} was lost: {consequence}", code)
 
 
-def environment_of(ours: Mapping[str, str], choices: CliOptions, name: str, fence: int | None) -> dict[str, str]:
-    """What the command finds: ours without the options of this command, and where the lock is, and which.
+def grace_period_s(ttl_s: float) -> float:
+    """Return the time between SIGTERM and SIGKILL for a command that runs under a lease of `ttl_s` seconds."""
+    return min(GRACE_S, ttl_s * GRACE_FRACTION_MAX)
 
-    A lease in KVSTORE_TTL, say, would be taken by `kvstore put` for the time after which its value expires.
+
+def command_environment(
+    inherited: Mapping[str, str], options: CliOptions, name: str, fence: int | None
+) -> dict[str, str]:
+    """Return the environment for the user's command, with the store's address, the lock's name and the fencing token.
+
+    The variables for the options of `lock run` itself are removed. Otherwise a nested `kvstore put` would, for example,
+    take the lease time in KVSTORE_TTL as the time to live of its value.
     """
-    dropped = {env_variable_for(flag) for flag in _OWN_OPTIONS} | {"KVSTORE_FENCE", "KVSTORE_FILE", "KVSTORE_ENDPOINTS"}
-    file = choices.chosen_file()
+    removed = {env_variable_for(flag) for flag in _LOCK_RUN_FLAGS} | {
+        "KVSTORE_FENCE",
+        "KVSTORE_FILE",
+        "KVSTORE_ENDPOINTS",
+    }
+    file = options.chosen_file()
     if file is None:
-        dropped.update(VARIABLES.values())
-    environment = {variable: value for variable, value in ours.items() if variable not in dropped}
+        removed.update(VARIABLES.values())
+    environment = {variable: value for variable, value in inherited.items() if variable not in removed}
     if file is None:
-        environment |= {"KVSTORE_ENDPOINTS": ",".join(choices.members), **choices.credentials.as_environment()}
-    elif choices.kind == "file":
+        environment |= {"KVSTORE_ENDPOINTS": ",".join(options.members), **options.credentials.as_environment()}
+    elif options.kind == "file":
         environment["KVSTORE_ENDPOINTS"] = f"file:{Path(file).absolute()}"
     else:
         environment["KVSTORE_FILE"] = str(Path(file).absolute())
-    if fence is not None:  # where several hold it, that of the later one would shut out the earlier
+    if fence is not None:  # With several holders there is no token, because a later one would fence off the others.
         environment["KVSTORE_FENCE"] = str(fence)
     return {**environment, "KVSTORE_LOCK": name}

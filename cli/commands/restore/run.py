@@ -1,4 +1,4 @@
-"""Checks a chain of backups, and sends it to the nodes."""
+"""Verifies a chain of backup files and sends their contents to the nodes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.common import signals
-from kvstore.cli.common.backup_files import checking, described, failures_told
+from kvstore.cli.common.backup_files import backup_errors_as_failures, check_progress, summarize_backup
 from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.output import note, show_fields
@@ -17,67 +17,75 @@ from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import chain_entries, load_chain
 from kvstore.tools.backup.snapshot_client import accept_partial, restore
 
-UNFINISHED = (
-    "the cluster may have only a part of the backup, and refuses requests for data until the restore is finished: "
+UNFINISHED_STATUS = (
+    "the cluster may have only a part of the backup, and rejects requests for data until the restore is finished; "
     "run the same command again, or keep the partial data with `kvstore restore --accept-partial`"
 )
+"""The clause that tells the user the cluster's state if the restore is interrupted after it has begun to write."""
 
 
-def restore_from(choices: CliOptions, files: Sequence[Path]) -> None:
-    """Raises CommandFailed, KvstoreError."""
-    # a wrong address is told before the long check
-    keys = 0
-    endpoints = choices.endpoints
+def restore_from(options: CliOptions, files: Sequence[Path]) -> None:
+    """Verify the backup files, restore them into the cluster, and print a summary.
+
+    Raises CommandFailed or KvstoreError on failure.
+    """
+    restored_keys = 0
+    endpoints = options.endpoints  # Report an invalid address before the slow verification of the files.
 
     def on_written(entries: Sequence[SnapshotEntry]) -> None:
-        nonlocal keys
-        signals.set_change_status(UNFINISHED)
-        keys += sum(entry.is_user_value for entry in entries)
-        progress.show(f"restore: {keys:,} of {total:,} keys", keys, total)
+        nonlocal restored_keys
+        signals.set_change_status(UNFINISHED_STATUS)
+        restored_keys += sum(entry.is_user_value for entry in entries)
+        progress.show(f"restore: {restored_keys:,} of {total:,} keys", restored_keys, total)
 
     async def send() -> None:
-        async with Nodes(endpoints, choices.credentials) as nodes:
+        async with Nodes(endpoints, options.credentials) as nodes:
             await restore(nodes, chain, on_written)
 
-    with failures_told(), ProgressDisplay() as progress:
+    with backup_errors_as_failures(), ProgressDisplay() as progress:
         chain = load_chain(files)
         for backup in chain:
-            backup.check(checking(progress, backup.path))
+            backup.check(check_progress(progress, backup.path))
         total = chain[0].trailer.keys if len(chain) == 1 else sum(entry.is_user_value for entry in chain_entries(chain))
     try:
-        with failures_told(), ProgressDisplay() as progress:  # a bar that was full once tells no time that is left
+        # Use a new progress bar, because a bar that has been full no longer estimates the remaining time.
+        with backup_errors_as_failures(), ProgressDisplay() as progress:
             signals.run(send())
     except (KvstoreError, CommandFailed) as error:
         if signals.change_status():
-            raise _broken_off(error) from None
+            raise _interrupted_error(error) from None
         raise
     signals.set_change_status("the backup is restored")
-    if not keys:
-        note(f"kvstore: {chain[-1].path} has no keys; if it was made after they were lost, restore an older one")
-    moment = described(chain[-1])["moment"]
-    show_fields({"files": [str(one.path) for one in chain], "moment": moment, "keys": keys}, choices.output)
+    if not restored_keys:
+        note(f"kvstore: {chain[-1].path} has no keys; if it was taken after the data was lost, restore an older backup")
+    moment = summarize_backup(chain[-1])["moment"]
+    paths = [str(backup.path) for backup in chain]
+    show_fields({"files": paths, "moment": moment, "keys": restored_keys}, options.output)
 
 
-def accept_partial_restore(choices: CliOptions) -> None:
-    """Make the cluster serve what an interrupted restore has written. Raises KvstoreError."""
+def accept_partial_restore(options: CliOptions) -> None:
+    """Make the cluster serve the data that an interrupted restore has written. Raises KvstoreError on failure."""
 
     async def send() -> bool:
-        async with Nodes(choices.endpoints, choices.credentials) as nodes:
+        async with Nodes(options.endpoints, options.credentials) as nodes:
             return await accept_partial(nodes)
 
     if accepted := signals.run(send()):
         note("kvstore: the cluster now serves the partial data; keys, votes and tokens of the backup may be missing")
     else:
-        note("kvstore: no restore is unfinished, so nothing was changed")
-    show_fields({"accepted": accepted}, choices.output)
+        note("kvstore: the cluster has no unfinished restore, so nothing was changed")
+    show_fields({"accepted": accepted}, options.output)
 
 
-def _broken_off(error: KvstoreError | CommandFailed) -> CommandFailed:
-    """The error itself is of the last request alone, and may say that nothing was applied."""
+def _interrupted_error(error: KvstoreError | CommandFailed) -> CommandFailed:
+    """Return the error for a restore that failed after it had begun to write.
+
+    `error` alone would mislead the user: it describes only the last request, and may say that nothing was written.
+    """
     if isinstance(error, CommandFailed):
-        why = str(error)
+        cause = str(error)
     elif tried := error.fields.get("tried"):
-        why = "; ".join(f"{endpoint}: {reason}" for endpoint, reason in tried.items())
+        cause = "; ".join(f"{endpoint}: {reason}" for endpoint, reason in tried.items())
     else:
-        why = f"of its last request: {describe_error(error)}"
-    return CommandFailed(f"the restore broke off ({why})\nkvstore: {UNFINISHED}", ExitCode.UNKNOWN)
+        cause = f"its last request failed with: {describe_error(error)}"
+    return CommandFailed(f"The restore was interrupted ({cause})\nkvstore: {UNFINISHED_STATUS}", ExitCode.UNKNOWN)

@@ -154,11 +154,11 @@ def test_slips_are_refused_and_make_no_file(
     old, new = files
     write(old, Put("a", "1"))
     for words, why in (
-        ((f"{tmp_path}/new-typo.db", new), "there is no file"),
-        ((old, new, "--check"), "there is no file"),
+        ((f"{tmp_path}/new-typo.db", new), "does not exist"),
+        ((old, new, "--check"), "does not exist"),
         ((old, f"{tmp_path}/./old.db"), "are the same"),
         (cluster3.endpoints[:2], "are the same"),
-        ((old, f"{tmp_path}/new.kvb", "--follow"), "leave --follow out"),
+        ((old, f"{tmp_path}/new.kvb", "--follow"), "--follow cannot be used with a backup"),
     ):
         ended = cli("copy", *words)
         assert (ended.code, why in ended.err) == (2, True)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.commands.demo.steps import _is_stopped
+from kvstore.cli.commands.demo.fencing import _is_stopped
 from kvstore.cli.commands.demo.narrator import CLAIMS
 from kvstore.tools.local.node_process import NodePlan, NodeProcess
 from tests.support.cli_runner import Cli
@@ -93,8 +93,8 @@ def test_everything_is_seen_within_a_minute_and_nothing_is_left(demo: Demo) -> N
     assert [line for line in err.splitlines() if not line.startswith("waiting for n")] == []
     lines = demo.told.splitlines()
     for claim in CLAIMS.values():
-        assert f"seen  {claim}" in lines
-    assert lines[-1].startswith(f"All {len(CLAIMS)} claims were seen, in ")
+        assert f"ok  {claim}" in lines
+    assert lines[-1].startswith(f"All {len(CLAIMS)} claims were confirmed in ")
     assert "412 fenced" in demo.told
     assert "needed=2, got=1" in demo.told
     assert demo.leaves_nothing()
@@ -115,7 +115,7 @@ def test_nodes_that_are_killed_from_outside_are_missed(demo: Demo) -> None:
     code, rest = demo.end()
     err.write(rest)
     assert code == 9, err.getvalue()
-    assert "the story can't go on" in err.getvalue()
+    assert "cannot continue" in err.getvalue()
     verdict = json.loads(demo.told)
     assert verdict["all_seen"] is False
     seen = {claim["name"] for claim in verdict["claims"] if claim["seen"]}
@@ -126,7 +126,7 @@ def test_nodes_that_are_killed_from_outside_are_missed(demo: Demo) -> None:
 
 def test_it_can_be_ended_and_leaves_nothing(demo: Demo) -> None:
     demo.start()
-    demo.wait_for("4. A node dies")
+    demo.wait_for("4. A node crashes")
     demo.process.send_signal(signal.SIGINT)
     ended, err = demo.end()
     assert ended == 130, err
@@ -141,7 +141,7 @@ def test_the_folder_is_kept_if_wished(demo: Demo) -> None:
     code, err = demo.end()
     assert code == 143
     (folder,) = demo.folder.iterdir()
-    assert f"the nodes' folders and logs are in {folder}" in err
+    assert f"the nodes' data directories and logs are in {folder}" in err
     assert {path.name for path in folder.iterdir()} == {"n1", "n2", "n3"}
     assert not demo.processes()
 

@@ -15,8 +15,8 @@ from urllib.parse import urlencode
 
 import pytest
 
-from kvstore.cli.common.export_format import NOTES
-from kvstore.cli.commands.export.target_directory import TargetFolder
+from kvstore.cli.commands.export.target_directory import TargetDirectory
+from kvstore.cli.common.export_format import MANIFEST_PATH
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, kvstore_command, wait_until
 from tests.support.http_client import Client
@@ -109,17 +109,17 @@ def test_what_can_not_be_a_key_is_told_and_the_rest_goes_on(cli: Cli, tmp_path: 
     assert {
         name: reason.split(":")[0] for name, reason in reasons.items() if "413" not in reason and "400" not in reason
     } == {
-        "link": "a symbolic link",
-        "circle": "a symbolic link",
-        "pipe": "no regular file",
-        "socket": "no regular file",
-        "\\xff\\xfe": "its name is not UTF-8, and keys are",
-        "huge": "larger than 16,777,216 bytes, which is more than any node takes; a node takes 1 MiB, "
-        "if its --value-bytes-max does not say otherwise",
+        "link": "symbolic links are not followed",
+        "circle": "symbolic links are not followed",
+        "pipe": "not a regular file",
+        "socket": "not a regular file",
+        "\\xff\\xfe": "the path is not valid UTF-8, so it cannot be a key",
+        "huge": "larger than 16,777,216 bytes, which is more than any node accepts "
+        "(a node's limit is set by --value-bytes-max and is 1 MiB by default)",
     }
     assert "413 too-large" in reasons["large"]
     assert "400 bad-key" in reasons["ddddd/deep"]
-    assert "left out pipe" in imported.err
+    assert "skipped pipe" in imported.err
     assert cli("list", prefix).json()["keys"][0]["key"] == f"{prefix}good"
 
 
@@ -179,8 +179,8 @@ def test_what_is_over_is_not_imported_and_other_files_are_told(cli: Cli, tmp_pat
     (tmp_path / "mine").write_bytes(b"3")
     exported = cli("export", str(tmp_path), "--prefix", prefix)
     assert (exported.code, exported.json()["written"], exported.json()["others"]) == (0, 2, 1)
-    assert "left as they are (an import would store them, too): mine" in exported.err
-    notes = tmp_path / NOTES
+    assert "were kept (an import would store them too): mine" in exported.err
+    notes = tmp_path / MANIFEST_PATH
     notes.write_text(re.sub('"expires_at":"20', '"expires_at":"19', notes.read_text()))
     imported = cli("import", str(tmp_path), "--prefix", f"{prefix}new/")
     assert (imported.code, imported.json()["stored"]) == (0, 2)
@@ -276,12 +276,12 @@ def test_an_import_gives_up_when_told_and_says_so(many: Path) -> None:
     ended = Cli(["http://127.0.0.1:1"])("import", str(many), "--give-up-after", "300ms")
     assert ended.code == 8
     assert "gave up after 0.3 s" in ended.err
-    assert "carries on" in ended.err
+    assert "again to resume" in ended.err
 
 
 def test_two_exports_do_not_write_to_one_folder(cli: Cli, tmp_path: Path, prefix: str) -> None:
     cli("put", f"{prefix}k", "v")
-    with TargetFolder(tmp_path):
+    with TargetDirectory(tmp_path):
         ended = cli("export", str(tmp_path), "--prefix", prefix)
     assert ended.code == 1
     assert "another export" in ended.err

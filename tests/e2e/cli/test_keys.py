@@ -57,7 +57,7 @@ def test_a_value_comes_from_the_argument_or_a_file(cli: Cli, tmp_path: Path) -> 
     assert cli("get", "source").out == b"from a file\n"
     missing = cli("put", "source", "@home")
     assert missing.code == 2
-    assert "'home' can't be read, so nothing was written" in missing.err
+    assert "Cannot read 'home': No such file or directory. Nothing was written." in missing.err
     assert "printf %s @home | kvstore put KEY -" in missing.err
 
 
@@ -113,7 +113,7 @@ def test_conditions_that_fail_are_exit_code_4(cli: Cli) -> None:
 def test_a_missing_key_is_exit_code_3_and_deleting_it_is_none(cli: Cli) -> None:
     missing = cli("get", "never/written")
     assert (missing.code, missing.out) == (3, b"")
-    assert missing.err.startswith("kvstore: there is no value at 'never/written'")
+    assert missing.err.startswith("kvstore: Not found: the key 'never/written'")
     assert cli("delete", "never/written").code == 0
 
 
@@ -157,7 +157,7 @@ def test_a_value_over_the_limit_is_refused_before_and_by_the_node(cli: Cli) -> N
     assert "1,048,576 bytes" in by_node.err
     here = cli("put", "large", "-", stdin=bytes((16 << 20) + 1))
     assert here.code == 2
-    assert "16,777,216 bytes, which is more than any node takes; a node takes 1 MiB" in here.err
+    assert "16,777,216 bytes, which is more than any node accepts (a node's limit" in here.err
     assert cli("get", "large").code == 3
 
 

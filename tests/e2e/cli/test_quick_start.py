@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.common.export_format import SourceFile, files_below
+from kvstore.cli.commands.import_.source_directory import SourceFile, find_source_files
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import is_running, wait_until
 from tests.support.dev_runner import Dev
@@ -45,7 +45,7 @@ def has_arrived(http: str, key: str) -> bool:
 def test_the_standard_library_survives_the_death_of_a_node(dev: Dev, standard_library: Path, tmp_path: Path) -> None:
     before = contents(standard_library)
     assert len(before) > 500
-    halfway = [file.path for file in files_below(standard_library, "") if isinstance(file, SourceFile)][
+    halfway = [file.path for file in find_source_files(standard_library, "") if isinstance(file, SourceFile)][
         len(before) // 2
     ]
     dev.start("--restart-after", "1s")

@@ -61,7 +61,7 @@ def test_a_closed_stream_stops_no_command(cli: Cli, tmp_path: Path) -> None:
 def test_a_closed_stdin_is_no_empty_value(cli: Cli) -> None:
     done = shell(cli, '"$@" <&-', "put", "from-nowhere", "-")
     assert done.returncode == 2
-    assert "standard input can't be read, so nothing was written" in done.stderr
+    assert "Cannot read standard input: Bad file descriptor. Nothing was written." in done.stderr
 
 
 def test_an_answer_that_finds_no_room_says_what_became_of_the_write(cli: Cli) -> None:

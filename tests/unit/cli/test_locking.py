@@ -13,13 +13,17 @@ import pytest
 from click.core import ParameterSource
 
 from kvstore import errors
-from kvstore.cli.commands.lock.command import parsed, release_command
-from kvstore.cli.commands.lock.run import OWNER_BYTES_MAX, default_owner, environment_of, grace_s_of, held, token_of
-from kvstore.cli.common.child_process import CannotStart, descendants, refuse_what_is_missing
+from kvstore.cli.commands.lock.command import release_command
+from kvstore.cli.commands.lock.run import command_environment, grace_period_s
+from kvstore.cli.commands.vote import parse_proposal
+from kvstore.cli.common.child_process import CannotStart, require_command_exists
 from kvstore.cli.common.connect import with_store
 from kvstore.cli.common.errors import ExitCode, exit_code_of
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.key_requests import fence_of, is_meant_for_a_read
+from kvstore.cli.common.key_options import parse_fence, read_can_carry_fence
+from kvstore.cli.common.lock_options import OWNER_BYTES_MAX, default_owner, read_token
+from kvstore.cli.common.lock_requests import LEADERSHIP, LOCK, lock_held_error
+from kvstore.cli.common.process_trees import descendants
 from kvstore.values import Fence
 
 DEFAULT = ParameterSource.DEFAULT
@@ -112,7 +116,7 @@ def test_a_bad_address_is_a_usage_error() -> None:
 def test_a_bare_number_is_a_fence_of_the_lock_that_runs_the_command(
     fence: str, environment: dict[str, str], lock: str
 ) -> None:
-    assert fence_of(fence, environment) == Fence(lock, 7)
+    assert parse_fence(fence, environment) == Fence(lock, 7)
 
 
 @pytest.mark.parametrize(
@@ -131,7 +135,7 @@ def test_a_bare_number_is_a_fence_of_the_lock_that_runs_the_command(
 )
 def test_what_is_no_fence_is_refused(fence: str, environment: dict[str, str]) -> None:
     with pytest.raises(click.UsageError):
-        fence_of(fence, environment)
+        parse_fence(fence, environment)
 
 
 @pytest.mark.parametrize(
@@ -147,7 +151,7 @@ def test_what_is_no_fence_is_refused(fence: str, environment: dict[str, str]) ->
 def test_a_read_goes_without_the_fence_of_the_environment_where_it_can_bear_none(
     consistency: str | None, environment: dict[str, str], expected: bool
 ) -> None:
-    assert is_meant_for_a_read(consistency, environment) is expected
+    assert read_can_carry_fence(consistency, environment) is expected
 
 
 def test_the_command_finds_lock_fence_and_nodes_and_none_of_our_own_options() -> None:
@@ -162,7 +166,7 @@ def test_the_command_finds_lock_fence_and_nodes_and_none_of_our_own_options() ->
         "KVSTORE_FILE": "app.db",
         "KVSTORE_TIMEOUT": "2s",
     }
-    assert environment_of(ours, CliOptions(NODES, None), "report", 42) == {
+    assert command_environment(ours, CliOptions(NODES, None), "report", 42) == {
         "PATH": "/bin",
         "KVSTORE_TIMEOUT": "2s",
         "KVSTORE_LOCK": "report",
@@ -173,14 +177,14 @@ def test_the_command_finds_lock_fence_and_nodes_and_none_of_our_own_options() ->
 
 def test_the_command_finds_the_file_wherever_it_goes() -> None:
     choices = CliOptions(NODES, None, DEFAULT, "app.db", LINE)
-    found = environment_of({"KVSTORE_ENDPOINTS": "x"}, choices, "report", 42)
+    found = command_environment({"KVSTORE_ENDPOINTS": "x"}, choices, "report", 42)
     assert found["KVSTORE_FILE"] == os.path.abspath("app.db")
     assert "KVSTORE_ENDPOINTS" not in found
 
 
 def test_several_holders_have_no_fence() -> None:
     """The fence of the later one would shut out the earlier, who holds the lock as rightly."""
-    found = environment_of({"KVSTORE_FENCE": "3"}, CliOptions(NODES, None), "l", None)
+    found = command_environment({"KVSTORE_FENCE": "3"}, CliOptions(NODES, None), "l", None)
     assert found["KVSTORE_LOCK"] == "l"
     assert "KVSTORE_FENCE" not in found
 
@@ -189,17 +193,17 @@ def test_several_holders_have_no_fence() -> None:
 
 
 def test_the_grace_leaves_a_short_lease_time_to_be_renewed() -> None:
-    assert grace_s_of(10.0) == 2.0
-    assert grace_s_of(1.0) == pytest.approx(1 / 3)
+    assert grace_period_s(10.0) == 2.0
+    assert grace_period_s(1.0) == pytest.approx(1 / 3)
 
 
 def test_a_token_is_a_line_of_stdin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO("secret\nmore\n"))
-    assert token_of("-") == "secret"
-    assert token_of("plain") == "plain"
+    assert read_token("-") == "secret"
+    assert read_token("plain") == "plain"
     monkeypatch.setattr(sys, "stdin", io.StringIO("\n"))
     with pytest.raises(click.UsageError):
-        token_of("-")
+        read_token("-")
 
 
 def test_an_owner_fits_and_names_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -212,32 +216,32 @@ def test_an_owner_fits_and_names_the_process(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_a_refusal_names_the_holder_when_to_try_and_what_to_do() -> None:
     error = errors.LockHeld("so", holder="worker\x1b7", retry_after=8.0)
-    assert str(held("report", "the lock", error, 0.0)) == (
-        r"the lock 'report' is held by worker\x1b7; unless that lease is renewed, it may be free in 8 s "
-        "(--wait 30s stands in line)"
+    assert str(lock_held_error("report", LOCK, error, 0.0)) == (
+        r"The lock 'report' is held by worker\x1b7; unless the lease is renewed, it may be free in 8 s "
+        "(to wait for it, add --wait 30s)"
     )
-    assert str(held("report", "the lead of", errors.LockHeld("so"), 30.0)) == (
-        "the lead of 'report' is held by others (after waiting for 30 s)"
+    assert str(lock_held_error("report", LEADERSHIP, errors.LockHeld("so"), 30.0)) == (
+        "The leadership of 'report' is held by another client (gave up after waiting 30 s)"
     )
-    assert held("report", "the lock", error, 0.0).code == ExitCode.CONDITION_FAILED
+    assert lock_held_error("report", LOCK, error, 0.0).code == ExitCode.CONDITION_FAILED
 
 
 @pytest.mark.parametrize(("text", "value"), [(None, None), ("null", None), ('{"a": [1]}', {"a": [1]}), ('"x"', "x")])
 def test_a_proposal_is_json(text: str | None, value: object) -> None:
-    assert parsed(text) == value
+    assert parse_proposal(text) == value
 
 
 @pytest.mark.parametrize("text", ["x", "", "{", "NaN", "[Infinity]", "'x'"])
 def test_what_is_no_json_is_refused(text: str) -> None:
-    with pytest.raises(click.UsageError, match="no JSON"):
-        parsed(text)
+    with pytest.raises(click.UsageError, match="Invalid JSON"):
+        parse_proposal(text)
 
 
 def test_a_command_that_is_nowhere_is_told_before_anybody_stands_in_line() -> None:
-    refuse_what_is_missing("sh")
-    refuse_what_is_missing("/")  # it is there; that it can't be started is the system's to say
+    require_command_exists("sh")
+    require_command_exists("/")  # it is there; that it can't be started is the system's to say
     with pytest.raises(CannotStart) as caught:
-        refuse_what_is_missing("no-such-command-anywhere")
+        require_command_exists("no-such-command-anywhere")
     assert caught.value.exit_code == 127
 
 

@@ -11,17 +11,15 @@ from typing import Any
 
 import pytest
 
-from kvstore.cli.common.export_format import (
-    NOTES,
-    OWN_FOLDER,
-    SourceFile,
-    Stored,
-    Trouble,
-    files_below,
-    read_file,
-)
-from kvstore.cli.commands.export.target_directory import TargetFolder
+from kvstore.cli.commands.export.target_directory import TargetDirectory
+from kvstore.cli.commands.import_.source_directory import SourceFile, find_source_files, read_source_file
 from kvstore.cli.common.errors import CommandFailed
+from kvstore.cli.common.export_format import (
+    MANIFEST_PATH,
+    METADATA_DIRECTORY,
+    StoredValue,
+)
+from kvstore.cli.common.transfer import SkippedFile
 
 PLAIN = "application/octet-stream"
 SOON = datetime.now(UTC).replace(microsecond=0) + timedelta(hours=1)
@@ -32,7 +30,8 @@ KEYS = [
     *("con", "nul.txt", "a:b", "dot.", "blank ", " ", "back\\slash", "line\nbreak", "\x01\x7f\u2028", "-o", "~"),
     *("...", "%2F", "x*?", "trailing/"),
     *("x" * 255, "x" * 256, "y" * 1024, "deep/" * 200 + "end", "\u00e9" * 512, "x" * 300 + "/in"),
-    *(OWN_FOLDER, NOTES, f"{OWN_FOLDER}/partial-1", f"sub/{NOTES}", ".Kvstore-Export/x", "notes.txt"),
+    *(METADATA_DIRECTORY, MANIFEST_PATH, f"{METADATA_DIRECTORY}/partial-1", f"sub/{MANIFEST_PATH}"),
+    *(".Kvstore-Export/x", "notes.txt"),
 ]  # fmt: skip
 
 
@@ -78,24 +77,24 @@ def names(folder: Path) -> set[str]:
     return {path.relative_to(folder).as_posix() for path in folder.rglob("*") if not path.is_dir()}
 
 
-def plain(value: bytes) -> Stored:
-    return Stored(value, PLAIN, None)
+def plain(value: bytes) -> StoredValue:
+    return StoredValue(value, PLAIN, None)
 
 
-def exported(folder: Path, values: dict[str, Stored]) -> int:
+def exported(folder: Path, values: dict[str, StoredValue]) -> int:
     """How many files were written."""
-    with TargetFolder(folder) as target:
-        target.expect(values)
+    with TargetDirectory(folder) as target:
+        target.reserve_directories(values)
         return sum(target.store(key, stored) for key, stored in values.items())
 
 
-def found(folder: Path) -> dict[str, Stored]:
+def found(folder: Path) -> dict[str, StoredValue]:
     """What an import finds there."""
     there = {}
-    for file in files_below(folder, ""):
+    for file in find_source_files(folder, ""):
         assert isinstance(file, SourceFile), file
-        stored = read_file(folder, file)
-        assert isinstance(stored, Stored), stored
+        stored = read_source_file(folder, file)
+        assert isinstance(stored, StoredValue), stored
         assert file.key not in there
         there[file.key] = stored
     return there
@@ -103,20 +102,20 @@ def found(folder: Path) -> dict[str, Stored]:
 
 def test_every_key_comes_back_with_its_type_and_expiry(folder: Path) -> None:
     values = {
-        key: Stored(key.encode(), (PLAIN, "text/plain")[at % 2], (None, None, SOON)[at % 3])
+        key: StoredValue(key.encode(), (PLAIN, "text/plain")[at % 2], (None, None, SOON)[at % 3])
         for at, key in enumerate(KEYS)
     }
     assert exported(folder, values) == len(KEYS)
     assert found(folder) == values
     assert exported(folder, values) == 0
     assert found(folder) == values
-    changed = {key: Stored(stored.value + b"!", "text/css", stored.expires_at) for key, stored in values.items()}
+    changed = {key: StoredValue(stored.value + b"!", "text/css", stored.expires_at) for key, stored in values.items()}
     assert exported(folder, dict(reversed(changed.items()))) == len(KEYS)
     assert found(folder) == changed
 
 
 def test_what_files_can_say_needs_nothing_else(folder: Path) -> None:
-    values = {"a/b.txt": Stored(b"1", "text/plain", None), "a/c": plain(b""), "one more": plain(b"2")}
+    values = {"a/b.txt": StoredValue(b"1", "text/plain", None), "a/c": plain(b""), "one more": plain(b"2")}
     exported(folder, values)
     assert exported(folder, {**values, "a/c": plain(b"changed")}) == 1
     assert names(folder) == set(values)
@@ -124,22 +123,22 @@ def test_what_files_can_say_needs_nothing_else(folder: Path) -> None:
 
 
 def test_a_changed_an_added_and_a_deleted_file_are_taken(folder: Path) -> None:
-    values = {key: Stored(b"1", "text/css", SOON) for key in ("a", "a/b", "a/c", "d", "..")}
+    values = {key: StoredValue(b"1", "text/css", SOON) for key in ("a", "a/b", "a/c", "d", "..")}
     exported(folder, values)
     (folder / "a/b").write_bytes(b"changed")
     (folder / "a/new.html").write_bytes(b"added")
     (folder / "a/c").unlink()
-    odd = next(path for path in (folder / OWN_FOLDER).iterdir() if path.read_bytes() == b"1")
+    odd = next(path for path in (folder / METADATA_DIRECTORY).iterdir() if path.read_bytes() == b"1")
     odd.write_bytes(b"changed, too")
     there = found(folder)
-    assert there.pop("a/new.html") == Stored(b"added", "text/html", None)
+    assert there.pop("a/new.html") == StoredValue(b"added", "text/html", None)
     assert {(stored.content_type, stored.expires_at) for stored in there.values()} == {("text/css", SOON)}
     assert sorted(stored.value for stored in there.values()) == [b"1", b"1", b"changed", b"changed, too"]
     assert there.keys() == values.keys() - {"a/c"}
 
 
 def test_a_part_and_a_whole_of_exported_folders_keep_what_was_noted(tmp_path: Path) -> None:
-    values = {"docs/a": Stored(b"1", "text/css", SOON), "docs/a/b": Stored(b"2", "text/css", SOON)}
+    values = {"docs/a": StoredValue(b"1", "text/css", SOON), "docs/a/b": StoredValue(b"2", "text/css", SOON)}
     exported(tmp_path / "whole", values)
     assert found(tmp_path / "whole/docs") == {"a/b": values["docs/a/b"]}
     exported(tmp_path / "parts/docs", {key.removeprefix("docs/"): stored for key, stored in values.items()})
@@ -147,13 +146,13 @@ def test_a_part_and_a_whole_of_exported_folders_keep_what_was_noted(tmp_path: Pa
 
 
 def test_files_of_other_keys_stay_and_are_told(folder: Path) -> None:
-    gone = Stored(b"old", PLAIN, datetime.now(UTC) - timedelta(seconds=1))
-    exported(folder, {"a": plain(b"1"), "b": plain(b"2"), "..": Stored(b"3", "text/css", None), "over": gone})
-    with TargetFolder(folder) as target:
+    gone = StoredValue(b"old", PLAIN, datetime.now(UTC) - timedelta(seconds=1))
+    exported(folder, {"a": plain(b"1"), "b": plain(b"2"), "..": StoredValue(b"3", "text/css", None), "over": gone})
+    with TargetDirectory(folder) as target:
         target.store("a", plain(b"1"))
-        assert target.other_keys() == ["..", "b"]
+        assert target.unrelated_keys() == ["..", "b"]
     assert found(folder) == {
-        **{"a": plain(b"1"), "b": plain(b"2"), "..": Stored(b"3", "text/css", None)},
+        **{"a": plain(b"1"), "b": plain(b"2"), "..": StoredValue(b"3", "text/css", None)},
         "over": gone,
     }
 
@@ -171,9 +170,9 @@ def test_files_of_other_keys_stay_and_are_told(folder: Path) -> None:
     ],
 )
 def test_notes_are_understood_as_people_save_them(tmp_path: Path, edited: Callable[[bytes], bytes]) -> None:
-    values = {"..": Stored(b"1", "text/css", SOON), "\u00e9": Stored(b"2", "text/css", None)}
+    values = {"..": StoredValue(b"1", "text/css", SOON), "\u00e9": StoredValue(b"2", "text/css", None)}
     exported(tmp_path, values)
-    (tmp_path / NOTES).write_bytes(edited((tmp_path / NOTES).read_bytes()))
+    (tmp_path / MANIFEST_PATH).write_bytes(edited((tmp_path / MANIFEST_PATH).read_bytes()))
     assert found(tmp_path) == values
     assert exported(tmp_path, values) == 0
 
@@ -191,24 +190,24 @@ def test_notes_are_understood_as_people_save_them(tmp_path: Path, edited: Callab
     ],
 )
 def test_notes_that_can_not_be_understood_stop_all(tmp_path: Path, edited: Callable[[bytes], bytes], told: str) -> None:
-    exported(tmp_path, {"..": Stored(b"1", "text/css", SOON)})
-    (tmp_path / NOTES).write_bytes(edited((tmp_path / NOTES).read_bytes()))
+    exported(tmp_path, {"..": StoredValue(b"1", "text/css", SOON)})
+    (tmp_path / MANIFEST_PATH).write_bytes(edited((tmp_path / MANIFEST_PATH).read_bytes()))
     with pytest.raises(CommandFailed, match=told):
         found(tmp_path)
 
 
 def test_without_its_note_nobody_knows_a_key(tmp_path: Path) -> None:
     exported(tmp_path, {"..": plain(b"1")})
-    (tmp_path / NOTES).unlink()
-    assert [type(file) for file in files_below(tmp_path, "")] == [Trouble]
+    (tmp_path / MANIFEST_PATH).unlink()
+    assert [type(file) for file in find_source_files(tmp_path, "")] == [SkippedFile]
 
 
 @pytest.mark.parametrize("deadly", ["write", "replace"])
 def test_what_a_killed_export_left_is_whole_and_used_up_by_the_next(
     folder: Path, monkeypatch: pytest.MonkeyPatch, deadly: str
 ) -> None:
-    old = {"file": Stored(b"old", "text/css", SOON)}
-    new = {"file": Stored(b"new", "text/html", None)}
+    old = {"file": StoredValue(b"old", "text/css", SOON)}
+    new = {"file": StoredValue(b"new", "text/html", None)}
 
     def dies(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
@@ -223,13 +222,13 @@ def test_what_a_killed_export_left_is_whole_and_used_up_by_the_next(
     assert found(folder) == old
     exported(folder, new)
     assert found(folder) == new
-    assert names(folder) == {"file", NOTES}
+    assert names(folder) == {"file", MANIFEST_PATH}
 
 
 def test_a_note_that_a_power_cut_left_unfinished_is_written_anew(tmp_path: Path) -> None:
-    values = {"a": Stored(b"1", "text/css", SOON), "b": Stored(b"2", "text/css", SOON)}
+    values = {"a": StoredValue(b"1", "text/css", SOON), "b": StoredValue(b"2", "text/css", SOON)}
     exported(tmp_path, values)
-    (tmp_path / NOTES).write_bytes((tmp_path / NOTES).read_bytes()[:-9])
+    (tmp_path / MANIFEST_PATH).write_bytes((tmp_path / MANIFEST_PATH).read_bytes()[:-9])
     assert exported(tmp_path, values) == 1
     assert found(tmp_path) == values
 
@@ -243,12 +242,12 @@ def test_links_are_neither_followed_nor_replaced(folder: Path, tmp_path: Path) -
     os.mkfifo(folder / "pipe")
     values = {path: plain(b"overwritten") for path in ("way", "way/file", "way/new", "file", "pipe")}
     exported(folder, values)
-    there = {file.key for file in files_below(folder, "") if isinstance(file, SourceFile)}
+    there = {file.key for file in find_source_files(folder, "") if isinstance(file, SourceFile)}
     assert there == values.keys()
     assert names(tmp_path / "outside") == {"file"}
     assert (tmp_path / "outside/file").read_bytes() == b"precious"
 
 
 def test_one_export_at_a_time(folder: Path) -> None:
-    with TargetFolder(folder), pytest.raises(CommandFailed, match="another export"), TargetFolder(folder):
+    with TargetDirectory(folder), pytest.raises(CommandFailed, match="another export"), TargetDirectory(folder):
         pass

@@ -1,0 +1,32 @@
+"""The `append` command, which atomically appends bytes to a value."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.key_options import atomic_update_options, ttl_if_new_option
+from kvstore.cli.common.key_output import write_result_fields
+from kvstore.cli.common.key_requests import run_atomic_update
+from kvstore.cli.common.options import KEY, DashArgumentCommand, option
+from kvstore.cli.common.output import show_fields
+from kvstore.cli.common.value_files import read_value
+from kvstore.values import Append
+
+
+@click.command("append", cls=DashArgumentCommand)
+@click.argument("key", type=KEY)
+@click.argument("value")
+@ttl_if_new_option
+@option("--content-type", help="Media type of the value if this command creates the key.")
+@atomic_update_options
+@click.pass_obj
+def append_command(options: CliOptions, /, *, value: str, **fields: Any) -> None:
+    """Atomically append VALUE to the value of KEY.
+
+    A key that does not exist is created. As VALUE, - reads from stdin and @FILE reads from a file.
+    """
+    written = run_atomic_update(options, Append, value=read_value(value, None), **fields)
+    show_fields(write_result_fields(written), options.output)

@@ -1,0 +1,28 @@
+"""The `count` command, which counts the keys with a prefix."""
+
+from __future__ import annotations
+
+import click
+
+from kvstore.backends import prefixes
+from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.key_output import key_count_progress, show_number
+from kvstore.cli.common.key_requests import run_request
+from kvstore.cli.common.options import KEY, DashArgumentCommand, file_option, request_options
+
+
+@click.command("count", cls=DashArgumentCommand)
+@click.argument("prefix", type=KEY, default="")
+@file_option
+@request_options
+@click.pass_obj
+def count_command(options: CliOptions, *, prefix: str) -> None:
+    """Count the keys that start with PREFIX.
+
+    The keys are counted page by page, so the result is not a consistent snapshot.
+    """
+    with key_count_progress("counted") as on_progress:
+        count = run_request(
+            options, lambda store, call_options: prefixes.count(store, prefix, call_options, on_progress)
+        )
+    show_number({"prefix": prefix}, "count", count, options.output)

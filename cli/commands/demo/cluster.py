@@ -1,0 +1,81 @@
+"""The temporary three-node cluster on which `kvstore demo` runs."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from kvstore.cli.common.local_ports import refuse_busy_ports
+from kvstore.cli.common.output import note
+from kvstore.tools.local.cluster import Layout, LocalCluster, free_layout, plain_environment
+
+if TYPE_CHECKING:
+    from kvstore.backends.cluster.nodes import Nodes
+    from kvstore.client.async_client import AsyncClient
+
+REQUEST_TIMEOUT_S = 5.0
+"""The timeout of the demo's clients, which is the same as an application's default."""
+
+
+class DemoCluster(LocalCluster):
+    """Three local nodes and their clients. As an async context manager, it stops the nodes and deletes their data."""
+
+    clients: dict[str, AsyncClient]
+    """For each node name, a client that contacts only that node."""
+    failover_client: AsyncClient
+    """A client that knows all nodes and fails over between them, as an application's client would."""
+    nodes: Nodes
+    """A low-level HTTP client for the cluster's status endpoints."""
+
+    def __init__(self, keep_data: bool, base_port: int | None = None) -> None:
+        """Choose ports and create a temporary directory, without starting the nodes.
+
+        Args:
+            keep_data: Whether to keep the directory at the end and print its path.
+            base_port: The HTTP port of the first node, or None to use any free ports.
+
+        Raises:
+            CommandFailed: A port derived from `base_port` is in use.
+            ClusterFailed: No free ports were found.
+        """
+        self._port_reservation: socket.socket | None = None
+        if base_port is None:
+            self.layout, self._port_reservation = free_layout()
+        else:
+            self.layout = Layout(base_port=base_port)
+            refuse_busy_ports(
+                self.layout, "stop that process, choose another --base-port, or omit it to use free ports"
+            )
+        self._keep_data = keep_data
+        self.directory = Path(tempfile.mkdtemp(prefix="kvstore-demo-"))
+        super().__init__(self.layout.plans(self.directory, plain_environment()), note)
+
+    async def __aenter__(self) -> DemoCluster:
+        from kvstore.backends.cluster.nodes import Nodes  # noqa: PLC0415
+        from kvstore.backends.cluster.store import HttpStore  # noqa: PLC0415
+        from kvstore.client.async_client import AsyncClient  # noqa: PLC0415
+
+        self.clients = {
+            name: AsyncClient(HttpStore([url], timeout_s=REQUEST_TIMEOUT_S)) for name, url in self.urls.items()
+        }
+        self.failover_client = AsyncClient(HttpStore(list(self.urls.values()), timeout_s=REQUEST_TIMEOUT_S))
+        self.nodes = Nodes(list(self.urls.values()), retry=False)
+        self.nodes.open()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        try:
+            for client in (*self.clients.values(), self.failover_client):
+                await client.close()
+            await self.nodes.close()
+        finally:
+            await self.stop()
+            if self._port_reservation is not None:
+                self._port_reservation.close()
+            if self._keep_data:
+                note(f"the nodes' data directories and logs are in {self.directory}")
+            else:
+                shutil.rmtree(self.directory, ignore_errors=True)

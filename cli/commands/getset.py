@@ -1,0 +1,35 @@
+"""The `getset` command, which atomically replaces a value and returns the old one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.key_options import atomic_update_options, value_options
+from kvstore.cli.common.key_output import entry_fields
+from kvstore.cli.common.key_requests import run_atomic_update
+from kvstore.cli.common.options import KEY, DashArgumentCommand
+from kvstore.cli.common.output import show_fields, write_bytes
+from kvstore.cli.common.value_files import read_value
+from kvstore.values import GetSet
+
+
+@click.command("getset", cls=DashArgumentCommand)
+@click.argument("key", type=KEY)
+@click.argument("value")
+@value_options
+@atomic_update_options
+@click.pass_obj
+def getset_command(options: CliOptions, /, *, key: str, value: str, **fields: Any) -> None:
+    """Atomically set KEY to VALUE and print the old value.
+
+    As VALUE, - reads from stdin and @FILE reads from a file. Use -o json to distinguish an empty old value from a key
+    that did not exist.
+    """
+    old = run_atomic_update(options, GetSet, key=key, value=read_value(value, None), **fields)
+    if options.output == "json":
+        show_fields({"key": key, "old": old and entry_fields(old)}, "json")
+    elif old is not None:
+        write_bytes(old.value)

@@ -1,0 +1,100 @@
+"""The command line of `kvstore import`, and the loop that stores the files."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from kvstore.api.limits import TTL_S_MIN
+from kvstore.cli.commands.import_.source_directory import SourceFile, find_source_files, read_source_file
+from kvstore.cli.common.errors import ExitCode, describe_error, exit_code_of
+from kvstore.cli.common.export_format import StoredValue
+from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.progress import ProgressDisplay
+from kvstore.cli.common.transfer import (
+    SkippedFile,
+    TransferReport,
+    fetch_value,
+    run_transfer,
+    show_transfer_report,
+    transfer_options,
+)
+from kvstore.cluster.runtime.workers import for_each_concurrently
+from kvstore.errors import BadRequest, NotAllowed
+
+if TYPE_CHECKING:
+    from kvstore.client.async_client import AsyncClient
+
+
+@click.command("import")
+@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@transfer_options
+@click.pass_obj
+def import_command(options: CliOptions, /, *, folder: Path, **settings: Any) -> int:
+    """Store every file under DIR, with its path as the key.
+
+    Files that `kvstore export` wrote get their original keys, content types and expiry times back, and are not stored
+    if they have expired. For other files, the extension determines the content type. Keys that already have the right
+    value are not written again, so you can rerun the command to resume after an interruption.
+
+    Symbolic links, special files, files whose names are not UTF-8 and files that are too large are skipped. The exit
+    code is then 1.
+    """
+    report = run_transfer("import", options, partial(import_files, folder), **settings)
+    return show_transfer_report("import", report, options)
+
+
+async def import_files(
+    directory: Path, client: AsyncClient, prefix: str, concurrency: int, progress: ProgressDisplay
+) -> TransferReport:
+    """Store every file under a directory, and return the report.
+
+    A problem with a single file goes into the report. A problem that affects all files raises KvstoreError or
+    CommandFailed.
+    """
+    found = await asyncio.to_thread(lambda: list(find_source_files(directory, prefix)))
+    report = TransferReport({"stored": 0, "unchanged": 0}, "expired")
+    report.failed += [skipped for skipped in found if isinstance(skipped, SkippedFile)]
+    files = [file for file in found if isinstance(file, SourceFile)]
+    keys = {file.key for file in files}
+    try:
+        sizes = {entry.key: entry.size async for entry in client.list(prefix) if entry.key in keys}
+    except NotAllowed as error:
+        if "needs" not in error.fields:
+            raise
+        sizes = {}  # A token without read permission may still have write permission.
+
+    async def import_file(file: SourceFile) -> None:
+        contents = await asyncio.to_thread(read_source_file, directory, file)
+        try:
+            if isinstance(contents, SkippedFile):
+                report.failed.append(contents)
+            elif sizes.get(file.key) == len(contents.value) and contents.matches(await fetch_value(client, file.key)):
+                report.counts["unchanged"] += 1
+            elif await _put_unless_expired(client, file.key, contents):
+                report.counts["stored"] += 1
+            else:
+                report.warning_keys.append(file.key)
+        except BadRequest as error:
+            if exit_code_of(error) is not ExitCode.USAGE:
+                raise
+            report.failed.append(SkippedFile(file.path, describe_error(error)))  # The other files may still be valid.
+        progress.advance()
+
+    progress.start(len(files))
+    await for_each_concurrently(files, import_file, concurrency)
+    return report
+
+
+async def _put_unless_expired(client: AsyncClient, key: str, stored: StoredValue) -> bool:
+    """Write a value with its original expiry time. Return False without writing if that time has (almost) passed."""
+    ttl_s = None if stored.expires_at is None else (stored.expires_at - datetime.now(UTC)).total_seconds()
+    if ttl_s is not None and ttl_s < TTL_S_MIN:
+        return False
+    await client.put(key, stored.value, ttl=ttl_s, content_type=stored.content_type)
+    return True

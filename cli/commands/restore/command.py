@@ -1,0 +1,48 @@
+"""The command line of `kvstore restore`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.options import common_options
+
+
+@click.command("restore")
+@click.argument("files", nargs=-1, type=click.Path(exists=True, path_type=Path), metavar="FILE...")
+@click.option(  # This has no environment variable, because giving up data must be deliberate each time.
+    "--accept-partial",
+    is_flag=True,
+    help="Instead of restoring FILE, give up on an interrupted restore and serve the data that it has written.",
+)
+@common_options
+@click.pass_obj
+def restore_command(options: CliOptions, files: tuple[Path, ...], accept_partial: bool) -> None:
+    """Load a backup into a new, empty cluster of any size.
+
+    Start the nodes before the restore, and start applications after it. If FILE is a directory, its newest backup is
+    used. For a chain of incremental backups, name the last file; the others are found in the same directory. After the
+    restore, versions and fencing tokens are higher than in the backup, and all locks are free.
+
+    Until the restore is finished, the nodes are not ready and reject requests for data.
+
+    \b
+    Exit codes:
+      4  the cluster is not empty; nothing was written
+      6  the restore was interrupted; run it again with the same backup
+      9  a backup file is corrupt; nothing was written
+    """
+    from kvstore.cli.commands.restore import run  # noqa: PLC0415 - `--help` starts faster without it
+
+    if accept_partial and files:
+        raise click.UsageError(
+            "Give either FILE or --accept-partial, because --accept-partial does not restore a file."
+        )
+    if accept_partial:
+        run.accept_partial_restore(options)
+    elif files:
+        run.restore_from(options, files)
+    else:
+        raise click.UsageError("Missing argument 'FILE...'.")

@@ -1,0 +1,76 @@
+"""The `vote` command, which makes a one-time decision among competing candidates."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import click
+from msgspec.structs import asdict
+
+from kvstore.cli.common.connect import with_store
+from kvstore.cli.common.errors import CommandFailed, ExitCode
+from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.options import KEY, DashArgumentCommand, option, store_options, timeout_option
+from kvstore.cli.common.output import escape_unprintable, show_fields
+from kvstore.cli.common.signals import track_change
+
+if TYPE_CHECKING:
+    from kvstore.backends.store import Store
+    from kvstore.values import Decision
+
+
+@click.command("vote", cls=DashArgumentCommand)
+@click.argument("name", type=KEY)
+@click.argument("candidate", type=KEY, required=False)
+@option(
+    "--value",
+    metavar="JSON",
+    help="JSON value to propose with CANDIDATE. Every participant gets the winner's value. [default: null]",
+)
+@timeout_option
+@store_options
+@click.pass_obj
+def vote_command(options: CliOptions, *, name: str, candidate: str | None, value: str | None) -> None:
+    """Propose CANDIDATE in the vote NAME and print the winner.
+
+    The first proposal that reaches a majority of the replicas wins permanently. Losing is not an error, so compare the
+    `winner` field with your candidate. The `is_new` field is true if this proposal decided the vote.
+
+    Without CANDIDATE, the command only prints the winner, and exits with code 3 if the vote is not decided yet.
+    """
+    if candidate is None and value is not None:
+        raise click.UsageError("--value requires a CANDIDATE to propose it")
+    proposal = parse_proposal(value)
+
+    async def send(store: Store) -> Decision | None:
+        if candidate is None:
+            return await store.decision(name, timeout_s=options.timeout)
+        request = store.propose(name, candidate, proposal, timeout_s=options.timeout)
+        return await track_change(
+            f"proposing {escape_unprintable(candidate)!r} in the vote {escape_unprintable(name)!r}", request
+        )
+
+    decision = with_store(options, send, read_only=candidate is None)
+    if decision is None:
+        message = f"Not found: the vote {escape_unprintable(name)!r} is not decided yet; to take part, give a CANDIDATE"
+        raise CommandFailed(message, ExitCode.NOT_FOUND)
+    fields = asdict(decision)
+    if candidate is None:
+        del fields["is_new"]
+    show_fields(fields, options.output)
+
+
+def parse_proposal(value: str | None) -> Any:
+    """Parse the JSON in `--value`, or return None if the option is missing. Raises UsageError for invalid JSON."""
+    if value is None:
+        return None
+    try:
+        return json.loads(value, parse_constant=_reject_constant)
+    except ValueError as error:
+        raise click.UsageError(f"Invalid JSON in --value ({error}); a string needs quotes: '\"text\"'") from error
+
+
+def _reject_constant(text: str) -> Any:
+    """Reject NaN and Infinity, which Python's parser would accept although they are not JSON."""
+    raise ValueError(f"{text} is not a JSON number")
