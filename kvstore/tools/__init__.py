@@ -1,0 +1,9 @@
+"""The logic behind the operator commands, without any command-line parsing.
+
+Each subpackage is independent of the terminal, and its own docstring says where to start reading:
+
+- backup: the backup file format, incremental backups, rotation, and snapshot download and restore.
+- copy: copies keys between any two stores or backups, and can follow the source for a live migration.
+- local: runs a cluster of node processes on this machine.
+- verify: runs workloads against a store and checks its consistency guarantees.
+"""

@@ -174,7 +174,7 @@ class ClusterHarness:
         self._joins[name] = self.peer_address(via)
         self.node_flags[name] = flags
         self.spawn(name)
-        wait_until(lambda: "does not answer yet" not in str(self.unready_because(name)), f"{name} to answer")
+        wait_until(lambda: "no response yet" not in str(self.unready_because(name)), f"{name} to answer")
         return name
 
     def unready_because(self, name: str) -> str | None:

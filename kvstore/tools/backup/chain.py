@@ -1,7 +1,7 @@
-"""Backups that build on each other: a whole one, then those with what has changed.
+"""Finds and reads backup chains. A chain is a full backup followed by incremental backups that each build on the last.
 
-What has changed is found by comparing, key by key. Times would not do: a deletion is forgotten after minutes, and a
-write may take effect long after its version was given.
+An incremental backup is made by comparing the new snapshot with the chain, key by key. Timestamps would not be enough,
+because tombstones are purged after minutes and a write can take effect long after it was given its version.
 """
 
 from __future__ import annotations
@@ -18,14 +18,19 @@ from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.tools.backup.file import PARTIAL_SUFFIX, SUFFIX, Backup, BackupError
 
 LENGTH_MAX = 100
-"""All files of a chain are read side by side."""
+"""The maximum number of backups in a chain. The length is limited because all files of a chain are open at once."""
 _KEY = attrgetter("key")
 
 
 def load_chain(paths: Sequence[Path]) -> list[Backup]:
-    """The newest of these and all that it builds on, the whole one first. A folder stands for its newest backup.
+    """Return the newest of the named backups together with all its bases, starting with the full backup.
 
-    Bases are looked for among these, beside them, and where they once were. Raises BackupError, OSError.
+    A directory in `paths` stands for its newest backup. A base is searched for among the named files, then in their
+    directories, and finally at the path that was recorded when the incremental backup was made.
+
+    Raises:
+        BackupError: A base is missing, a file is corrupt, or a named backup does not belong to the chain.
+        OSError: A file cannot be read.
     """
     named = [_newest_in(path) if path.is_dir() else Backup(path) for path in paths]
     bases = {backup.header.base for backup in named}
@@ -34,7 +39,7 @@ def load_chain(paths: Sequence[Path]) -> list[Backup]:
         chain.insert(0, _find_base(chain[0], named))
     for backup in named:
         if backup.header not in [link.header for link in chain]:
-            raise BackupError(f"{chain[-1].path} does not build on {backup.path}; name only one of them")
+            raise BackupError(f"Unrelated backups: {chain[-1].path} does not build on {backup.path}. Name only one")
     return chain
 
 
@@ -42,9 +47,10 @@ def _newest_in(directory: Path) -> Backup:
     found = find_backups(directory.iterdir())
     for path in directory.glob(f"[!.]*{SUFFIX}"):
         if not found or _may_be_newer(path, found[-1].path):
-            Backup(path)  # raises for one that can't be read: an older one must not take its place unnoticed
+            # This raises if the file is unreadable. An older backup must not silently be used in its place.
+            Backup(path)
     if not found:
-        raise BackupError(f"there is no backup in {directory}")
+        raise BackupError(f"Not found: there is no backup in {directory}")
     return found[-1]
 
 
@@ -71,7 +77,7 @@ def _find_base(backup: Backup, named: Sequence[Backup]) -> Backup:
 
 
 def find_backups(paths: Iterable[Path]) -> list[Backup]:
-    """Those that begin as one, the oldest first."""
+    """Return the files among `paths` that have a valid backup header, oldest first. Unfinished files are skipped."""
     found = []
     for path in paths:
         with suppress(BackupError, OSError):
@@ -81,7 +87,10 @@ def find_backups(paths: Iterable[Path]) -> list[Backup]:
 
 
 def chain_entries(chain: Sequence[Backup]) -> Iterator[SnapshotEntry]:
-    """All that was there at the moment of its last, in the order of keys. Raises BackupError, OSError."""
+    """Yield, in key order, the entries that existed when the last backup of the chain was taken.
+
+    Raises BackupError or OSError if a file is corrupt or cannot be read.
+    """
     for _, versions in groupby(heapq.merge(*(backup.entries() for backup in reversed(chain)), key=_KEY), _KEY):
         if not (newest := next(versions)).is_empty:
             yield newest
@@ -90,7 +99,10 @@ def chain_entries(chain: Sequence[Backup]) -> Iterator[SnapshotEntry]:
 async def differences(
     before: Iterator[SnapshotEntry], now: AsyncIterator[SnapshotEntry]
 ) -> AsyncIterator[SnapshotEntry]:
-    """What makes the second of the first; all are in the order of keys."""
+    """Yield the entries that turn `before` into `now`. Both inputs and the output are in key order.
+
+    A deleted key is yielded as an entry that has only a key.
+    """
     old = next(before, None)
     async for entry in now:
         is_same = False

@@ -1,9 +1,10 @@
-"""One backup on disk.
+"""Reads and writes a single backup file. The format is released, so it must stay compatible.
 
-    file    MAGIC, then frames: a Head, lists of entries in the order of their keys, a Tail
-    frame   its length (4 bytes, big-endian), MessagePack in zlib, the SHA-256 of all lengths and contents so far
+    file    MAGIC, then frames: a BackupHeader, lists of entries in key order, and a BackupTrailer
+    frame   the length (4 bytes, big-endian), zlib-compressed MessagePack, and the SHA-256 of all
+            frame lengths and contents so far
 
-So nothing is used before it is checked, and no frame can be lost or moved unnoticed.
+Each frame is verified before it is used. The checksum is cumulative, so it also detects a missing or reordered frame.
 """
 
 from __future__ import annotations
@@ -30,50 +31,55 @@ MAGIC = MAGIC_PREFIX + b"1\n"
 SUFFIX = ".kvbackup"
 PARTIAL_SUFFIX = ".partial"
 FRAME_BYTES = 1 << 20
+"""The target size of a frame before compression. A frame ends with the entry that takes it over this size."""
 FRAME_BYTES_MAX = 64 << 20
+"""The most bytes that a reader reads or decompresses for one frame, so that a corrupt file cannot exhaust memory."""
 ENTRY_BYTES = 64
-"""A frame ends with the entry that makes it larger than the first; each counts for the last beside key and value."""
+"""The estimated size of an entry's metadata, which is added to the sizes of its key and value."""
 _LOCKS = state.lock_key("")
 
 OnProgress = Callable[[float], None]
-"""Is told the share that is done, 0 to 1."""
+"""A callback that receives the completed fraction of the work, from 0 to 1."""
 
 
 class BackupError(Exception):
-    """Files can't be used as they were named; says why, and what to do."""
+    """The named backup files cannot be used. The message gives the reason and says what to do."""
 
 
 class CorruptBackup(BackupError):
-    """A file is not as it was written, or no backup at all."""
+    """A backup file has changed since it was written, or the file is not a backup."""
 
 
 class BackupHeader(Struct, frozen=True, tag="head"):
-    """Which backup it is."""
+    """The first frame of a backup file, which identifies the backup and its base."""
 
     name: str
-    """Drawn by chance."""
+    """The randomly generated id of the backup."""
     moment_ms: int
-    """Unix time at which the data was like this."""
+    """The Unix time in milliseconds at which the snapshot was taken."""
     cluster_id: str = ""
     base: str = ""
+    """The id of the backup that this incremental backup builds on, or "" for a full backup."""
     base_file: bytes = b""
-    """Name and path of the backup to which it holds only the differences."""
+    """The path that the base backup had when this backup was written."""
 
 
 class BackupTrailer(Struct, tag="tail"):
-    """What is in it."""
+    """The last frame of a backup file, which summarises the entries."""
 
     keys: int = 0
     deleted: int = 0
     version: int = 0
+    """The highest version of any entry."""
     fence: int = 0
+    """The highest fencing token in any entry."""
     value_bytes: int = 0
-    """These three are the highest."""
+    """The size of the largest value."""
     omitted: tuple[str, ...] = field(default=(), name="lacks")
-    """What was left out, in words."""
+    """A description of each kind of data that was left out of the backup."""
 
     def count(self, entry: SnapshotEntry) -> None:
-        """One more."""
+        """Update the counts and maxima with one more entry."""
         self.version = max(self.version, entry.version)
         if entry.fences:
             self.fence = max(self.fence, *entry.fences.values())
@@ -93,17 +99,17 @@ _decode = msgpack.Decoder(Frame).decode
 
 
 def entry_size(entry: SnapshotEntry) -> int:
-    """About how many bytes it takes."""
+    """Return the approximate size of an entry in bytes, before compression."""
     return ENTRY_BYTES + len(entry.key) + len(entry.value or b"") + sum(map(len, entry.fences or ()))
 
 
 def omitted_by_prefix(prefix: str) -> tuple[str, ...]:
-    """Tail.lacks of one that is limited to a prefix."""
+    """Return the value of BackupTrailer.omitted for a backup that holds only the keys under `prefix`."""
     return (f"all but the keys that begin with {prefix!r}",) if prefix else ()
 
 
 def is_backup(path: Path) -> bool:
-    """Whether there is a file that begins like one. Raises OSError."""
+    """Return True if `path` is a file that starts with the backup signature. Raise OSError if it cannot be read."""
     if not path.is_file():
         return False
     with path.open("rb") as file:
@@ -111,26 +117,32 @@ def is_backup(path: Path) -> bool:
 
 
 def _create_partial_file(path: Path) -> tuple[int, str]:
-    """A new file beside it, locked while it is open. Clears away those of writers that were killed."""
+    """Create and lock a temporary file next to `path`, and return its descriptor and name.
+
+    Temporary files that killed writers left behind for the same path are deleted first.
+    """
     prefix = f".{path.name:.50}."
     for leftover in path.parent.glob(f"{glob.escape(prefix)}*{PARTIAL_SUFFIX}"):
         with suppress(OSError):
-            if is_backup(leftover):  # an empty one may be about to be locked
+            if is_backup(leftover):  # An empty file may belong to a writer that has not locked it yet.
                 with leftover.open("rb") as file:
                     if file_locks.is_abandoned(file.fileno()):
                         leftover.unlink()
     descriptor, name = mkstemp(PARTIAL_SUFFIX, prefix, path.parent)
-    file_locks.lock(descriptor)  # where there are no locks, nothing is cleared away
+    file_locks.lock(descriptor)  # Without support for locks, leftover files are never deleted.
     return descriptor, name
 
 
 class BackupWriter:
-    """A context manager. The file gets its name in finish(), or never; only its owner may read it. Raises OSError."""
+    """A context manager that writes one backup file, which only its owner can read.
+
+    The data goes to a temporary file, and only finish() renames it to the final path. Any method can raise OSError.
+    """
 
     def __init__(self, path: Path, header: BackupHeader) -> None:
-        """Raises BackupError where something else than a backup would be replaced."""
+        """Create the temporary file. Raise BackupError if `path` exists and is neither a backup nor an empty file."""
         if path.exists() and not is_backup(path) and (not path.is_file() or path.stat().st_size):
-            raise BackupError(f"{path} is there already and is no backup; it was left alone: take another name")
+            raise BackupError(f"File exists: {path} is not a backup, so it was not replaced. Choose another name")
         self._path = path.resolve()
         descriptor, name = _create_partial_file(self._path)
         self._partial = Path(name)
@@ -141,7 +153,7 @@ class BackupWriter:
         self._entries: list[SnapshotEntry] = []
         self._file.write(MAGIC)
         self._write(header)
-        self._file.flush()  # an empty one would never be cleared away
+        self._file.flush()  # If this process is killed, an empty leftover file would never be deleted.
 
     def __enter__(self) -> BackupWriter:
         return self
@@ -152,7 +164,7 @@ class BackupWriter:
         self._partial.unlink(missing_ok=True)
 
     def add(self, entry: SnapshotEntry) -> None:
-        """Its key comes behind all others, in byte order."""
+        """Append an entry. Its key must sort after all earlier keys, in byte order."""
         self._entries.append(entry)
         self.trailer.count(entry)
         self._bytes += entry_size(entry)
@@ -162,12 +174,15 @@ class BackupWriter:
             self._bytes = 0
 
     def finish(self, on_checked: OnProgress = lambda share: None) -> Backup:
-        """Makes it durable, and reads it back first. Raises Damaged."""
+        """Sync the file to disk, verify it by reading it back, rename it to its final path, and return the backup.
+
+        Raises CorruptBackup if the verification fails.
+        """
         self._write(self._entries)
         self._write(self.trailer)
         self._file.flush()
         os.fsync(self._file.fileno())
-        if not IS_POSIX:  # Windows cannot rename an open file; elsewhere it stays open to keep its lock
+        if not IS_POSIX:  # Windows cannot rename an open file. Elsewhere the file stays open to keep its lock.
             self._file.close()
         backup = Backup(self._partial)
         backup.check(on_checked)
@@ -183,51 +198,55 @@ class BackupWriter:
 
 
 class Backup:
-    """One that is read. All of it raises OSError and Damaged."""
+    """A backup file that is being read. The constructor and all methods can raise OSError and CorruptBackup."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.size = path.stat().st_size
         header, _ = next(self._frames(), (None, 0))
         if not isinstance(header, BackupHeader):
-            raise self._corrupt("it is cut short")
+            raise self._corrupt("the file is truncated")
         self.header = header
         self.trailer = BackupTrailer()
-        """The second is known once all entries were read."""
+        """The summary of the backup. It is empty until all entries have been read."""
 
     def check(self, on_progress: OnProgress) -> None:
-        """Reads all of it."""
+        """Read the whole file to verify its checksums and to load its trailer."""
         for _ in self.entries(on_progress):
             pass
 
     def entries(self, on_progress: OnProgress = lambda share: None) -> Iterator[SnapshotEntry]:
-        """In the order of their keys."""
+        """Yield all entries in key order, and verify each frame before its entries are yielded."""
         last = b""
         for frame, end in self._frames():
             on_progress(end / self.size)
             if isinstance(frame, BackupTrailer):
                 if end < self.size:
-                    raise self._corrupt(f"something follows its end, at byte {end:,}")
+                    raise self._corrupt(f"there is extra data after the end of the backup, at byte {end:,}")
                 self.trailer = frame
                 return
             if isinstance(frame, BackupHeader) and frame != self.header:
-                raise BackupError(f"{self.path} was replaced while it was read; try again")
+                raise BackupError(f"The backup {self.path} was replaced while it was being read. Try again")
             for entry in frame if isinstance(frame, list) else ():
                 if entry.key <= last:
-                    raise self._corrupt("its keys are out of order")
+                    raise self._corrupt("the keys are out of order")
                 last = entry.key
                 yield entry
-        raise self._corrupt("it is cut short")
+        raise self._corrupt("the file is truncated")
 
     def _frames(self) -> Iterator[tuple[Frame, int]]:
         if not is_backup(self.path):
             raise CorruptBackup(
-                f"{self.path} is no backup of kvstore, or its beginning is damaged; unpack one that is packed"
+                f"Invalid backup: {self.path} is not a kvstore backup, or its first bytes are corrupt. "
+                "If the file is compressed or archived, unpack it first"
             )
         digest = sha256()
         with self.path.open("rb") as file:
             if file.read(len(MAGIC)) != MAGIC:
-                raise CorruptBackup(f"{self.path} is damaged, was copied as text, or needs a newer version of kvstore")
+                raise CorruptBackup(
+                    f"Unsupported backup format: {self.path} is corrupt, was copied in text mode, "
+                    "or needs a newer version of kvstore"
+                )
             while (begin := file.tell()) < self.size:
                 length = file.read(4)
                 content = file.read(min(int.from_bytes(length), FRAME_BYTES_MAX))
@@ -235,13 +254,13 @@ class Backup:
                 if len(checksum := file.read(digest.digest_size)) < digest.digest_size:
                     return
                 if checksum != digest.digest():
-                    raise self._corrupt(f"bytes {begin:,} to {file.tell():,} don't match their checksum")
+                    raise self._corrupt(f"bytes {begin:,} to {file.tell():,} do not match their checksum")
                 try:
                     yield _decode(zlib.decompressobj().decompress(content, FRAME_BYTES_MAX)), file.tell()
                 except (zlib.error, DecodeError) as error:
-                    raise self._corrupt(f"at byte {begin:,}: {error}") from None
+                    raise self._corrupt(f"the frame at byte {begin:,} cannot be decoded: {error}") from None
 
     def _corrupt(self, reason: str) -> CorruptBackup:
         return CorruptBackup(
-            f"{self.path} is damaged: {reason}. It can't be restored; take another copy, or another backup"
+            f"Corrupt backup {self.path}: {reason}. It cannot be restored. Use another copy of it, or another backup"
         )

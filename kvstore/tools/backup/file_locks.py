@@ -1,6 +1,6 @@
 """Advisory file locks that keep two backups from removing each other's unfinished files.
 
-The locks are optional. Windows and some network file systems have none, and callers go on without them.
+The locks are optional. Windows and some network file systems have none, and callers continue without them.
 """
 
 from __future__ import annotations

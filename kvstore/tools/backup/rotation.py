@@ -1,4 +1,7 @@
-"""A folder that keeps the newest backups. Only what was put there by this way, of the same cluster, is ever removed."""
+"""Keeps the newest backups in a directory and deletes older ones, for `kvstore backup --to DIR`.
+
+A backup is deleted only if it has a generated file name and belongs to the same cluster as the newest backup.
+"""
 
 from __future__ import annotations
 
@@ -17,20 +20,23 @@ PATTERN = f"kvstore-*Z{SUFFIX}"
 
 
 def file_name(moment_ms: int) -> str:
-    """Names sort by time."""
+    """Return the generated file name for a backup taken at the given time. The names sort chronologically."""
     return f"kvstore-{rfc3339(moment_ms).replace('-', '').replace(':', '')}{SUFFIX}"
 
 
 @contextmanager
 def lock_directory(directory: Path) -> Iterator[None]:
-    """Makes the folder, waits for who writes there, and clears away what one left who was killed. Raises OSError."""
+    """Create the backup directory, wait for an exclusive lock on it, and delete the files of killed writers.
+
+    Raises OSError if the directory cannot be created or opened.
+    """
     directory.mkdir(0o700, parents=True, exist_ok=True)
     if not IS_POSIX:  # Windows cannot lock a directory, so an unfinished file may belong to a running backup
         yield
         return
     descriptor = os.open(directory, os.O_RDONLY)
     try:
-        file_locks.lock(descriptor)  # a network file system locks no folders
+        file_locks.lock(descriptor)  # This has no effect on network file systems that cannot lock directories.
         for leftover in directory.glob(f".{PATTERN}.*{PARTIAL_SUFFIX}"):
             leftover.unlink()
         yield
@@ -39,7 +45,11 @@ def lock_directory(directory: Path) -> Iterator[None]:
 
 
 def can_build_on(directory: Path, keep: int) -> bool:
-    """Whether its newest chain is sound, and may grow: one that never ends could never go. Raises OSError."""
+    """Return True if the next backup in the directory can be incremental.
+
+    The newest chain must be intact and shorter than `keep`, because a chain that grows for ever could never be deleted.
+    Raises OSError if a file cannot be read.
+    """
     try:
         for link in (chain := load_chain([directory])):
             link.check(lambda _: None)
@@ -49,14 +59,18 @@ def can_build_on(directory: Path, keep: int) -> bool:
 
 
 def rotate(directory: Path, newest: Backup, keep: int) -> list[Path]:
-    """Removes all but so many, and those that any other in the folder builds on; what went. Raises OSError."""
+    """Delete all but the newest `keep` backups, and return the deleted paths.
+
+    A backup is kept as long as another backup in the directory builds on it. Raises OSError.
+    """
     others = [backup for backup in find_backups(directory.iterdir()) if backup.header != newest.header]
     own = [
         backup
         for backup in others
         if backup.path.match(PATTERN) and backup.header.cluster_id == newest.header.cluster_id
     ]
-    if not newest.header.base and not newest.trailer.keys:  # a cluster that has lost all needs just those with keys
+    # An empty backup must not push out backups that have keys, because the cluster may have lost its data.
+    if not newest.header.base and not newest.trailer.keys:
         own = list(filter(_is_empty, own))
     removed = []
     for old in own[::-1][keep - 1 :]:

@@ -1,4 +1,4 @@
-"""Reads a snapshot from a cluster, and restores one into a cluster. Every request may be repeated, at any node."""
+"""Downloads a snapshot from a cluster, and restores a backup into one. Each request can be retried at any node."""
 
 from __future__ import annotations
 
@@ -23,21 +23,26 @@ from kvstore.tools.backup.chain import chain_entries
 from kvstore.tools.backup.file import FRAME_BYTES, Backup, OnProgress, entry_size
 
 BEGIN_TIMEOUT_S = 10.0
+"""How long to retry the request that starts a snapshot or a restore."""
 STEP_TIMEOUT_S = 60.0
+"""How long to retry each later request. This is long enough for a node to restart, so that progress is not lost."""
 DELETE_TIMEOUT_S = 2.0
-"""How long a request is tried. What has begun is worth waiting for a restart."""
+"""How long to retry the request that deletes a snapshot. A failure of that request is ignored."""
 CONCURRENT_PARTS = 3
 T = TypeVar("T")
 
 
 class SnapshotDownload:
-    """One snapshot; an async context manager. Raises KvstoreError: `snapshot-gone` where it must be taken anew."""
+    """An async context manager that creates a snapshot in the cluster, reads its entries, and deletes it on exit.
+
+    Its methods raise KvstoreError. The code `snapshot-gone` means that the caller must start again with a new snapshot.
+    """
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
         self.omitted: set[str] = set()
         self.is_saved = False
-        """For the nodes' metrics: set it once a backup is on disk."""
+        """The caller sets this when the backup is on disk, so that the nodes update their last-backup metric."""
 
     async def __aenter__(self) -> SnapshotDownload:
         self.snapshot = await _post(self._nodes, SNAPSHOTS, {}, Snapshot, BEGIN_TIMEOUT_S)
@@ -52,7 +57,7 @@ class SnapshotDownload:
             )
 
     async def entries(self, on_progress: OnProgress) -> AsyncIterator[SnapshotEntry]:
-        """In the order of their keys. The share is an estimate."""
+        """Yield the snapshot's entries in key order, and report the estimated progress after each page."""
         resolver = SnapshotIntentResolver(self.snapshot.moment_ms)
         values_read = 0
         after: bytes | None = b""
@@ -67,9 +72,10 @@ class SnapshotDownload:
 
 
 async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[Sequence[SnapshotEntry]], None]) -> None:
-    """Of a chain that was checked. on_written is first told of nothing, once the cluster has agreed.
+    """Write the entries of a backup chain into a cluster. Backup.check() must have been called on each backup.
 
-    Raises KvstoreError, BackupError, OSError.
+    `on_written` is called with no entries when the cluster has accepted the restore, and then with each part that was
+    written. Raises KvstoreError, BackupError or OSError.
     """
     maxima = [(backup.trailer.version, backup.trailer.fence, backup.trailer.value_bytes) for backup in chain]
     version, fence, value_bytes = map(max, zip(*maxima, strict=True))

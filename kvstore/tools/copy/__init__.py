@@ -1,1 +1,6 @@
-"""Copies keys from any store or backup to any other. See docs/copy.md."""
+"""Copies keys from any store or backup to any other, for `kvstore copy`. See docs/guides/copy.md.
+
+Start with copier.py, which compares the source with the target and writes the differences. endpoint.py and
+backup_source.py give access to a store and to a backup. follower.py keeps the target up to date for a live migration,
+and checkpoint.py records what an unfinished copy has written.
+"""

@@ -1,4 +1,4 @@
-"""A backup as a side of a copy. All of it raises BackupError and OSError."""
+"""Uses a backup as the source or the target of a copy. Everything here can raise BackupError and OSError."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from kvstore.tools.copy.report import CopyReport
 
 
 class BackupSource:
-    """The keys below a prefix, of a chain of backups."""
+    """Lists the keys under a prefix in a backup chain, as the source of a copy or a comparison."""
 
     def __init__(self, chain: Sequence[Backup], prefix: str) -> None:
         self.chain = chain
         self.prefix = prefix
 
     async def pages(self) -> Pages:
-        """Without what has expired since."""
+        """Yield pages of user keys in key order, without the keys that have expired since the backup was taken."""
         page = []
         size = 0
         offset_s = _monotonic_offset_s()
@@ -46,7 +46,7 @@ class BackupSource:
             yield page
 
     async def count(self) -> int:
-        """How many keys that is."""
+        """Return the number of keys that pages() yields."""
         total = 0
         async for page in self.pages():
             total += len(page)
@@ -54,13 +54,13 @@ class BackupSource:
         return total
 
     def entries(self) -> Iterator[SnapshotEntry]:
-        """Without a prefix, votes and tokens are among them."""
+        """Return the raw entries under the prefix. With an empty prefix, they include internal data such as tokens."""
         prefix = self.prefix.encode()
         return (entry for entry in chain_entries(self.chain) if entry.key.startswith(prefix))
 
 
 def merge(source: BackupSource, path: Path) -> Backup:
-    """One whole backup of a chain that was checked."""
+    """Write a backup chain to `path` as one full backup. Backup.check() must have been called on each backup."""
     last = source.chain[-1]
     with BackupWriter(
         path, BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id)
@@ -72,7 +72,10 @@ def merge(source: BackupSource, path: Path) -> Backup:
 
 
 async def save(source: StoreEndpoint, path: Path, report: CopyReport) -> Backup:
-    """Of a store that has no snapshots: each page is of its own moment."""
+    """Write a backup of a store that does not support snapshots.
+
+    Each page is read at a different time, so the backup is not consistent across keys if the store is being written.
+    """
     now_ms = SystemClock().wall_ms()
     offset_s = _monotonic_offset_s()
     version = ballot_of(now_ms, 0, 0)
@@ -95,5 +98,5 @@ async def save(source: StoreEndpoint, path: Path, report: CopyReport) -> Backup:
 
 
 def _monotonic_offset_s() -> float:
-    """The Unix time at which the monotonic clock began."""
+    """Return the Unix time minus the monotonic time, for converting expiry times between the two clocks."""
     return SystemClock().wall_ms() / 1000 - monotonic()

@@ -1,7 +1,8 @@
-"""Changed: which keys of the source were written, and the proof that none is left out.
+"""Tracks which keys of a copy's source have changed, and confirms at the end that no change was missed.
 
-Silence proves nothing, so drain() asks. A store that gives ids with its news is watched anew from the last, until it
-says that it is current. Any other tells events in the order of their writes, and a probe is sent through it.
+A quiet watch does not prove that all events have arrived, so drain() checks. If the store's events have ids, drain()
+resumes the watch from the last id until the store reports that the watch is current. Other stores deliver events in
+write order, so drain() writes a probe key and waits for its event.
 """
 
 from __future__ import annotations
@@ -17,12 +18,13 @@ from kvstore.errors import ReadTimedOut
 from kvstore.tools.copy.endpoint import BACKOFF, PROBE_REJECTIONS, TRANSIENT_ERRORS, StoreEndpoint, is_probe
 
 PENDING_BYTES_MAX = 128 << 20
+"""The memory limit for changed keys, enough for about a million. Above it, the tracker drops them and sets has_gap."""
 KEY_OVERHEAD_BYTES = 100
-"""Of the keys that wait, each counted with the second beside its length: about a million."""
+"""The estimated memory use of a changed key, in addition to its length."""
 
 
 class ChangeTracker:
-    """From when it is entered; an async context manager. Raises KvstoreError."""
+    """An async context manager that watches the source and collects the changed keys. It can raise KvstoreError."""
 
     def __init__(self, source: StoreEndpoint) -> None:
         self._source = source
@@ -34,7 +36,7 @@ class ChangeTracker:
         self._is_current = False
         self._failure: Exception | None = None
         self.has_gap = False
-        """Others may have changed, too. Who begins to compare all keys sets it back."""
+        """Whether changes may have been missed. The caller resets this flag when it starts to compare all keys."""
 
     async def __aenter__(self) -> ChangeTracker:
         await self._watch()
@@ -44,7 +46,7 @@ class ChangeTracker:
         await self._tasks.cancel_all()
 
     def take(self) -> set[str]:
-        """Those since the last call."""
+        """Return the keys that have changed since the previous call. If the watch has failed, raise its error."""
         if self._failure:
             raise self._failure
         keys = self._keys
@@ -53,12 +55,16 @@ class ChangeTracker:
         return keys
 
     async def drain(self) -> None:
-        """Ends the watch. Then each write that was acknowledged before the call is to be taken, or it has a gap."""
+        """Wait for all outstanding events, and stop the watch.
+
+        Afterwards, either take() returns the key of every write that was acknowledged before this call, or has_gap is
+        True.
+        """
         try:
             async with asyncio.timeout(self._source.timeout_s):
                 await (self._resume() if self._last_event_id else self._send_probe())
         except TimeoutError:
-            raise ReadTimedOut("The source did not tell its last changes in time.") from None
+            raise ReadTimedOut("Timeout: the source did not report its latest changes in time.") from None
         await self._tasks.cancel_all()
 
     async def _resume(self) -> None:

@@ -1,10 +1,11 @@
-"""Ledger: which values an unfinished copy has brought to its target.
+"""The checkpoint file, which records the values that an unfinished copy has written to its target.
 
-Listings can't tell a key that the source has deleted meanwhile from one that was always the target's own. This can: it
-has eight bytes of a hash of each key with its value, noted before that is written. Losing it only leaves keys behind.
+If a key exists only in the target, the listings cannot show whether it was copied and then deleted from the source, or
+always belonged to the target. The checkpoint can: it holds an eight-byte hash of each key and value, recorded before
+the write. If the checkpoint is lost, the only effect is that deleted keys stay in the target.
 
-This checkpoint file begins with a 16-byte header: MAGIC, then the format version as seven digits and a newline. The
-hashes follow. The first release wrote the same hashes without a header, and reads the header as two harmless hashes.
+The file begins with a 16-byte header: MAGIC, then the format version as seven digits and a newline. The hashes follow.
+The first release wrote the same hashes without a header, and reads the header as two harmless hashes.
 """
 
 from __future__ import annotations
@@ -31,14 +32,17 @@ class UnknownCheckpointVersion(Exception):
 
 
 class CopyCheckpoint:
-    """Raises OSError, and UnknownCheckpointVersion when it is opened."""
+    """Records which keys and values of the target came from the source. Any method can raise OSError."""
 
     def __init__(self, *names: str) -> None:
-        """names: what tells this copy from others. Without any it lasts only as long as the process."""
+        """Open or create the checkpoint file. Raise UnknownCheckpointVersion if its format is not supported.
+
+        `names` identify the copy, and their hash is the file name. Without names, a temporary file is used.
+        """
         self._path = _state_directory() / sha256(ascii(names).encode()).hexdigest()[:32] if names else None
         self._file: IO[bytes] = self._path.open("a+b") if self._path else TemporaryFile("a+b")  # noqa: SIM115
         self._hashes: defaultdict[bytes, bytearray] = defaultdict(bytearray)
-        """By their first two bytes. Read only when somebody asks, and each once."""
+        """The hashes, grouped by their first two bytes. They are loaded on demand, and each is read only once."""
         try:
             self._read_bytes = self._prepare()
         except BaseException:
@@ -59,20 +63,20 @@ class CopyCheckpoint:
             digits = header.removeprefix(MAGIC).strip()
             version = f"format version {int(digits)}" if digits.isdigit() else "an unreadable format version"
             raise UnknownCheckpointVersion(
-                f"the checkpoint file {self._path} has {version}, but this release of kvstore supports only version "
-                f"{VERSION}; nothing was copied. Resume with the release that began the copy, or remove the file "
-                "and add --delete"
+                f"Unsupported checkpoint: {self._path} has {version}, but this release of kvstore supports only "
+                f"version {VERSION}. Nothing was copied. Resume with the release that began the copy, or remove the "
+                "file and add --delete"
             )
         self._file.truncate(size // HASH_BYTES * HASH_BYTES)  # A full disk may have cut the last hash.
         return len(HEADER) if header == HEADER else 0
 
     def record(self, items: Iterable[KeyState]) -> None:
-        """They are of the source."""
+        """Record that these keys and values come from the source."""
         self._file.write(b"".join(map(_hash, items)))
         self._file.flush()
 
     def recorded_keys(self, items: Iterable[KeyState]) -> set[str]:
-        """The keys of those that were noted."""
+        """Return the keys of the items that were recorded with the same value."""
         keys = {_hash(item): item.key for item in items}
         self._file.seek(self._read_bytes)
         while keys and (hashes := self._file.read(READ_BYTES)):
@@ -82,12 +86,14 @@ class CopyCheckpoint:
         return {key for digest, key in keys.items() if digest in self._hashes[digest[:2]]}
 
     def delete(self) -> None:
-        """The copy is complete: from now on all that the target has is its own."""
+        """Delete the file after a complete copy, so that a later copy treats all keys in the target as the target's
+        own.
+        """
         if self._path:
             self._path.unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Once."""
+        """Close the checkpoint file without deleting it."""
         self._file.close()
 
 

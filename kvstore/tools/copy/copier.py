@@ -1,4 +1,7 @@
-"""Copier: goes through source and target side by side, and writes what differs. So to resume is to begin again."""
+"""Compares the source and the target of a copy in key order, and writes the differences.
+
+Keys that are already equal are skipped, so an interrupted copy is resumed by running it again.
+"""
 
 from __future__ import annotations
 
@@ -16,23 +19,23 @@ from kvstore.tools.copy.pairs import KeyPair, Pages, merge_listings
 from kvstore.tools.copy.report import CopyReport, Differences
 
 CONCURRENT_BATCHES = 3
-"""Keeps both sides busy, and leaves room for applications."""
+"""The number of batches in flight. It keeps both stores busy, and leaves capacity for applications."""
 
 
 class KeyListing(Protocol):
-    """A store or a backup."""
+    """A store or a backup whose keys can be listed in order."""
 
     def pages(self) -> Pages:
-        """All that it has."""
+        """Yield all keys and their values in pages, in key order."""
         ...
 
     async def count(self) -> int:
-        """About how many keys that is."""
+        """Return the approximate number of keys."""
         ...
 
 
 async def walk(source: KeyListing, target: KeyListing, phase: str, report: CopyReport) -> AsyncIterator[list[KeyPair]]:
-    """All keys, while it shows how far it is."""
+    """Yield chunks of key pairs for all keys of the source and the target, and report progress under `phase`."""
     done = 0
     async for pairs in merge_listings(source.pages(), target.pages()):
         yield pairs
@@ -42,14 +45,17 @@ async def walk(source: KeyListing, target: KeyListing, phase: str, report: CopyR
 
 
 async def check(source: KeyListing, target: KeyListing, report: CopyReport) -> None:
-    """Compares, and writes nothing."""
+    """Compare the source with the target and record the differences in the report. Nothing is written."""
     async for pairs in walk(source, target, "checking", report):
         report.different.add(pairs)
     report.checked = report.keys or 0
 
 
 class Copier:
-    """All of it raises KvstoreError, and what the source and the ledger do."""
+    """Copies the keys of a store or a backup into a target store.
+
+    Its methods raise KvstoreError, and pass on the errors of the source and the checkpoint.
+    """
 
     def __init__(
         self,
@@ -60,26 +66,29 @@ class Copier:
         *,
         deletes: bool,
     ) -> None:
-        """deletes: whether the target's own keys go."""
+        """Prepare a copy. If `deletes` is True, all keys that exist only in the target are deleted."""
         self._source = source
         self._checkpoint = checkpoint
         self._deletes = deletes
         self.target = target
         self.report = report
         self._recorded_equal_keys = False
-        """Whether the ledger has, too, what the target had of the source before."""
+        """Whether a complete pass has recorded in the checkpoint the keys that were already equal in the target."""
 
     async def run(self) -> None:
-        """Until a pass finds nothing to do. What still differs in the third is reported."""
+        """Make up to two passes that write differences, and stop when a pass finds none.
+
+        If the second pass still found differences, a third pass only reports the remaining ones.
+        """
         if await self.copy() and await self._run_pass("checking"):
             async for pairs in self.differing("checking again"):
                 self.report.different.add(pairs)
 
     async def copy(self) -> int:
-        """The first pass, beside which the source is counted. How many keys differed."""
+        """Make the first pass while counting the source's keys, and return the number of keys written or deleted."""
 
         async def count() -> None:
-            with suppress(KvstoreError):  # the pass will tell
+            with suppress(KvstoreError):  # The copy pass reports any lasting error.
                 self.report.keys = await self._source.count()
 
         counting = Tasks()
@@ -108,7 +117,7 @@ class Copier:
         return found.count
 
     async def differing(self, phase: str) -> AsyncIterator[list[KeyPair]]:
-        """Of each chunk, what is to be written or deleted."""
+        """Compare all keys, and yield for each chunk the pairs that must be written to or deleted from the target."""
         report = self.report
         kept = Differences()
         report.checked = 0
@@ -128,7 +137,7 @@ class Copier:
         self._recorded_equal_keys = True
 
     async def write(self, pairs: Sequence[KeyPair]) -> None:
-        """Makes them in the target as they are wanted."""
+        """Write or delete each key so that the target matches the source, and count the results in the report."""
         self._checkpoint.record(pair.wanted for pair in pairs if pair.wanted)
         refused = await self.target.write(pairs)
         for pair in pairs:

@@ -1,7 +1,7 @@
-"""Side: the keys below a prefix of one store, read and written with patience for nodes that die.
+"""Reads and writes the keys under a prefix in one store for a copy, and retries while nodes are unavailable.
 
-Each write names the version that it replaces. So it may be sent again, and one that a paused node carries out late
-does not undo a newer one.
+Each write is conditional on the version that it replaces. So a write is safe to retry, and a write that a paused node
+applies late cannot overwrite a newer value.
 """
 
 from __future__ import annotations
@@ -26,40 +26,50 @@ from kvstore.tools.copy.pairs import KeyPair, KeyState, Pages
 from kvstore.values import Delete, Entry, Get, Put, Value
 
 ATTEMPT_TIMEOUT_S = 20.0
+"""The maximum timeout of a single attempt."""
 BACKOFF = BackoffSchedule(first_s=0.2, max_s=0.2)
 """The pause between attempts is constant and has no jitter."""
 TRANSIENT_ERRORS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUnknown, errors.ReadFailed)
+"""The errors after which a request is retried."""
 REJECTIONS = (errors.BadRequest, errors.NotAllowed)
+"""The errors with which a store permanently rejects a key."""
 PROBE_REJECTIONS = (*REJECTIONS, errors.DiskFull)
+"""The errors that mean that a probe key cannot be written. A probe is not retried after them."""
 PROBE_PREFIX = ".kvstore-copy-"
 PROBE_TTL_S = 60
 SAMPLE_KEYS = 100
 EXPIRING_MAX = 200
-"""Of one batch. Each may cost an engine a lease, and lasts longer by the time that it waits for that."""
+"""The maximum number of keys with a TTL in one batch.
+
+An engine may have to create a lease for each such key, and the time that this takes delays the keys' expiry.
+"""
 is_probe = re.compile(re.escape(PROBE_PREFIX) + "[0-9a-f]{16}$").search
 T = TypeVar("T")
 
 
 class StoreEndpoint:
-    """Of a store that is open. All of it raises KvstoreError."""
+    """An open store that is the source or the target of a copy. Its methods raise KvstoreError."""
 
     def __init__(self, store: Store, prefix: str, timeout_s: float, on_retry: Callable[[Exception], None]) -> None:
-        """patience_s: how long a step is tried. on_trouble is told why one is tried again."""
+        """Wrap an open store. Each step is retried for `timeout_s`, and `on_retry` gets the error before each retry."""
         self.store = store
         self.prefix = prefix
         self.timeout_s = timeout_s
         self._on_retry = on_retry
         self._options = CallOptions("strong", timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s))
         self._ttl_s_min = TTL_S_MIN
-        """An engine tells its own when it refuses a shorter one."""
+        """The shortest TTL that the store accepts. An engine reports its own minimum when it rejects a shorter TTL."""
 
     async def sample_keys(self) -> set[tuple[str, str]]:
-        """The first keys and their versions. It has no patience: a wrong address is told soon."""
+        """Return the first keys and their versions. There are no retries, so that a wrong address fails quickly."""
         page = await self.store.page(self.prefix, None, SAMPLE_KEYS, CallOptions("strong"), with_values=False)
         return {(entry.key, entry.version) for entry in page.entries}
 
     async def is_same_as(self, target: StoreEndpoint) -> bool:
-        """Whether both are one store, under any names. Where they look alike, a probe in the target decides."""
+        """Return True if this endpoint and `target` are the same store, even under different addresses.
+
+        If their first keys do not rule that out, a probe key is written to the target and looked up in this store.
+        """
         before = await self.sample_keys()
         in_target = await target.sample_keys()
         after = await self.sample_keys()
@@ -70,7 +80,10 @@ class StoreEndpoint:
 
     @asynccontextmanager
     async def probe(self) -> AsyncIterator[str]:
-        """A key of its own that is there meanwhile, and is never copied. It does not wait for room."""
+        """Write a unique temporary key, yield its name, and delete it on exit.
+
+        Probe keys are never copied. The write is not retried if the disk is full.
+        """
         key = self.prefix + PROBE_PREFIX + secrets.token_hex(8)
         await self._retry(partial(self.store.write, Put(key, b"", ttl=PROBE_TTL_S), self._options), PROBE_REJECTIONS)
         try:
@@ -79,7 +92,7 @@ class StoreEndpoint:
             await self._retry(partial(self.store.write, Delete(key), self._options), PROBE_REJECTIONS)
 
     async def count(self) -> int:
-        """About how many keys it has: a strong count would cost as much as a pass."""
+        """Return the approximate number of keys. The count is weak, because a strong count costs as much as a pass."""
         total = 0
         after = None
         options = CallOptions("weak", timeout_s=ATTEMPT_TIMEOUT_S)
@@ -90,7 +103,9 @@ class StoreEndpoint:
                 return total
 
     async def pages(self) -> Pages:
-        """All that it has. The next page is fetched while one is worked on."""
+        """Yield all keys and their values in pages. The next page is fetched while the caller processes the current
+        one.
+        """
         next_page = asyncio.ensure_future(self._page(None))
         is_last = False
         try:
@@ -109,7 +124,10 @@ class StoreEndpoint:
         return [_item(entry) for entry in page.entries if not is_probe(entry.key)], page.next
 
     async def read(self, keys: Sequence[str]) -> dict[str, KeyState | None]:
-        """What they hold: of as many as fit into one answer, and of one at least."""
+        """Read keys and return their states, with None for a key that does not exist.
+
+        The result has at least one key. It omits keys whose read failed or that did not fit into one response.
+        """
         items: dict[str, KeyState | None] = {}
 
         async def attempt() -> None:
@@ -126,7 +144,7 @@ class StoreEndpoint:
         return items
 
     async def write(self, pairs: Sequence[KeyPair]) -> dict[str, KvstoreError]:
-        """Makes each key as it is wanted. Returns those that the store refuses, and why."""
+        """Write or delete each key to match the source. Return the error for each key that the store rejects."""
         pending = {pair.key: pair for pair in pairs}
         refused: dict[str, KvstoreError] = {}
 
@@ -157,7 +175,11 @@ class StoreEndpoint:
         return refused
 
     async def _recheck_conflicts(self, keys: list[str], pending: dict[str, KeyPair]) -> None:
-        """As a rule a try whose answer was lost has done it. What somebody has just written is not deleted."""
+        """Re-read keys whose conditional write failed, and keep them pending only if they still have to be written.
+
+        Usually an earlier attempt succeeded and its response was lost. A delete is not retried, so that a value that
+        another client has just written is kept.
+        """
         for key, found in (await self.read(keys)).items():
             pair = pending.pop(key)._replace(found=found)
             if pair.wanted and pair.difference:
@@ -173,6 +195,7 @@ class StoreEndpoint:
             return [error]
 
     async def _retry(self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
+        """Call `attempt` until it succeeds or the timeout expires. Corruption and errors in `final` are not retried."""
         deadline_s = monotonic() + self.timeout_s
         pause_s = BACKOFF.first_s
         while True:
@@ -196,12 +219,12 @@ def _next_batch(pairs: Iterable[KeyPair]) -> Iterator[KeyPair]:
 
 
 def _is_invalid_key(result: object) -> bool:
-    """Of a read: the store can't have such a key."""
+    """Return True if a read failed because the key is invalid in this store, which means that it cannot exist there."""
     return isinstance(result, errors.BadRequest) and not isinstance(result, errors.TooLarge)
 
 
 def _shortest_ttl_s(result: object) -> float:
-    """Of a write that was refused for a shorter one; else 0."""
+    """Return the store's minimum TTL if a write was rejected because of its TTL, or else 0."""
     fields = result.fields if isinstance(result, KvstoreError) else {}
     return fields.get("limit", 0) if fields.get("feature") == "ttl" else 0
 

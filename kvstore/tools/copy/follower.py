@@ -1,7 +1,7 @@
-"""Follower: keeps the target like the source, until it is told to finish.
+"""Keeps the target of a copy up to date with the source until it is asked to finish (`kvstore copy --follow`).
 
-An event only names a key; what is written is read from the source after it. And no key is under way twice at a time.
-So events may come late or again, and an older value never replaces a newer one.
+A watch event only names a key. The value is read from the source after the event, and a key is never in two batches at
+once. So events may be late or duplicated, and an older value never replaces a newer one.
 """
 
 from __future__ import annotations
@@ -18,17 +18,18 @@ from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.pairs import CHUNK_BYTES, KeyPair
 
 KEYS_MIN = 2
+"""The initial and minimum number of keys that are read in one batch."""
 KEYS_MAX = 500
-"""That are read at once: as many as their values allow."""
+"""The maximum number of keys that are read in one batch. Large values make the batch smaller."""
 POLL_INTERVAL_S = 0.05
 CAUGHT_UP_S = 2.0
-"""No further behind than this, it has caught up."""
+"""The target has caught up when applying the pending changes takes less than this time."""
 GRACE_S = 1.0
-"""So long a check may go on while applications wait."""
+"""How long an optional check may continue after finish() is called. Applications are paused during that time."""
 
 
 class Follower:
-    """Raises what a Copier does."""
+    """Copies a store and then applies its changes to the target continuously. It raises the same errors as Copier."""
 
     def __init__(self, source: StoreEndpoint, copier: Copier) -> None:
         self._source = source
@@ -40,11 +41,11 @@ class Follower:
         self.has_caught_up = False
 
     def finish(self) -> None:
-        """run() returns once the target has all that the source has acknowledged by now."""
+        """Make run() return as soon as the target has every write that the source has acknowledged so far."""
         self._finish_requested_s = monotonic()
 
     async def run(self) -> None:
-        """Copies, checks, and follows."""
+        """Copy all keys, check them, and then apply changes until finish() is called."""
         async with self._changes as changes:
             if await self._copier.copy():
                 await self._compare()
@@ -62,27 +63,33 @@ class Follower:
         behind_s = monotonic() - began_s
         if not self.has_caught_up and behind_s < CAUGHT_UP_S and not self._changes.has_gap:
             self.has_caught_up = True
-            if kept := report.kept.count:  # now, for after the switch it is too late to copy again
-                report.print_line(f"{kept:,} keys that only the target has are left alone; --delete removes them")
-            exception = f", but for {len(report.refused):,} refused keys" if report.refused else ""
+            if kept := report.kept.count:  # Warn now: after the switch it is too late to copy again.
+                report.print_line(f"{kept:,} keys exist only in the target and were kept; --delete removes them")
+            exception = f" except for {len(report.refused):,} refused keys" if report.refused else ""
             report.print_line(
-                f"caught up{exception}; following. To switch: stop the writers, then press Ctrl-C or send SIGTERM"
+                f"caught up{exception}; following new changes. To switch to the target, stop the writers, "
+                "then press Ctrl-C or send SIGTERM"
             )
         report.show(f"following: {report.written:,} written, {report.deleted:,} deleted", 0, None)
         await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _compare(self) -> None:
-        """All keys, and it follows meanwhile. Only after a gap does the result depend on it."""
+        """Compare all keys and repair the differences, while continuing to apply new changes.
+
+        The comparison is required only if changes were missed. Otherwise it is a check that finish() may cut short.
+        """
         is_needed = self._changes.has_gap
         self._changes.has_gap = False
         if is_needed:
             self.has_caught_up = False
-            self._report.print_line("the source can't tell all that has changed; comparing every key")
+            self._report.print_line("some changes in the source may have been missed; comparing every key")
             self._report.refused.clear()
         async for pairs in self._copier.differing("checking"):
             await self._sync_keys(self._changes.take() | {pair.key for pair in pairs})
             if not is_needed and monotonic() > self._finish_requested_s + GRACE_S:
-                self._report.print_line(f"the check ends after {self._report.checked:,} keys, to keep the pause short")
+                self._report.print_line(
+                    f"stopped the check after {self._report.checked:,} keys, to keep the write pause short"
+                )
                 return
 
     async def _sync_keys(self, keys: set[str]) -> None:
@@ -97,7 +104,7 @@ class Follower:
             await for_each_concurrently(parts(), sync, CONCURRENT_BATCHES)
 
     async def _sync_batch(self, keys: list[str]) -> set[str]:
-        """Those that it had room for."""
+        """Copy the current state of keys to the target. Return the keys that were handled, which may be fewer."""
         found = await self._copier.target.read(keys)
         pairs = [KeyPair(key, wanted, found[key]) for key, wanted in (await self._source.read([*found])).items()]
         size = sum(item.size for pair in pairs for item in (pair.wanted, pair.found) if item)
@@ -106,6 +113,6 @@ class Follower:
         )
         for pair in pairs:
             self._report.refused.pop(pair.key, None)
-        # A time to live may have been renewed by less than counts as a difference.
+        # Keys with a TTL are always written, because a renewal may be too small to count as a difference.
         await self._copier.write([pair for pair in pairs if pair.difference or pair.has_ttl])
         return {pair.key for pair in pairs}

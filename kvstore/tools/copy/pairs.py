@@ -1,4 +1,4 @@
-"""What travels of a key, when two sides agree on it, and their listings side by side."""
+"""Pairs up the keys of a copy's source and target, and defines when the two states of a key count as equal."""
 
 from __future__ import annotations
 
@@ -14,33 +14,33 @@ from msgspec import Struct
 from kvstore.api.limits import OPERATIONS_MAX
 
 EXPIRY_SLACK_S = 5.0
-"""So far apart two expiries are the same: a time to live is on its way for a while, and engines count whole seconds."""
+"""Expiry times this close count as equal, because copying a TTL takes time and engines round to whole seconds."""
 CHUNK_BYTES = 2 << 20
-"""Fits into a batch even where JSON makes six bytes of each."""
+"""The maximum size of a chunk. It fits into one batch request even if JSON escapes every byte as six bytes."""
 
 
 class KeyState(Struct, frozen=True, gc=False):
-    """What one side holds at a key."""
+    """The value, content type, expiry time and version of a key in the source or the target of a copy."""
 
     key: str
     value: bytes
     content_type: str
     expires_s: float = inf
-    """On this machine's monotonic clock, so the sides' clocks need not agree."""
+    """The expiry time on this machine's monotonic clock, so that the clocks of the two stores need not agree."""
     version: str = ""
 
     @property
     def size(self) -> int:
-        """About how many bytes it takes."""
+        """The approximate size in bytes."""
         return len(self.key) + len(self.value)
 
 
 Pages = AsyncIterator[list[KeyState]]
-"""In the order of keys; none is empty."""
+"""The pages of a listing, in key order. No page is empty."""
 
 
 class KeyPair(NamedTuple):
-    """A key at the source and at the target."""
+    """A key with its state in the source (`wanted`) and in the target (`found`). None means that the key is missing."""
 
     key: str
     wanted: KeyState | None
@@ -48,7 +48,10 @@ class KeyPair(NamedTuple):
 
     @property
     def difference(self) -> str | None:
-        """In words."""
+        """How the target differs from the source, or None if they are equal.
+
+        These texts appear as values in the JSON output of `kvstore copy`, so they must not change.
+        """
         _, wanted, found = self
         if wanted is None or found is None:
             return "missing in the target" if wanted else "only in the target" if found else None
@@ -62,17 +65,17 @@ class KeyPair(NamedTuple):
 
     @property
     def has_ttl(self) -> bool:
-        """At the source."""
+        """Whether the key has a TTL in the source."""
         return self.wanted is not None and self.wanted.expires_s < inf
 
     @property
     def is_expiring(self) -> bool:
-        """Whether it is about to be gone on both sides."""
+        """Whether the key is missing or about to expire in both the source and the target."""
         return all(item.expires_s < monotonic() + EXPIRY_SLACK_S for item in (self.wanted, self.found) if item)
 
 
 async def merge_listings(source: Pages, target: Pages) -> AsyncGenerator[list[KeyPair]]:
-    """Each key of either, in chunks that a batch can write. It holds one page of each."""
+    """Merge two listings into chunks of key pairs that each fit into one batch. One page of each is held in memory."""
     wanted = deque[KeyState]()
     found = deque[KeyState]()
     while True:
@@ -82,11 +85,14 @@ async def merge_listings(source: Pages, target: Pages) -> AsyncGenerator[list[Ke
         if not wanted and not found:
             return
         yield _chunk(wanted, found)
-        await asyncio.sleep(0)  # backups are read without a wait, and Ctrl-C wants its turn
+        await asyncio.sleep(0)  # Reading a backup never yields to the event loop, which must handle Ctrl-C.
 
 
 def _chunk(wanted: deque[KeyState], found: deque[KeyState]) -> list[KeyPair]:
-    """Ends where a page does. A side that comes empty has no more."""
+    """Take the next chunk of pairs from the current pages of the source and the target.
+
+    The chunk ends when either page runs out. A page that is empty from the start means that its listing has ended.
+    """
     active = [items for items in (wanted, found) if items]
     size = 0
     chunk: list[KeyPair] = []

@@ -1,4 +1,4 @@
-"""Report: what a copy has done and found, and how it tells of that meanwhile."""
+"""Counts what a copy has written, checked and found different, and displays its progress."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from kvstore.tools.copy.pairs import KeyPair
 
 EXAMPLES_MAX = 100
 REFUSED_MAX = 10_000
-"""Beyond that the fault is not with single keys."""
+"""A copy stops when the target has refused more keys than this, because the cause is then not individual keys."""
 
 
 @dataclass
 class Differences:
-    """How many, and the first."""
+    """The number of keys that differ between the source and the target, and a description of the first few."""
 
     count: int = 0
     examples: dict[str, str] = field(default_factory=dict)
 
     def add(self, pairs: list[KeyPair]) -> None:
-        """Those of them that differ, and will for some time."""
+        """Count the pairs that differ, except for keys that are about to expire."""
         for pair in pairs:
             if (difference := pair.difference) and not pair.is_expiring:
                 self.count += 1
@@ -31,30 +31,31 @@ class Differences:
 
 @dataclass
 class CopyReport:
-    """Numbers count keys."""
+    """The progress and the result of a copy. All numbers are counts of keys."""
 
     show: Callable[[str, float, float | None], None]
+    """Updates the progress display with a message, the completed amount and the total, which may be unknown."""
     print_line: Callable[[str], None]
-    """The first is told words, what is done, and of how much; the second a line that stays."""
+    """Prints a permanent line of output."""
     keys: int | None = None
-    """Of the source, when they were last counted."""
+    """The number of keys in the source at the latest count, or None before the first count."""
     written: int = 0
     deleted: int = 0
     checked: int = 0
     different: Differences = field(default_factory=Differences)
     kept: Differences = field(default_factory=Differences)
-    """The target's own."""
+    """The keys that exist only in the target and were not deleted."""
     refused: dict[str, KvstoreError] = field(default_factory=dict)
 
     def advance(self, phase: str, done: int) -> None:
-        """So many keys of the source are behind it."""
+        """Display that `done` keys of the source have been processed in the given phase."""
         total = None if self.keys is None else max(done, self.keys)
         of_total = "" if total is None else f" of {total:,}"
         written = f", {self.written:,} written" if self.written else ""
         self.show(f"{phase}: {done:,}{of_total} keys{written}", done, total)
 
     def record_refusal(self, key: str, error: KvstoreError) -> None:
-        """The target does not take it. Raises that error where it is one too many."""
+        """Record that the target refused a key. Raise `error` if more than REFUSED_MAX keys have been refused."""
         if key not in self.refused:
             self.print_line(f"the target refuses {key!r}: {error.detail}")
         self.refused[key] = error

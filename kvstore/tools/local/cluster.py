@@ -1,8 +1,10 @@
-"""A cluster of node processes on this machine: where they stand, and how they start, become ready and end together.
+"""Runs a cluster of node processes on this machine: assigns the ports, starts the nodes, waits for them and stops them.
 
-HTTP     base port + i          applications
-peer     base port + 100 + i    the other nodes
-proxied  base port + 150 + i    the same, for nodes that have a proxy before them (kvstore/tools/verify/faults/links.py)
+The node with index i uses these ports:
+
+    HTTP     base port + i          for applications
+    peer     base port + 100 + i    for the other nodes
+    proxied  base port + 150 + i    the peer port behind a proxy (see kvstore/tools/verify/faults/links.py)
 """
 
 from __future__ import annotations
@@ -22,67 +24,70 @@ from kvstore.tools.local.node_process import NodePlan, NodeProcess
 
 HOST = "127.0.0.1"
 PEER_PORT_OFFSET = 100
-"""Peers talk this far above HTTP, which leaves room for as many nodes."""
+"""The distance from a node's HTTP port to its peer port, which leaves space for 100 nodes."""
 PROXIED_PORT_OFFSET = 150
 CLAIM_PORT_OFFSET = 50
-"""A socket there keeps others from choosing the same ports."""
+"""A socket that listens at this offset reserves the port range, so that free_layout() elsewhere skips it."""
 BASE_PORTS = range(10_000, 13_800, 200)
-"""Below those that systems deal out, for a killed node must find its own again; above well-known ones."""
+"""The base ports that free_layout() tries.
+
+They are above the well-known ports, and below the ephemeral range so that a killed node finds its ports free again.
+"""
 DRAIN_TIMEOUT_S = 3
-"""On one machine, nobody waits longer for a stop."""
+"""How long a stopping node may take to finish its requests. This is short, because a person is usually waiting."""
 GRACE_S = 6.0
-"""From SIGTERM to SIGKILL: twice the time that nodes are given to finish what they have begun."""
+"""The time from SIGTERM to SIGKILL, which is twice the nodes' drain timeout."""
 READY_WITHIN_S = 120.0
-"""An empty node is ready in a second or two; one with millions of records to check may need much longer."""
+"""How long to wait for readiness. An empty node needs a second or two, but checking millions of records is slow."""
 POLL_EVERY_S = 0.03
-"""A node that became ready is noticed at once; a probe of one that has not is a refused connection."""
+"""The interval between readiness probes. It can be short, because probing a node that does not listen yet is cheap."""
 REPORT_WAIT_EVERY_S = 10.0
-"""A person who waits is told for whom."""
+"""How often wait_ready() reports which node it is still waiting for."""
 
 
 class ClusterFailed(Exception):
-    """The cluster does not come about, or does not come back; says who and why."""
+    """A local cluster did not start or did not recover. The message names the node and the reason."""
 
 
 class NodeExited(ClusterFailed):
-    """A node that should become ready has ended by itself."""
+    """A node process exited before it became ready."""
 
 
 def plain_environment() -> dict[str, str]:
-    """Ours without settings that a node would read: whatever is set here, it is as it comes."""
+    """Return this process's environment without the KVSTORE_* variables, so that child nodes use their defaults."""
     return {name: value for name, value in os.environ.items() if not name.startswith("KVSTORE_")}
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """A cluster's shape."""
+    """The size, ports and zones of a local cluster."""
 
     nodes: int = 3
     base_port: int = 7001
     replicas: int = 3
     zones: tuple[str, ...] = ()
-    """Dealt out to the nodes in turn; none when empty."""
+    """The zones, which are assigned to the nodes round-robin. If this is empty, the nodes have no zone."""
     joiners: int = 0
-    """So many of the nodes, the last ones, are no members until they are admitted."""
+    """The number of nodes, counted from the last, that start with --join and wait to be admitted as members."""
 
     def names(self) -> list[str]:
-        """n1, n2, and so on."""
+        """Return the node names: n1, n2, and so on."""
         return [f"n{number}" for number in range(1, self.nodes + 1)]
 
     def http_port(self, index: int) -> int:
-        """Where applications reach the node at that place in names()."""
+        """Return the HTTP port of the node at this index in names()."""
         return self.base_port + index
 
     def peer_port(self, index: int) -> int:
-        """Where other nodes reach it."""
+        """Return the peer port of the node at this index in names()."""
         return self.base_port + PEER_PORT_OFFSET + index
 
     def ports(self) -> list[int]:
-        """All ports that the cluster listens on."""
+        """Return the HTTP and peer ports of all nodes."""
         return [port(index) for port in (self.http_port, self.peer_port) for index in range(self.nodes)]
 
     def plans(self, directory: Path, environment: Mapping[str, str], *flags: str) -> list[NodePlan]:
-        """How to start each node, with its data and its log below `folder` and with these flags besides."""
+        """Return a start plan for each node, with its files under `directory` and `flags` added to its command."""
         zones = [self.zones[index % len(self.zones)] if self.zones else "" for index in range(self.nodes)]
         peers = [f"{HOST}:{self.peer_port(index)}" for index in range(self.nodes)]
         members = [
@@ -104,14 +109,14 @@ class Layout:
                 "--drain-timeout-s": str(DRAIN_TIMEOUT_S),
             }
             arguments = [part for option, value in options.items() if value for part in (option, value)]
-            # -P: a folder called `cli` where the person stands must not be taken for ours.
+            # -P keeps the working directory off sys.path, where a directory such as `cli` could shadow a package.
             command = [sys.executable, "-P", "-m", "kvstore", "serve", *arguments, *flags]
             plans.append(NodePlan(name, HOST, self.http_port(index), directory / name, command, environment))
         return plans
 
 
 def is_free(host: str, port: int) -> bool:
-    """Whether nobody listens there now. What is left of connections that were closed does not count, as for nodes."""
+    """Return True if the port can be bound. As for a node, closed connections in TIME_WAIT do not count."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -122,7 +127,10 @@ def is_free(host: str, port: int) -> bool:
 
 
 def free_layout(nodes: int = 3) -> tuple[Layout, socket.socket]:
-    """Any ports that are free, and the socket that claims them until it is closed. Raises ClusterFailed."""
+    """Return a layout with free ports, and a socket that reserves those ports until it is closed.
+
+    Raises ClusterFailed if no range of ports is free.
+    """
     for base in random.SystemRandom().sample(BASE_PORTS, len(BASE_PORTS)):
         layout = Layout(nodes, base)
         try:
@@ -133,45 +141,50 @@ def free_layout(nodes: int = 3) -> tuple[Layout, socket.socket]:
         if all(is_free(HOST, port) for port in (*layout.ports(), *proxied)):
             return layout, claim
         claim.close()
-    raise ClusterFailed(f"no free ports were found from {BASE_PORTS.start} to {BASE_PORTS.stop}")
+    raise ClusterFailed(f"there are no free ports for a local cluster between {BASE_PORTS.start} and {BASE_PORTS.stop}")
 
 
 class LocalCluster:
-    """Nodes that live and end together."""
+    """A group of node processes on this machine that are started and stopped together."""
 
     def __init__(self, plans: Iterable[NodePlan], on_waiting: Callable[[str], None] = lambda text: None) -> None:
-        """say: told whom it waits for, where that takes long."""
+        """Create the cluster without starting it. `on_waiting` receives a message when a node is slow to get ready."""
         self.processes = {plan.name: NodeProcess(plan) for plan in plans}
         self._on_waiting = on_waiting
 
     @property
     def names(self) -> list[str]:
-        """n1, n2, and so on."""
+        """The node names: n1, n2, and so on."""
         return list(self.processes)
 
     @property
     def urls(self) -> dict[str, str]:
-        """Where applications reach each node."""
+        """The HTTP URL of each node, by node name."""
         return {name: node.url for name, node in self.processes.items()}
 
     def others(self, *names: str) -> list[str]:
-        """All nodes but these."""
+        """Return the names of all nodes except the given ones."""
         return [name for name in self.names if name not in names]
 
     async def start(self, *names: str) -> None:
-        """Starts these, or all, on what they have left; not those that run. Does not wait for them.
+        """Start the named nodes, or all nodes, on their existing data directories, without waiting for readiness.
 
-        Raises ClusterFailed.
+        Nodes that are already running are skipped. Raises ClusterFailed if a process cannot be started.
         """
         for name in names or self.names:
             if self.processes[name].pid is None:
                 try:
                     await self.processes[name].start()
                 except OSError as error:
-                    raise ClusterFailed(f"{name} can't be started: {error}") from error
+                    raise ClusterFailed(f"Cannot start node {name}: {error}") from error
 
     async def wait_ready(self, names: Sequence[str] = (), within_s: float = READY_WITHIN_S) -> None:
-        """Waits until these, or all, are ready. Raises ClusterFailed, saying who is not, and why; NodeExited."""
+        """Wait until the named nodes, or all nodes, are ready.
+
+        Raises:
+            NodeExited: A node exited before it became ready.
+            ClusterFailed: A node was not ready within `within_s` seconds.
+        """
         waiting = list(names or self.names)
         end_s = time.monotonic() + within_s
         reported_s = time.monotonic()
@@ -179,28 +192,28 @@ class LocalCluster:
             for node in map(self.processes.__getitem__, waiting):
                 if node.pid is None:
                     details = f"{await node.wait_for_exit()}{node.log_tail()}"
-                    raise NodeExited(f"{node.plan.name} ended before it was ready: {details}")
+                    raise NodeExited(f"{node.plan.name} exited before it was ready: {details}")
             name = waiting[0]
             now_s = time.monotonic()
             if (reason := await self.processes[name].unready_reason()) is None:
                 waiting.remove(name)
                 continue
             if now_s > end_s:
-                raise ClusterFailed(f"{name} was not ready within {within_s:g} s: {reason}")
+                raise ClusterFailed(f"Timeout: {name} was not ready within {within_s:g} s: {reason}")
             if now_s - reported_s > REPORT_WAIT_EVERY_S:
                 reported_s = now_s
                 self._on_waiting(f"waiting for {name}: {reason}")
             await asyncio.sleep(POLL_EVERY_S)
 
     async def kill(self, name: str) -> None:
-        """SIGKILL, if it runs: what a power cut is to a process."""
+        """Kill a node with SIGKILL if it is running, and wait for it to exit."""
         node = self.processes[name]
         if node.pid is not None:
             node.send_signal(signal.SIGKILL)
             await node.wait_for_exit()
 
     async def stop(self) -> None:
-        """Ends all nodes: asks, waits GRACE_S, then kills. Cancelling it kills at once."""
+        """Send SIGTERM to all nodes, and SIGKILL after GRACE_S seconds. Cancelling the call kills them immediately."""
         running = [node for node in self.processes.values() if node.pid is not None]
         for node in running:
             node.send_signal(signal.SIGTERM)

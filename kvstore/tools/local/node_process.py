@@ -1,7 +1,7 @@
-"""A node as a process of this machine: started, signalled, waited for, started again on its folder.
+"""Starts, signals and restarts one node as a child process.
 
-Nodes never outlive who started them: on Linux the kernel kills them when their parent dies. They stand in process
-groups of their own, so that Ctrl-C at the terminal reaches them through their parent, in order.
+On Linux, the kernel kills the node when its parent dies. Each node has its own process group, so Ctrl-C at the terminal
+reaches only the parent, which then stops the nodes gracefully.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, LocalNodeAccess, http_get, parse_readiness
 
 LOG_BYTES_MAX = 16 << 20
-"""A longer log is put aside, as node.log.1, when its node starts."""
+"""A log that is larger than this is renamed to node.log.1 when its node starts."""
 LOG_TAIL_BYTES = 4096
 LOG_TAIL_LINES = 5
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
@@ -26,19 +26,19 @@ _PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
 @dataclass(frozen=True, slots=True)
 class NodePlan:
-    """How to start one node."""
+    """The command, environment, address and directory with which a node process is started."""
 
     name: str
     http_host: str
     http_port: int
     directory: Path
-    """Where its log goes; made when it is not there."""
+    """The directory for the node's log file. It is created if it does not exist."""
     command: Sequence[str]
     environment: Mapping[str, str]
 
 
 class NodeProcess:
-    """One node's process, one life after another."""
+    """The child process of one node. It can be started again after it has exited."""
 
     def __init__(self, plan: NodePlan) -> None:
         self.plan = plan
@@ -50,11 +50,11 @@ class NodeProcess:
 
     @property
     def pid(self) -> int | None:
-        """The process id while it runs."""
+        """The process id, or None if the process is not running."""
         return self._process.pid if self._process is not None and self._process.returncode is None else None
 
     async def start(self) -> None:
-        """Starts the process. Raises OSError, also when the folder around its own has gone."""
+        """Start the process. Raise OSError if that fails, or if the parent of the node's directory does not exist."""
         self.plan.directory.mkdir(exist_ok=True)
         if self._log.exists() and self._log.stat().st_size > LOG_BYTES_MAX:
             self._log.replace(self._log.with_name("node.log.1"))
@@ -76,18 +76,18 @@ class NodeProcess:
         return None if self._process is None else self._process.returncode
 
     async def wait_for_exit(self) -> str:
-        """Waits for the end and says in words how it ended."""
-        assert self._process is not None, "start() comes first"
+        """Wait until the process exits, and return a description such as "exit code 1" or "killed by SIGKILL"."""
+        assert self._process is not None, "start() must be called first"
         code = await self._process.wait()
         return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Sends a signal, if there is still somebody to get it."""
+        """Send a signal to the process if it is running."""
         if self.pid is not None and self._process is not None:
             self._process.send_signal(number)
 
     def log_tail(self) -> str:
-        """The last lines that this life wrote to its log, indented; empty when it wrote none or the log is gone."""
+        """Return the last lines that the node has logged since its latest start, indented, or "" if there are none."""
         try:
             with self._log.open("rb") as log:
                 end = log.seek(0, os.SEEK_END)
@@ -98,31 +98,32 @@ class NodeProcess:
         return "".join(f"\n    {line}" for line in lines)
 
     async def unready_reason(self) -> str | None:
-        """None when the node is ready, else why not."""
+        """Return the reason why the node is not ready, or None if it is ready."""
         return parse_readiness(*await self.http_get("/readyz"))
 
     async def http_get(self, path: str) -> tuple[int, bytes]:
-        """The status and the body of what it shows there; 0 and why, where there is no answer."""
+        """Send a GET request to the node. Return the status and body, or 0 and the reason if no response arrives."""
         try:
-            tls, headers = self.access.tls(), self.access.headers()
-        except ValueError as fault:
-            return 0, str(fault).encode()
+            tls = self.access.tls()
+            headers = self.access.headers()
+        except ValueError as error:
+            return 0, str(error).encode()
         host = self.plan.http_host
         port = self.plan.http_port
         return await asyncio.to_thread(http_get, host, port, path, PROBE_TIMEOUT_S, tls, headers)
 
 
 def die_with_parent_hook(parent: int) -> Callable[[], None] | None:
-    """For preexec_fn: lets the kernel kill the child when its parent dies. None where that is not known, off Linux."""
+    """Return a `preexec_fn` that makes the kernel kill the child when its parent dies, or None if not on Linux."""
     if sys.platform != "linux":
         return None
-    import ctypes  # noqa: PLC0415 - nobody else needs it
+    import ctypes  # noqa: PLC0415 - only this function needs it
 
     prctl = ctypes.CDLL(None).prctl
 
-    def bind_life() -> None:
+    def die_with_parent() -> None:
         prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL))
-        if os.getppid() != parent:  # it died before we could say so
+        if os.getppid() != parent:  # The parent died before prctl() took effect.
             os._exit(1)
 
-    return bind_life
+    return die_with_parent

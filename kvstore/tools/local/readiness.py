@@ -1,4 +1,4 @@
-"""Asks one node whether it is ready, with the standard library alone: cheap enough for a process that only waits."""
+"""Asks one node whether it is ready. It uses http.client instead of aiohttp, so that a health check starts quickly."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from kvstore.backends.credentials import Credentials
 from kvstore.backends.tls_errors import handshake_failure
 
 PROBE_TIMEOUT_S = 1.0
-"""A node on this machine answers a health check within milliseconds, even when it is busy."""
+"""The timeout of a readiness request. A local node responds within milliseconds, even when it is busy."""
 
 
 def http_get(
     host: str, port: int, path: str, timeout_s: float, tls: ssl.SSLContext | None, headers: Mapping[str, str]
 ) -> tuple[int, bytes]:
-    """The status and the body; 0 and why, where there is no answer."""
+    """Send a GET request and return the status and the body. If no response arrives, return 0 and the reason."""
     connection = (
         http.client.HTTPConnection(host, port, timeout=timeout_s)
         if tls is None
@@ -35,7 +35,7 @@ def http_get(
     except ssl.SSLError as error:
         return 0, handshake_failure(error).encode()
     except (OSError, http.client.HTTPException) as error:
-        return 0, f"does not answer yet ({error or type(error).__name__})".encode()
+        return 0, f"no response yet ({error or type(error).__name__})".encode()
 
 
 def unready_reason(
@@ -46,42 +46,46 @@ def unready_reason(
     tls: ssl.SSLContext | None = None,
     headers: Mapping[str, str] | None = None,
 ) -> str | None:
-    """None when the node at that HTTP address is ready, else its reason in words."""
+    """Return the reason why the node at an HTTP address is not ready, or None if it is ready."""
     return parse_readiness(*http_get(host, port, "/readyz", timeout_s, tls, headers or {}))
 
 
 def parse_readiness(status: int, body: bytes) -> str | None:
-    """The same of the page /readyz."""
+    """Return the reason why a node is not ready, given its /readyz response from http_get(), or None if it is ready."""
     if status in {0, 200}:
         return None if status else body.decode()
     try:
         fields = json.loads(body)
     except ValueError:
-        return f"answers {status}"
+        return f"/readyz returned status {status}"
     reasons = fields.get("reasons") or fields.get("detail") if isinstance(fields, dict) else None
     if isinstance(reasons, list):
         return "; ".join(str(reason) for reason in reasons)
-    return str(reasons or f"answers {status}")
+    return str(reasons or f"/readyz returned status {status}")
 
 
 class LocalNodeAccess:
-    """A node of this machine, by the variables that it is started with: its own files let in who may read them."""
+    """Derives the credentials for a node on this machine from the node's own environment and configuration file.
+
+    Any user who can read the node's certificate and token files can therefore connect without further settings.
+    """
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._environ = environ
         self._file = {}
         if config := strip_quotes(environ.get("KVSTORE_CONFIG", "")):
-            with suppress(OSError, ValueError):  # the node says what is wrong with it
+            with suppress(OSError, ValueError):  # The node itself reports an invalid configuration file.
                 self._file = read_toml(Path(config).expanduser())
 
     def setting(self, name: str) -> str:
-        """As it is written; empty where it is not."""
+        """Return the unparsed value of a node setting, or "" if it is not set."""
         return strip_quotes(self._environ.get(f"KVSTORE_{name.upper()}", "")) or str(self._file.get(name, ""))
 
     def tls(self) -> ssl.SSLContext | None:
-        """Knows it by its certificate, whatever names that has; None where it has none. Raises ValueError.
+        """Return a TLS context that trusts the node's own certificate under any host name, or None without TLS.
 
-        One that wants a client's certificate is shown its own, unless KVSTORE_CERT names another.
+        If the node requires a client certificate, the context presents the node's own, unless KVSTORE_CERT names
+        another. Raises ValueError if a file is invalid.
         """
         if not (cert := self.setting("tls_cert")):
             return None
@@ -92,5 +96,5 @@ class LocalNodeAccess:
         return context
 
     def headers(self) -> dict[str, str]:
-        """With its root token, if it has one. Raises ValueError."""
+        """Return the headers with the node's root token, if any. Raise ValueError if the token file is invalid."""
         return Credentials.resolve({}, token_file=self.setting("root_token_file")).headers()

@@ -116,7 +116,7 @@ def test_a_node_that_can_not_start_ends_all_and_its_last_words_are_shown(dev: De
     dev.spawn()
     assert dev.process.wait(60) == 1
     said = dev.err.read_text()
-    assert "n2 ended before it was ready" in said
+    assert "n2 exited before it was ready" in said
     assert f"schema version {MEMBERS_CHANGED_VERSION + 1}" in said
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", dev.base_port), 1)
