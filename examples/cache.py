@@ -1,7 +1,8 @@
-"""A cache in front of a database, which a slow reader can't fill with an old row.
+"""A cache in front of a database, in which a slow reader cannot store a stale row.
 
-Who misses leaves an empty placeholder before asking the database, and fills only that very one. A change of the row
-deletes the key, placeholder or not, so what was read before the change is never stored after it.
+On a cache miss, the reader writes an empty placeholder before it queries the database. It then stores the row only if
+that placeholder is unchanged. A writer deletes the key after it updates the row, which also removes any placeholder. So
+a row that was read before an update is never cached after it.
 """
 
 import os
@@ -12,18 +13,18 @@ import kvstore
 
 ENDPOINTS = os.environ.get("KVSTORE_ENDPOINTS", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
 TTL_S = 60
-"""So long an old row can stay where a writer died between its two steps."""
+"""Limits how long a stale row stays cached if a writer crashes between updating the row and deleting the key."""
 
 
 def price_of(client, database, item):
-    """The price, and where it came from."""
+    """Return an item's price, and whether it came from the "cache" or the "database"."""
     key = f"cache/price/{item}"
     found = client.get(key)
     if found is not None and found.value:
         return int(found.value), "cache"
     placeholder = found or client.put(key, "", ttl=TTL_S)
     (price,) = database.execute("SELECT price FROM prices WHERE item = ?", [item]).fetchone()
-    with suppress(kvstore.VersionMismatch):  # the row has changed, or another reader was quicker
+    with suppress(kvstore.VersionMismatch):  # The row has changed, or another reader filled the cache first.
         client.put(key, str(price), if_match=placeholder, keep_ttl=True)
     return price, "database"
 

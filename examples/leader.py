@@ -1,7 +1,7 @@
-"""A leader with followers: one member gives the orders, all follow them, and when it goes the next takes over.
+"""Leader election: the leader writes commands, all members follow them, and another member takes over when it stops.
 
-Without arguments, three members take turns in one process. `python leader.py NAME` runs one member, which leads until
-it is stopped: start it twice with different names, stop the leader, and the standby takes over.
+Without arguments, three members lead one after another in one process. `python leader.py NAME` runs a single member,
+which leads until it is stopped. Start it twice with different names and stop the leader to see the standby take over.
 """
 
 import asyncio
@@ -17,23 +17,23 @@ STEPS_EACH = 2
 
 
 async def lead(client, name, steps=STEPS_EACH):
-    """Wait without limit to be elected, and resign after `steps`. If a leader dies, its lease of 5 s has to expire."""
+    """Wait to be elected, advance `steps` steps, and resign. If a leader crashes, its 5 s lease must expire first."""
     left = steps
     while left:
         try:
             async with client.election("band", candidate=name, ttl=5) as election:
                 print(f"{name} leads in term {election.term}", flush=True)
                 while left:
-                    # The fence refuses a leader that was deposed and does not know it yet.
+                    # The fencing token rejects writes from a member that has lost the leadership without noticing.
                     await client.incr("band/step", fence=election)
                     left -= 1
                     await asyncio.sleep(0.2)
         except (kvstore.LockLost, kvstore.Fenced):
-            print(f"{name} was deposed, and stands again", flush=True)
+            print(f"{name} lost the leadership, and is a candidate again", flush=True)
 
 
 async def follow(client, name):
-    """Need not know who leads."""
+    """Print each step that the leader writes. A follower does not need to know which member is the leader."""
     async with client.watch("band/step", values=True, initial=True) as orders:
         async for order in orders:
             step = int(order.value)

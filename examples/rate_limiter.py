@@ -1,4 +1,4 @@
-"""A rate limit that all servers share: a counter with a ceiling, which expires with its window."""
+"""A rate limiter that several servers share. It is a counter with a maximum, which expires when its window ends."""
 
 import os
 import uuid
@@ -10,7 +10,10 @@ ENDPOINTS = os.environ.get("KVSTORE_ENDPOINTS", "127.0.0.1:7001,127.0.0.1:7002,1
 
 
 def is_allowed(client, user, limit=20, window_s=60):
-    """The first request opens the window. One whose answer is lost is sent again by the client, and counts once."""
+    """Count a request and return True if the user is within the limit. The first request starts the time window.
+
+    If a response is lost, the client retries the increment, and the request is still counted only once.
+    """
     try:
         client.incr(f"rate/{user}", max=limit, ttl=window_s)
     except kvstore.OutOfRange:

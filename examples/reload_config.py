@@ -1,4 +1,4 @@
-"""Settings that follow the store: read once, then kept current by a watch, without polling."""
+"""Live configuration: the application reads its settings once, and a watch keeps them up to date without polling."""
 
 import os
 import threading
@@ -10,9 +10,10 @@ ENDPOINTS = os.environ.get("KVSTORE_ENDPOINTS", "127.0.0.1:7001,127.0.0.1:7002,1
 
 
 def settings(client, prefix):
-    """Yields those below the prefix, anew after each change. Steps may be skipped; the last state always comes.
+    """Yield the settings under a prefix as a dict, again after each change.
 
-    Keys arrive one by one: settings that must change together belong in one value.
+    Intermediate states may be skipped, but the latest state always arrives. Keys arrive one at a time, so settings that
+    must change together belong in one value.
     """
     current = {}
     with client.watch(prefix, values=True, initial=True) as events:
@@ -20,13 +21,13 @@ def settings(client, prefix):
             name = event.key.removeprefix(prefix)
             if event.kind == "put":
                 current[name] = event.value.decode()
-            else:  # deleted, or expired
+            else:  # The key was deleted or has expired.
                 current.pop(name, None)
             yield dict(current)
 
 
 def operate(client):
-    """What somebody does meanwhile, anywhere."""
+    """Simulate an operator who changes the settings while the application runs."""
     client.put("shop/config/banner", "Sale!", ttl=2)
     for colour in ("red", "yellow", "green"):
         time.sleep(0.3)
