@@ -1,12 +1,13 @@
-# The images of a node and of the load test. Neither holds a compiler, pip's cache, or anything to write to.
+# Builds the node image and the load test image. Neither contains a compiler or pip's cache, and both can run with a
+# read-only root file system.
 #
 #     docker build --target runtime -t kvstore:local .
 #
-# PYTHON_IMAGE is the base of all stages. PIP_INDEX_URL and its like go to the builders only, for networks where
-# pip must be told its index; docs/operations.md#containers says more. Nothing here needs BuildKit.
+# PYTHON_IMAGE is the base image of all stages. The PIP_* arguments are for networks that need their own package index,
+# and only the builder stages see them. See docs/operations.md#containers. BuildKit is not required.
 ARG PYTHON_IMAGE=python:3.11-slim-bookworm
 
-# -- builder: a virtual environment with the node and what it needs, in the versions that the tests ran with
+# -- builder: a virtual environment with kvstore and its dependencies, pinned to the versions that the tests use
 FROM ${PYTHON_IMAGE} AS builder
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
@@ -15,7 +16,7 @@ ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=igno
 RUN python -m venv /opt/kvstore
 ENV PATH=/opt/kvstore/bin:${PATH}
 WORKDIR /source
-# What is needed comes before our own code, which changes more often.
+# Install the dependencies before copying the source, so that a code change does not invalidate their cached layer.
 COPY pyproject.toml constraints.txt ./
 RUN python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' \
       > needed.txt \
@@ -32,8 +33,8 @@ RUN pip install -c constraints.txt locust && pip check
 
 # -- runtime: the node
 FROM ${PYTHON_IMAGE} AS runtime
-# A number, so that it can be seen to be no root without a look at /etc/passwd. A new volume takes over the owner of
-# the folder that it is mounted on.
+# The user is numeric, so that a container runtime can verify that it is not root without reading /etc/passwd. A new
+# volume inherits the owner of the directory on which it is mounted.
 RUN mkdir -m 700 /data /secret /backups && chown 10001:10001 /data /secret /backups
 COPY --from=builder /opt/kvstore /opt/kvstore
 ENV PATH=/opt/kvstore/bin:${PATH} \
@@ -44,13 +45,13 @@ ENV PATH=/opt/kvstore/bin:${PATH} \
 USER 10001:10001
 WORKDIR /data
 EXPOSE 7001 7101
-# It starts in a tenth of a second, and asks this node alone.
+# `kvstore health` starts in about a tenth of a second, and contacts only this node.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=3 \
     CMD ["kvstore", "health", "--endpoints", "http://127.0.0.1:7001"]
 ENTRYPOINT ["kvstore"]
 CMD ["serve"]
 
-# -- loadtest: the same, with Locust and the load test
+# -- loadtest: the runtime image plus Locust and the load test
 FROM runtime AS loadtest
 COPY --from=loadtest-builder /opt/kvstore /opt/kvstore
 COPY loadtests /opt/loadtest/loadtests

@@ -1,10 +1,12 @@
-# Three nodes: `docker compose up --build`, then http://127.0.0.1:7001, :7002 and :7003. See docs/operations.md#containers.
+# A three-node cluster for trying out kvstore. After `docker compose up --build`, the nodes listen on
+# http://127.0.0.1:7001, :7002 and :7003. See docs/operations.md#containers.
 #
-#     --profile grow             n4 and n5, :7004 and :7005, which wait to be admitted: docs/change-a-cluster.md
-#     --profile loadtest         Locust: a master, whose page is http://127.0.0.1:8089, and two workers
-#     --profile observability    Prometheus, http://127.0.0.1:9090, and Grafana, http://127.0.0.1:3000
+#     --profile grow             adds n4 and n5 on :7004 and :7005, ready to join (docs/guides/change-a-cluster.md)
+#     --profile loadtest         adds a Locust master on http://127.0.0.1:8089, and two workers
+#     --profile observability    adds Prometheus on http://127.0.0.1:9090 and Grafana on http://127.0.0.1:3000
 #
-# For both `docker compose` and docker-compose 1.29: no `version`, no `name`, nothing that only one of them knows.
+# This file must work with both `docker compose` and docker-compose 1.29, so it has no `version`, no `name`, and no
+# other key that only one of them supports.
 
 x-confined: &confined
   read_only: true
@@ -15,13 +17,13 @@ x-confined: &confined
     driver: json-file
     options: {max-size: 10m, max-file: "3"}
 
-# For one service of each image, the first to start. Compose v2 labels what it builds with the service's name: were it
-# built for every node, each would have an image of its own, and the next `up` would recreate them all at once.
+# Only one service builds each image: the one that starts first. Compose v2 labels a built image with the service name.
+# If every node built the image, each would get a different one, and the next `up` would recreate all nodes at once.
 x-build: &build
   context: .
   target: runtime
   args:
-    # Without a value each is what the environment says, and nothing where that says nothing.
+    # An argument without a value is taken from the environment, and stays unset if the environment does not have it.
     PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.11-slim-bookworm}
     PIP_INDEX_URL:
     PIP_EXTRA_INDEX_URL:
@@ -31,7 +33,7 @@ x-node: &node
   <<: *confined
   image: &image ${KVSTORE_IMAGE:-kvstore:local}
   pull_policy: never
-  # The node finishes what it has begun within --drain-timeout-s, 10 s unless said otherwise.
+  # This is longer than --drain-timeout-s (10 s by default), the time in which a stopping node finishes its requests.
   stop_grace_period: 20s
   restart: unless-stopped
   tmpfs: ["/tmp:size=16m,mode=1777"]
@@ -49,7 +51,8 @@ x-locust: &locust
     LOCUST_USERS: ${LOCUST_USERS:-20}
     LOCUST_SPAWN_RATE: ${LOCUST_SPAWN_RATE:-10}
     LOCUST_EXPECT_WORKERS: 2
-    # These are handed on where they are set: without a page, for so long, with the verdict as the exit code.
+    # These are passed through if set. They run Locust for a fixed time without its web interface, and its exit code is
+    # then the verdict of the test.
     LOCUST_HEADLESS:
     LOCUST_RUN_TIME:
   tmpfs: ["/tmp:size=64m,mode=1777"]
@@ -59,17 +62,17 @@ x-locust: &locust
 x-settings: &settings
   KVSTORE_MEMBERS: n1=n1:7101,n2=n2:7101,n3=n3:7101
   KVSTORE_CLUSTER_SECRET_FILE: /secret/cluster
-  # For trying out, without TLS and tokens: only this machine reaches the published ports, and containers of this
-  # network. With both: docs/production.md#compose.
+  # This trial setup has no TLS or tokens. Only this machine and containers on this network can reach the nodes. For a
+  # setup with both, see docs/guides/production.md#compose.
   KVSTORE_ALLOW_INSECURE: "true"
   KVSTORE_LOG_FORMAT: json
-  # Beside 128 MiB of cache these are the most that a node holds: together well below its mem_limit.
+  # Request bodies and the 128 MiB cache are a node's largest uses of memory. Together they stay well below mem_limit.
   KVSTORE_BODY_BYTES_IN_FLIGHT_MAX: 64MiB
   # For `docker compose exec n1 kvstore ...`.
   KVSTORE_ENDPOINTS: http://n1:7001,http://n2:7001,http://n3:7001
 
 services:
-  # Makes the secret that nodes prove to each other, the first time, and ends.
+  # On the first start, generates the secret with which the nodes authenticate each other. Then it exits.
   secret:
     <<: *confined
     image: *image
@@ -152,13 +155,13 @@ services:
     restart: unless-stopped
 
   grafana:
-    # Its root is left writable: what it keeps there differs from version to version.
+    # The root file system is writable, because the paths that Grafana writes to vary between versions.
     <<: *confined
     read_only: false
     profiles: [observability]
     image: ${GRAFANA_IMAGE:-grafana/grafana:12.1.1}
     environment:
-      # For looking at, by whoever is on this machine; nobody can log in, so there is no password to leave unchanged.
+      # Anyone on this machine can view the dashboards. Login is disabled, so there is no default password to change.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_AUTH_DISABLE_LOGIN_FORM: "true"

@@ -1,9 +1,9 @@
-"""Which Python an environment is made with: `python3 deploy/choose_python.py` prints its path.
+"""Prints the path of the Python interpreter with which the Makefile creates the virtual environment.
 
-A node's time is mostly the interpreter's, and two builds of one version differ by half in speed: distributions build
-with profile-guided optimisation, tools that compile a Python on the spot often don't. So where another build of the
-same minor version as the one that runs this is clearly faster, it is that one. Only what Python brings along is used
-here: there is no environment yet.
+A node spends most of its time in the interpreter, and one build of a Python version can be 50% faster than another:
+distributions use profile-guided optimisation, while tools that compile Python locally often do not. So this script
+chooses another build of the same minor version if that build is clearly faster than the one that runs the script. It
+uses only the standard library, because no environment exists yet.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ import sys
 import sysconfig
 from time import process_time
 
-CLEARLY = 0.87
-"""Of the time that this interpreter takes; what is nearer may be chance."""
-FOLDERS = ("/usr/bin", "/usr/local/bin", "/opt/homebrew/bin")
-"""Where the system's own are, besides PATH."""
-PATIENCE_S = 20.0
+FASTER_RATIO = 0.87
+"""Another interpreter is chosen only if it needs less than this fraction of the time. A smaller gain may be noise."""
+SYSTEM_DIRECTORIES = ("/usr/bin", "/usr/local/bin", "/opt/homebrew/bin")
+"""The directories that are searched for interpreters in addition to PATH."""
+TIMEOUT_S = 20.0
 SQLITE_MIN = (3, 31)
-"""An older one is refused by the node."""
+"""The oldest SQLite version that a node accepts."""
 ROUNDS = 25
 CALLS = 10_000
 
@@ -31,7 +31,7 @@ class _Counter:
     def __init__(self, count: int) -> None:
         self.count = count
 
-    def more(self, by: int) -> int:
+    def plus(self, by: int) -> int:
         return self.count + by
 
 
@@ -39,11 +39,11 @@ def _work() -> None:
     seen: dict[int, tuple[int, int]] = {}
     for number in range(CALLS):
         counter = _Counter(number)
-        seen[number & 255] = (counter.more(1), number)
+        seen[number & 255] = (counter.plus(1), number)
 
 
-def seconds() -> float:
-    """Of the processor, for calls, attributes, tuples and a dict in this interpreter: the best of some rounds."""
+def benchmark_s() -> float:
+    """Return the best CPU time of several rounds of a small benchmark of calls, attributes, tuples and a dict."""
     best = float("inf")
     for _ in range(ROUNDS):
         began = process_time()
@@ -52,10 +52,10 @@ def seconds() -> float:
     return best
 
 
-def kind() -> str:
-    """The version and the binary interface: packages that fit one interpreter of a kind fit all.
+def abi_tag() -> str:
+    """Return this interpreter's version, ABI and platform. Interpreters with the same tag can use the same packages.
 
-    Raises ImportError for one that lacks what a node needs.
+    Raises ImportError if the interpreter lacks ssl, venv or a recent enough SQLite.
     """
     import ssl, sqlite3, venv  # noqa: E401, F401, I001, PLC0415
 
@@ -64,52 +64,53 @@ def kind() -> str:
     return f"{sysconfig.get_config_var('SOABI')} {sys.platform}"
 
 
-def others() -> list[str]:
-    """Other interpreters of this version, each once."""
+def other_interpreters() -> list[str]:
+    """Return the paths of the other interpreters of the same minor version, without duplicates."""
     name = f"python{sys.version_info.major}.{sys.version_info.minor}"
     known = {os.path.realpath(sys.executable)}
     found = []
-    for folder in (*os.environ.get("PATH", "").split(os.pathsep), *FOLDERS):
-        path = os.path.join(folder, name)
+    for directory in (*os.environ.get("PATH", "").split(os.pathsep), *SYSTEM_DIRECTORIES):
+        path = os.path.join(directory, name)
         if os.path.isfile(path) and (real := os.path.realpath(path)) not in known:
             known.add(real)
             found.append(path)
     return found
 
 
-def measured(path: str) -> tuple[float, str] | None:
-    """What another interpreter says of itself; None where it can't be used."""
+def measure_interpreter(path: str) -> tuple[float, str] | None:
+    """Run the benchmark in another interpreter, and return its time and ABI tag, or None if it cannot be used."""
     try:
         run = subprocess.run(
-            [path, "-I", __file__, "--measure"], capture_output=True, text=True, timeout=PATIENCE_S, check=False
+            [path, "-I", __file__, "--measure"], capture_output=True, text=True, timeout=TIMEOUT_S, check=False
         )
-        took, itself = run.stdout.split(maxsplit=1)
-        return float(took), itself.strip()
+        time_s, abi = run.stdout.split(maxsplit=1)
+        return float(time_s), abi.strip()
     except (OSError, ValueError, subprocess.SubprocessError):
         return None
 
 
 def main() -> None:
-    """Prints the path; why, where it is not the one that was asked, goes to the error output."""
+    """Print the path of the chosen interpreter. If that is not the running interpreter, explain why on stderr."""
     if sys.argv[1:] == ["--measure"]:
-        print(seconds(), kind())
+        print(benchmark_s(), abi_tag())
         return
     try:
-        own_s, own_kind = seconds(), kind()
-    except ImportError:  # whatever comes of it, pip says it better
+        own_s = benchmark_s()
+        own_abi = abi_tag()
+    except ImportError:  # Let a later step report what this interpreter lacks.
         print(sys.executable)
         return
     chosen = sys.executable
     best_s = float("inf")
-    for path in others():
-        found = measured(path)
-        if found is not None and found[1] == own_kind and found[0] < min(best_s, CLEARLY * own_s):
+    for path in other_interpreters():
+        found = measure_interpreter(path)
+        if found is not None and found[1] == own_abi and found[0] < min(best_s, FASTER_RATIO * own_s):
             chosen = path
             best_s = found[0]
     if chosen != sys.executable:
         print(
-            f"{chosen} is {own_s / best_s:.1f} times as fast as {sys.executable}: the environment is made with it. "
-            "PYTHON=... names another.",
+            f"{chosen} is {own_s / best_s:.1f} times as fast as {sys.executable}, so the environment will use it. "
+            "Set PYTHON=... to choose another interpreter.",
             file=sys.stderr,
         )
     print(chosen)

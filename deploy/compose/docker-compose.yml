@@ -1,5 +1,5 @@
-# Three nodes with TLS and tokens, Prometheus, and a daily backup: docs/production.md#compose.
-# KEYS is the folder with certificates and tokens, LISTEN the address at which the nodes are published.
+# Three nodes with TLS and tokens, Prometheus, and a daily backup. See docs/guides/production.md#compose.
+# KEYS is the directory with the certificates and tokens. LISTEN is the address on which the nodes are published.
 
 x-confined: &confined
   read_only: true
@@ -17,7 +17,7 @@ x-kvstore: &kvstore
   <<: *confined
   image: &image ${KVSTORE_IMAGE:-kvstore:production}
   pull_policy: never
-  # Above --drain-timeout-s.
+  # This must be longer than --drain-timeout-s.
   stop_grace_period: 20s
   tmpfs: ["/tmp:size=16m,mode=1777"]
   depends_on: &after-keys
@@ -31,7 +31,8 @@ x-settings: &settings
   KVSTORE_ROOT_TOKEN_FILE: /keys/root.token
 
 services:
-  # Only you can read KEYS. This gives each service a copy of what it needs, and none the authority's key; then it ends.
+  # Only its owner can read the KEYS directory. This service copies the files that each other service needs, and then
+  # exits. No service gets the CA's private key.
   keys:
     <<: *confined
     image: *image
@@ -49,7 +50,7 @@ services:
     restart: "no"
     healthcheck: {disable: true}
     volumes:
-      - ${KEYS:?export KEYS, the folder with certificates and tokens}:/from:ro
+      - ${KEYS:?set KEYS to the directory with the certificates and tokens}:/from:ro
       - n1-keys:/to/n1
       - n2-keys:/to/n2
       - n3-keys:/to/n3
@@ -58,18 +59,18 @@ services:
     entrypoint: [sh, -euc]
     command:
       - |
-        hand() { install -m 640 -g $$1 /from/$$2 /to/$$3.new; mv /to/$$3.new /to/$$3; }
+        give() { install -m 640 -g $$1 /from/$$2 /to/$$3.new; mv /to/$$3.new /to/$$3; }
         for node in n1 n2 n3; do
-          hand 10001 ca.pem $$node/ca.pem
-          hand 10001 $$node.pem $$node/node.pem
-          hand 10001 $$node-key.pem $$node/node-key.pem
-          hand 10001 root.token $$node/root.token
+          give 10001 ca.pem $$node/ca.pem
+          give 10001 $$node.pem $$node/node.pem
+          give 10001 $$node-key.pem $$node/node-key.pem
+          give 10001 root.token $$node/root.token
         done
-        hand 10001 ca.pem backup/ca.pem
-        hand 65534 ca.pem prometheus/ca.pem
-        # These are made once the nodes run.
-        test ! -e /from/backup.token || hand 10001 backup.token backup/backup.token
-        test ! -e /from/prometheus.token || hand 65534 prometheus.token prometheus/prometheus.token
+        give 10001 ca.pem backup/ca.pem
+        give 65534 ca.pem prometheus/ca.pem
+        # These tokens do not exist on the first start, because they are created after the nodes are running.
+        test ! -e /from/backup.token || give 10001 backup.token backup/backup.token
+        test ! -e /from/prometheus.token || give 65534 prometheus.token prometheus/prometheus.token
 
   n1:
     <<: *kvstore

@@ -1,4 +1,5 @@
-# What somebody has to look after: `critical` now, `warning` within the day. Each job is taken for one cluster.
+# Alert rules for kvstore. A `critical` alert needs attention immediately, and a `warning` within a day. The rules
+# assume that each Prometheus job is one cluster.
 groups:
   - name: kvstore
     rules:
@@ -7,36 +8,36 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is down, cut off, or refuses Prometheus"
-          description: The others serve while a majority is left. One more failure may stop strong requests.
-          action: Run `kvstore status`. Start the node; if it runs, check Prometheus' token and certificate.
+          summary: "Node down: Prometheus cannot scrape {{ $labels.instance }}"
+          description: The node is stopped, unreachable or rejects the scrape. The other nodes keep serving while a majority is up, but one more failure may stop strong requests.
+          action: Run `kvstore status`. Start the node if it is stopped. If it is running, check Prometheus' token and certificate.
 
       - alert: KvstoreNoNodeReady
         expr: max by (job) (kvstore_ready or 0 * up{job="kvstore"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "no node is ready"
-          description: No node that Prometheus reaches is fit and sees a majority. Strong requests and locks fail.
-          action: Run `kvstore status`, and bring back the nodes that are away, with their data folders.
+          summary: "Cluster unavailable: no node is ready"
+          description: No node that Prometheus can reach is both healthy and connected to a majority. Strong requests and locks fail.
+          action: Run `kvstore status`, and restart the nodes that are down with their existing data directories.
 
       - alert: KvstoreNodeNotReady
         expr: kvstore_ready == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} runs, but is not ready"
-          description: It sees no majority, is unfit, or is no member. The others do its work.
-          action: Read the reasons in `kvstore status` or at its /readyz.
+          summary: "Node not ready: {{ $labels.instance }} is running but fails its readiness check"
+          description: The node cannot reach a majority, is unhealthy, or is not a member of the cluster. The other nodes take over its work.
+          action: Read the reasons in `kvstore status` or at the node's /readyz.
 
       - alert: KvstorePeerUnheard
         expr: count by (job, peer) (kvstore_peer_up == 0)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.peer }} is not heard by {{ $value }} of the others"
-          description: It misses writes, and deletions can't be purged meanwhile.
-          action: If it runs, check the network to its peer port, and look for refusals in its log.
+          summary: "Peer unreachable: {{ $value }} other nodes get no heartbeats from {{ $labels.peer }}"
+          description: The unreachable node misses writes, and tombstones cannot be purged until it is back.
+          action: If the node is running, check the network path to its peer port, and look for rejected connections in its log.
 
       - alert: KvstoreRequestsFail
         expr: |
@@ -45,9 +46,9 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of its requests"
-          description: Applications see errors. A write answered 503 or 507 was not applied; one answered 504 may have been.
-          action: Run `kvstore top`, and look for members that are down, slow or unfit.
+          summary: "High error rate: {{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} fail"
+          description: Applications are getting 5xx errors. A write that got 503 or 507 was not applied. A write that got 504 may have been applied.
+          action: Run `kvstore top`, and look for members that are down, slow or unhealthy.
 
       - alert: KvstoreLocksFail
         expr: |
@@ -57,9 +58,9 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} keeps failing requests about locks"
-          description: Locks can't be taken, and holders that can't renew lose theirs.
-          action: Run `kvstore top`, and look for members that are down, slow or unfit.
+          summary: "Lock requests are failing on {{ $labels.instance }}"
+          description: Clients cannot acquire locks, and holders that cannot renew their leases lose their locks.
+          action: Run `kvstore top`, and look for members that are down, slow or unhealthy.
 
       - alert: KvstoreRequestsSlow
         expr: |
@@ -69,140 +70,141 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "one request in 100 takes {{ $value | humanizeDuration }} at {{ $labels.instance }}"
-          description: Applications wait. The cause may be another node, the primary of their keys.
-          action: Run `kvstore top`, which names a slow member and says why.
+          summary: "High latency: the p99 on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: Requests to this node are slow. The cause may be another node that is the primary for the requested keys.
+          action: Run `kvstore top`, which names the slow member and the cause.
 
       - alert: KvstoreOverloaded
         expr: sum by (job, instance) (rate(kvstore_requests_refused_total[2m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses requests for overload"
-          description: More comes than it can do in time. What it refuses is not applied.
-          action: Spread the clients over all nodes, have them heed Retry-After, or add nodes.
+          summary: "Overload: {{ $labels.instance }} is rejecting requests"
+          description: The node receives more requests than it can handle in time. Rejected requests are not applied.
+          action: Spread the clients over all nodes, make them respect Retry-After, or add nodes.
 
       - alert: KvstoreDiskSlow
         expr: rate(kvstore_commit_seconds_sum[2m]) / rate(kvstore_commit_seconds_count[2m]) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a commit takes {{ $value | humanizeDuration }} at {{ $labels.instance }}"
-          description: Every write that needs this replica waits as long.
-          action: Look for what else uses that disk, or move the data folder to a faster one.
+          summary: "Slow disk: the average commit on {{ $labels.instance }} takes {{ $value | humanizeDuration }}"
+          description: Every write that needs this replica waits for its disk.
+          action: Check what else is using the disk, or move the data directory to a faster disk.
 
       - alert: KvstoreWritesStuck
         expr: kvstore_commits_backlog_rows > 0 and rate(kvstore_commits_total[2m]) == 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} gets nothing onto its disk"
-          description: Its disk hangs, or another program locks its database. It acknowledges no writes.
-          action: Read its log and the kernel's. Close that program, or stop the node.
+          summary: "Writes stuck: {{ $labels.instance }} cannot commit to its disk"
+          description: The disk is hanging, or another program has locked the node's database. The node acknowledges no writes.
+          action: Read the node's log and the kernel log. Close any program that has locked the database, or stop the node.
 
       - alert: KvstoreLinkSlow
         expr: min by (job, peer) (kvstore_peer_round_trip_seconds) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a round trip to {{ $labels.peer }} takes {{ $value | humanizeDuration }}"
-          description: Even its nearest peer waits that long, and so do strong writes of which it is the primary.
-          action: Run `kvstore top` to tell network from process. If the node is far by design, raise this bound.
+          summary: "Slow network: a round trip to {{ $labels.peer }} takes {{ $value | humanizeDuration }}"
+          description: Even the nearest peer sees this delay. It slows down strong writes of the keys for which this node is the primary.
+          action: Run `kvstore top` to see whether the network or the process is slow. If the node is meant to be far away, raise this alert's threshold.
 
       - alert: KvstoreProcessStarved
         expr: rate(kvstore_stalled_seconds_total[2m]) > 0.2
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is kept waiting {{ $value | humanizePercentage }} of the time"
-          description: Its process does not get to run. All that goes through it is slow.
-          action: Look for a CPU limit, swapping, or another program on its machine.
+          summary: "CPU starvation: {{ $labels.instance }} is stalled {{ $value | humanizePercentage }} of the time"
+          description: The node's process is ready to run but gets no CPU time. Every request that involves this node is slow.
+          action: Look for a CPU limit, swapping, or another busy program on the node's machine.
 
       - alert: KvstoreDiskFills
         expr: kvstore_disk_full == 1 or kvstore_disk_free_bytes < 2^30
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has little room left for writes, or none"
-          description: With a full disk it takes only reads and deletions. Nothing is lost.
-          action: Make room, enlarge the disk, or delete keys. It goes on by itself.
+          summary: "Disk full or nearly full on {{ $labels.instance }}"
+          description: A node with a full disk accepts only reads and deletes. No data is lost.
+          action: Free some disk space, enlarge the disk, or delete keys. The node resumes writes automatically.
 
       - alert: KvstoreDiskFillsSoon
         expr: predict_linear(kvstore_disk_free_bytes[1h], 12 * 3600) < 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "the disk of {{ $labels.instance }} will be full within 12 hours"
-          description: That is at the pace of the last hour. The other replicas likely grow as fast.
-          action: Find what writes so much; enlarge the disks, or add nodes.
+          summary: "Disk filling up: the disk of {{ $labels.instance }} will be full within 12 hours"
+          description: The estimate is based on the growth during the last hour. The other replicas are probably growing as fast.
+          action: Find out what is writing so much data. Enlarge the disks, or add nodes.
 
       - alert: KvstoreClockIsOff
         expr: kvstore_clock_refused == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} takes no writes until its clock is right"
-          description: Its clock is too far from the others' to order writes by.
-          action: Repair time synchronisation on its machine. It goes on by itself.
+          summary: "Clock skew: {{ $labels.instance }} rejects writes until its clock is corrected"
+          description: The node's wall clock differs too much from the other nodes' clocks to order writes correctly.
+          action: Fix time synchronisation on the node's machine. The node resumes writes automatically.
 
       - alert: KvstoreDataMissing
         expr: kvstore_quarantined_records > 0 or kvstore_recovering_partitions > 0
         for: 30m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has not learnt anew what was damaged or lost"
-          description: Some keys have one copy fewer than they should.
-          action: Bring all other replicas back, and test this node's disk.
+          summary: "Data missing: {{ $labels.instance }} has not recovered its corrupt or lost data"
+          description: Some keys have one replica fewer than they should.
+          action: Make sure that all other replicas are running, and test this node's disk.
 
       - alert: KvstoreReplicasDiffer
         expr: kvstore_partitions_differing > 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} keeps differing from other replicas"
-          description: Weak reads may give old values. Strong reads are right.
-          action: Run `kvstore repair`; the node's log says with whom it differs.
+          summary: "Replicas out of sync: {{ $labels.instance }} keeps differing from other replicas"
+          description: Weak reads may return stale values. Strong reads are not affected.
+          action: Run `kvstore repair`. The node's log names the replicas that differ.
 
       - alert: KvstoreSoleCopies
         expr: kvstore_hints_sole > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} may hold the only copy of some writes"
-          description: Their replicas are away. They are lost if this node's folder is.
-          action: Bring the replicas back, and keep this folder until then.
+          summary: "Unreplicated writes: {{ $labels.instance }} may hold the only copy of some writes"
+          description: The node stores these writes as hints because their replicas are down. The writes are lost if this node's data directory is lost.
+          action: Restart the replicas that are down, and keep this node's data directory until they are back.
 
       - alert: KvstoreChangeLasts
         expr: max by (job) (kvstore_partitions_moving) > 0
         for: 6h
         labels: {severity: warning}
         annotations:
-          summary: "a change of members has not ended in six hours"
-          description: Keys that move need majorities of both their old and their new replicas meanwhile.
-          action: Run `kvstore status`, which says what the change waits for.
+          summary: "Membership change stuck: rebalancing has not finished after six hours"
+          description: Until the change finishes, keys that are moving need a majority of both their old and their new replicas.
+          action: Run `kvstore status`, which shows what the change is waiting for.
 
       - alert: KvstoreAuditLinesLost
         expr: increase(kvstore_audit_lines_lost_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} can't write its audit log"
-          description: Requests are served, and leave no record.
-          action: Check the room and the permissions where --audit-log points.
+          summary: "Audit log entries lost: {{ $labels.instance }} cannot write its audit log"
+          description: Requests are still served, but they are not recorded in the audit log.
+          action: Check the free disk space and the permissions of the --audit-log path.
 
       - alert: KvstoreCertificateExpires
         expr: kvstore_tls_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "a certificate of {{ $labels.instance }} expires within 30 days"
-          description: After that, clients or peers refuse to connect.
-          action: Replace the files as docs/encryption.md#renew says. No restart is needed.
+          summary: "Certificate expiring: a TLS certificate of {{ $labels.instance }} expires within 30 days"
+          description: After the certificate expires, clients or peers will refuse to connect.
+          action: Replace the certificate files as described in docs/guides/encryption.md#renew. No restart is needed.
 
-      # A node that starts says 0, so its earlier word counts. A cluster without any backup has a day for its first.
+      # A restarted node reports 0, so the rule uses the highest value of the last 26 hours. A cluster that has never
+      # had a backup gets 26 hours for its first.
       - alert: KvstoreBackupIsOld
         expr: |
           time() - max by (job) (max_over_time(kvstore_backup_last_timestamp_seconds[26h])) > 26 * 3600
           and on (job) (kvstore_backup_last_timestamp_seconds > 0 or kvstore_backup_last_timestamp_seconds offset 26h)
         labels: {severity: warning}
         annotations:
-          summary: "no backup was made in the last 26 hours"
-          description: A restore would lose all that was written since the last one.
-          action: Run `kvstore backup FILE` now, then read the log of what should do so daily.
+          summary: "Backup overdue: no backup was made in the last 26 hours"
+          description: A restore would lose everything that was written since the last backup.
+          action: Run `kvstore backup FILE` now, and then check the log of the daily backup job.

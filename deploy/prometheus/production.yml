@@ -1,4 +1,4 @@
-# Prometheus over the three nodes of deploy/compose/docker-compose.yml, which ask for TLS and a token.
+# Scrapes the three nodes of deploy/compose/docker-compose.yml, which require TLS and a token.
 rule_files: [alerts.yml]
 
 scrape_configs:

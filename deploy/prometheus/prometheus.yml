@@ -1,4 +1,4 @@
-# Prometheus over the three nodes of docker-compose.yml. `instance` is the node's name, without a port.
+# Scrapes the three nodes of docker-compose.yml. The `instance` label is the node name, without the port.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

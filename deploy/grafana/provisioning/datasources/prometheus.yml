@@ -8,4 +8,4 @@ datasources:
     isDefault: true
     editable: false
     jsonData:
-      timeInterval: 5s # the scrape interval; $__rate_interval follows from it
+      timeInterval: 5s # The scrape interval, from which Grafana derives $__rate_interval.
