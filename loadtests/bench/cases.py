@@ -42,8 +42,8 @@ def _overload(case: BenchCase) -> tuple[BenchCase, BenchCase]:
     These variants are compared with kvstore's own peak throughput, not with another system.
     """
     return (
-        replace(case, name=f"{case.name}, twice the peak", times=2.0, is_compared=False),
-        replace(case, name=f"{case.name}, four times the peak", times=4.0, is_compared=False),
+        replace(case, name=f"{case.name}, twice the peak", overload_factor=2.0, is_compared=False),
+        replace(case, name=f"{case.name}, four times the peak", overload_factor=4.0, is_compared=False),
     )
 
 

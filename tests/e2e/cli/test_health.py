@@ -72,7 +72,7 @@ def test_one_that_does_not_answer_is_5() -> None:
     ended = health(gone)
 
     assert ended.returncode == ExitCode.NOT_APPLIED
-    assert f"{gone} is not ready: does not answer" in ended.stderr
+    assert f"{gone} is not ready: no response" in ended.stderr
 
 
 @pytest.mark.parametrize("address", ["ftp://127.0.0.1:7001", "http://127.0.0.1:99999", "http://n1:7001/v1", "http://"])
