@@ -279,7 +279,10 @@ async def restart_nodes(cluster: DemoCluster, narrator: Narrator, survivor: str,
     """Restart the two killed nodes, and check that the rejected write was not applied and that strong writes work."""
     narrator.begin_step("The cluster recovers")
     restarted = cluster.others(survivor)
-    narrator.explain(f"{' and '.join(restarted)} restart with their existing data directories.")
+    narrator.explain(
+        f"{' and '.join(restarted)} restart with their existing data directories. The rejected write must not appear. "
+        "An earlier attempt may appear, if its outcome was reported as unknown."
+    )
     started_s = narrator.elapsed_s
     await cluster.start(*restarted)
     await cluster.wait_ready(within_s=RECOVERY_TIMEOUT_S)

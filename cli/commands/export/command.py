@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 
 
 @click.command("export")
-@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
 @transfer_options
 @click.pass_obj
-def export_command(options: CliOptions, /, *, folder: Path, **settings: Any) -> int:
+def export_command(options: CliOptions, /, *, directory: Path, **settings: Any) -> int:
     """Write every key as a file under DIR.
 
     Keys that are not valid paths, unusual content types and expiry times are saved in DIR/.kvstore-export, so copy that
@@ -46,7 +46,7 @@ def export_command(options: CliOptions, /, *, folder: Path, **settings: Any) -> 
         raise not_on_windows("export")
     from kvstore.cli.commands.export.target_directory import TargetDirectory  # noqa: PLC0415 - it cannot be imported on Windows
 
-    with TargetDirectory(folder) as target, without_creating_file(options) as source_options:
+    with TargetDirectory(directory) as target, without_creating_file(options) as source_options:
         report = run_transfer("export", source_options, partial(export_keys, target), **settings)
     return show_transfer_report("export", report, options)
 

@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 
 
 @click.command("import")
-@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
 @transfer_options
 @click.pass_obj
-def import_command(options: CliOptions, /, *, folder: Path, **settings: Any) -> int:
+def import_command(options: CliOptions, /, *, directory: Path, **settings: Any) -> int:
     """Store every file under DIR, with its path as the key.
 
     Files that `kvstore export` wrote get their original keys, content types and expiry times back, and are not stored
@@ -45,7 +45,7 @@ def import_command(options: CliOptions, /, *, folder: Path, **settings: Any) -> 
     Symbolic links, special files, files whose names are not UTF-8 and files that are too large are skipped. The exit
     code is then 1.
     """
-    report = run_transfer("import", options, partial(import_files, folder), **settings)
+    report = run_transfer("import", options, partial(import_files, directory), **settings)
     return show_transfer_report("import", report, options)
 
 

@@ -260,5 +260,5 @@ def test_what_is_no_transaction_is_told(text: str, told: str) -> None:
 def test_a_file_that_is_a_store_is_not_mistaken(tmp_path: Path) -> None:
     file = str(tmp_path / "app.db")
     assert WITHOUT_NODES("lock", "run", "--file", file, "l", "--", *kvstore_command("incr", "k")).out == b"1\n"
-    assert "would replace it" in WITHOUT_NODES("get", "k", "--file", file).err
+    assert "Refusing to overwrite" in WITHOUT_NODES("get", "k", "--file", file).err
     assert "does not work on an embedded store" in WITHOUT_NODES("--file", file, "status").err

@@ -17,7 +17,7 @@ from tests.support.cluster_harness import ClusterHarness, kvstore_command
     ("arguments", "number", "said"),
     [
         (("put", "k", "v"), signal.SIGINT, "interrupted by SIGINT; the outcome of the write of 'k' is unknown"),
-        (("lock", "acquire", "l"), signal.SIGTERM, "the outcome of taking the lock 'l' for 10 s is unknown"),
+        (("lock", "acquire", "l"), signal.SIGTERM, "the outcome of acquiring the lock 'l' for 10 s is unknown"),
         (("get", "k"), signal.SIGINT, ""),
         (("lock", "run", "l", "--", "true"), signal.SIGTERM, ""),
     ],

@@ -135,7 +135,7 @@ def test_the_command_shows_events_or_runs_another_for_each(cluster: Links, db: k
     assert cli("watch", "cli/", "--", "no-such-program").code == 2
     with cli.started("watch", "--", "sh") as mistaken:
         try:
-            wait_said(mistaken, b"taken as the prefix")
+            wait_said(mistaken, b"as the prefix")
         finally:
             mistaken.terminate()
 
