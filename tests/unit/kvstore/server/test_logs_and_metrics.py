@@ -17,8 +17,8 @@ SCRIPT = """
 import logging, structlog
 from pathlib import Path
 from kvstore.server import logs
-from kvstore.server.config.node_config import Address, NodeConfig
-config = NodeConfig(name="n1", data=Path("d"), http=Address("localhost", 1), peer=Address("localhost", 2), members=(),
+from kvstore.server.config.node_config import HostPort, NodeConfig
+config = NodeConfig(name="n1", data=Path("d"), http=HostPort("localhost", 1), peer=HostPort("localhost", 2), members=(),
                     cluster_secret=b"sesame-open-sesame", log_level="{level}", log_format="{form}")
 logs.configure(config)
 log = structlog.get_logger()
