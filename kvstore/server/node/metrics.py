@@ -44,6 +44,7 @@ class ClusterMetrics:
     def register(self, metrics: Metrics) -> None:
         """Register all gauges and counters of the cluster components and the database."""
         self._register_node_gauges(metrics)
+        self._register_disk_gauges(metrics)
         self._register_hint_gauges(metrics)
         self._register_repair_gauges(metrics)
         self._register_counters(metrics)
@@ -54,7 +55,6 @@ class ClusterMetrics:
         cluster = self._cluster
         states = self._cluster.replica.states
         clock_monitor = self._cluster.clock_monitor
-        disk = cluster.disk_monitor
         gauge(
             "kvstore_epoch",
             "The epoch of this node's topology. It increases with each step of a membership change.",
@@ -64,11 +64,6 @@ class ClusterMetrics:
             "kvstore_partitions_moving",
             "The number of partitions that the current membership change is moving between nodes.",
             lambda: len(self._topology().moving_partitions),
-        )
-        gauge(
-            "kvstore_commits_backlog_rows",
-            "The number of rows that are queued or being written, and are not yet durable.",
-            lambda: self._commits.backlog,
         )
         gauge(
             "kvstore_backup_last_timestamp_seconds",
@@ -102,6 +97,21 @@ class ClusterMetrics:
             lambda: int(clock_monitor.is_skewed),
         )
         gauge(
+            "kvstore_clock_offset_seconds",
+            "How far each peer's wall clock is ahead of this node's wall clock.",
+            self._clock_offsets,
+            ("peer",),
+        )
+
+    def _register_disk_gauges(self, metrics: Metrics) -> None:
+        gauge = metrics.gauge
+        disk = self._cluster.disk_monitor
+        gauge(
+            "kvstore_commits_backlog_rows",
+            "The number of rows that are queued or being written, and are not yet durable.",
+            lambda: self._commits.backlog,
+        )
+        gauge(
             "kvstore_disk_free_bytes",
             "The free space on the disk that contains the data directory.",
             lambda: disk.free_bytes,
@@ -113,12 +123,6 @@ class ClusterMetrics:
             "kvstore_disk_full",
             "1 if this node is read-only because its disk is full, otherwise 0.",
             lambda: int(disk.is_read_only),
-        )
-        gauge(
-            "kvstore_clock_offset_seconds",
-            "How far each peer's wall clock is ahead of this node's wall clock.",
-            self._clock_offsets,
-            ("peer",),
         )
 
     def _register_hint_gauges(self, metrics: Metrics) -> None:

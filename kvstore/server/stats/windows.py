@@ -69,9 +69,11 @@ def traffic_between(
                 errors[row] += added.count if is_error else 0
 
     def stats_for(row: tuple[str, str]) -> TrafficStats:
-        one = by_row[row]
-        p50, p99 = (to_rounded_ms(one.quantile_s(quantile)) if any(one.buckets) else None for quantile in (0.5, 0.99))
-        return TrafficStats(*row, one.count, round(one.count / seconds, 1), errors[row], p50, p99)
+        series = by_row[row]
+        p50, p99 = (
+            to_rounded_ms(series.quantile_s(quantile)) if any(series.buckets) else None for quantile in (0.5, 0.99)
+        )
+        return TrafficStats(*row, series.count, round(series.count / seconds, 1), errors[row], p50, p99)
 
     return stats_for(total), [stats_for(row) for row in sorted(by_row.keys() - {total})]
 
