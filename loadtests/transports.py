@@ -70,7 +70,7 @@ class HttpTransport:
         self._session = session
 
     def get(self, name: str, key: str) -> VersionedValue | None:
-        response = self._send_for_key(name, key, fine=(200, 404))
+        response = self._send_for_key(name, key, expected=(200, 404))
         if response.status == 200:
             return response.body, response.version
         return NOT_FOUND if response.status == 404 else None
@@ -102,8 +102,8 @@ class HttpTransport:
     def close(self) -> None:
         """Do nothing, because Locust owns the HTTP session."""
 
-    def _send_for_key(self, name: str, key: str, **more: Any) -> LoadResponse:
-        return self._send(name, f"/v1/kv/{key}?consistency={requested_level(name)}", **more)
+    def _send_for_key(self, name: str, key: str, **options: Any) -> LoadResponse:
+        return self._send(name, f"/v1/kv/{key}?consistency={requested_level(name)}", **options)
 
     def _send(
         self,
