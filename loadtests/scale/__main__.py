@@ -1,4 +1,4 @@
-"""Regenerates the table and the plot of docs/design/scale.md. It requires matplotlib."""
+"""Regenerates the tables and the plot of docs/design/scale.md. It requires matplotlib."""
 
 from __future__ import annotations
 
@@ -15,27 +15,18 @@ SIZES = (3, 5, 12, 20, 30, 50, 100, 300, 1_000)
 PARTITIONS_DEFAULT = 64
 
 
-def table_row(figures: ScaleFigures, by_default: ScaleFigures) -> str:
-    """Return the Markdown row for one cluster size, from its figures with the maximum and default partition counts."""
-    ratios = (
-        figures.founded,
-        figures.balanced,
-        figures.grown,
-        by_default.founded,
-        by_default.balanced,
-        by_default.grown,
+def table_rows(figures: ScaleFigures, by_default: ScaleFigures) -> list[str]:
+    """Return the Markdown row of one cluster size for each table of the page, in the order of the tables.
+
+    `figures` are computed for the maximum number of partitions, and `by_default` for the default number.
+    """
+    tables = (
+        [f"{ratio:.2f}" for ratio in (figures.founded, figures.balanced, figures.grown)],
+        [f"{ratio:.2f}" for ratio in (by_default.founded, by_default.balanced, by_default.grown)],
+        [f"{figures.join:.2f}", f"{figures.leave:.2f}", f"{figures.plan_bytes:,}", f"{figures.topology_bytes:,}"],
+        [f"{figures.frames_per_s:,.0f}", f"{figures.bytes_per_s:,.0f}", f"{figures.connections:,}"],
     )
-    cells = (
-        f"{figures.nodes:,}",
-        *(
-            "; ".join(f"{ratio:.2f}" for ratio in group)
-            for group in (ratios[:3], ratios[3:], (figures.join, figures.leave))
-        ),
-        f"{figures.plan_bytes:,}; {figures.topology_bytes:,}",
-        f"{figures.frames_per_s:,.0f}; {figures.bytes_per_s:,.0f}",
-        f"{figures.connections:,}",
-    )
-    return f"| {' | '.join(cells)} |\n"
+    return [f"| {figures.nodes:,} | {' | '.join(cells)} |\n" for cells in tables]
 
 
 def plot(most: list[ScaleFigures], default: list[ScaleFigures]) -> None:
@@ -44,16 +35,16 @@ def plot(most: list[ScaleFigures], default: list[ScaleFigures]) -> None:
     figure, (even, beats) = pyplot.subplots(1, 2, figsize=(10, 4), layout="constrained")
     for rows, partitions, colour in ((default, PARTITIONS_DEFAULT, "C1"), (most, PARTITIONS_MAX, "C0")):
         even.plot(
-            SIZES, [figures.founded for figures in rows], f"{colour}--", label=f"{partitions:,} partitions, founded"
+            SIZES, [figures.founded for figures in rows], f"{colour}--", label=f"{partitions:,} partitions, new"
         )
         even.plot(
             SIZES, [figures.balanced for figures in rows], f"{colour}.-", label=f"{partitions:,} partitions, balanced"
         )
     even.axhline(1.1, color="grey", linestyle=":", label="10 % above the mean")
-    even.set(title="Fullest node over the mean", ylim=(0.95, 2.5))
+    even.set(title="Fullest node relative to the mean", ylim=(0.95, 2.5))
     beats.plot(SIZES, [figures.bytes_per_s for figures in most], "C2.-", label="bytes")
     beats.plot(SIZES, [figures.frames_per_s for figures in most], "C4.-", label="messages")
-    beats.set(title="Heartbeats that one node sends a second", yscale="log")
+    beats.set(title="Heartbeat traffic of one node per second", yscale="log")
     beats.yaxis.set_major_formatter("{x:,.0f}")
     for axes in (even, beats):
         axes.set(xscale="log", xlabel="nodes", xticks=(3, 10, 30, 100, 300, 1_000))
@@ -67,8 +58,8 @@ def plot(most: list[ScaleFigures], default: list[ScaleFigures]) -> None:
 def main() -> None:
     """Replace the table rows that start with a number, leave the rest of the page unchanged, and redraw the plot."""
     most, default = (list(compute_figures(SIZES, partitions)) for partitions in (PARTITIONS_MAX, PARTITIONS_DEFAULT))
-    rows = "".join(map(table_row, most, default))
-    PAGE.write_text(re.sub(r"(?m)(^\| \d.*\n)+", rows, PAGE.read_text("utf-8"), count=1), "utf-8")
+    tables = map("".join, zip(*map(table_rows, most, default), strict=True))
+    PAGE.write_text(re.sub(r"(?m)(^\| \d.*\n)+", lambda _: next(tables), PAGE.read_text("utf-8")), "utf-8")
     plot(most, default)
     print(f"wrote {PAGE} and its plot")
 
