@@ -1,7 +1,7 @@
 """The three consistency levels, and the number of replicas that each level needs.
 
-This module only computes quorum sizes. R + W > N alone does not make a store linearizable; docs/protocol.md explains
-what each level guarantees. N is the replication factor, or the number of members if that is smaller.
+This module only computes quorum sizes. R + W > N alone does not make a store linearizable; docs/design/protocol.md
+explains what each level guarantees. N is the replication factor, or the number of members if that is smaller.
 """
 
 from __future__ import annotations
