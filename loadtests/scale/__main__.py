@@ -34,9 +34,7 @@ def plot(most: list[ScaleFigures], default: list[ScaleFigures]) -> None:
     pyplot.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "scale"})
     figure, (even, beats) = pyplot.subplots(1, 2, figsize=(10, 4), layout="constrained")
     for rows, partitions, colour in ((default, PARTITIONS_DEFAULT, "C1"), (most, PARTITIONS_MAX, "C0")):
-        even.plot(
-            SIZES, [figures.founded for figures in rows], f"{colour}--", label=f"{partitions:,} partitions, new"
-        )
+        even.plot(SIZES, [figures.founded for figures in rows], f"{colour}--", label=f"{partitions:,} partitions, new")
         even.plot(
             SIZES, [figures.balanced for figures in rows], f"{colour}.-", label=f"{partitions:,} partitions, balanced"
         )

@@ -126,7 +126,7 @@ def _values_were_written(key: str, operations: list[Operation]) -> None:
     """Every value that was read was written, by a write that was not reported as not applied.
 
     There is one exception. An attempt of a write with a request id can reach a minority, where a weak read finds it,
-    and a later attempt can then find the condition false (docs/protocol.md, "Retry-safe writes").
+    and a later attempt can then find the condition false (docs/design/protocol.md, "Retry-safe writes").
     """
     written = {one.value for one in operations if is_write(one) and one.outcome not in ("fail", "conflict")}
     never_chosen = {one.value for one in operations if one.has_request_id and one.outcome == "conflict"}

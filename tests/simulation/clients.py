@@ -1,6 +1,6 @@
 """The load: clients that read and write few keys in many ways, holders of locks that write under their fence, voters.
 
-Each tells the journal what it asked and what it was told, and no more is concluded than docs/protocol.md allows.
+Each tells the journal what it asked and what it was told, and no more is concluded than docs/design/protocol.md allows.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ for what never left. What a TCP connection does when packets are lost is a delay
     lost         a frame vanishes, and what it carried is Lost(sent=True) some time later
     broken       the connection ends at this frame, which may have arrived or not
     doubled      requests to a replica arrive a second time, later: no real connection does that, but the protocol
-                 must bear it. Not those to a primary or a keeper: a write has one proposer (docs/protocol.md)
+                 must bear it. Not those to a primary or a keeper: a write has one proposer (docs/design/protocol.md)
     overtaking   frames have each a delay of its own, in place of their order
 
 Links lead between hosts: the machines by their numbers, which their names and ports tell. Slots come and go.

@@ -1,7 +1,7 @@
 """The trouble: what befalls network, nodes, clocks and disks while the load runs, each kind at a rate of its own.
 
 What the store does not promise to survive is not done to it: at most one node has lost its memory at a time, and an
-older copy of a folder is put back only where the others are known to remember more (docs/protocol.md).
+older copy of a folder is put back only where the others are known to remember more (docs/design/protocol.md).
 """
 
 from __future__ import annotations

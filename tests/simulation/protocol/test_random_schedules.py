@@ -124,7 +124,7 @@ def test_every_schedule_is_linearizable_and_converges(preset: str) -> None:
         assert holds(seed, PRESETS[preset], Rules()), f"{preset}: seed {seed}"
 
 
-# -- mutants: one rule of docs/protocol.md missing each ----------------------------------------------------------------
+# -- mutants: one rule of docs/design/protocol.md missing each ---------------------------------------------------------
 
 
 class AcceptIgnoresPromise(Acceptor):

@@ -1,4 +1,4 @@
-"""The two bounds of docs/scale.md."""
+"""The two bounds of docs/design/scale.md."""
 
 from loadtests.scale.cost_model import compute_figures
 

@@ -381,7 +381,7 @@ def test_a_fenced_read_that_is_tried_again_meets_its_own_mark_and_sees_it_throug
 
 def test_fences_that_a_majority_shows_are_not_settled_by_that() -> None:
     """One promised tells of the fence and one does not. The second may have taken it since, past another's promise,
-    whose write under a lower fence then follows: docs/protocol.md has the steps."""
+    whose write under a lower fence then follows: docs/design/protocol.md has the steps."""
     steps = propose(under(7)).run()
     next(steps)
     ask = steps.send([(0, Promised(record(9, lock=7))), (1, Promised(record(9)))])
