@@ -6,10 +6,10 @@ presents the violations that they find. Start reading at history.py, then judge.
 
 To record and check a history from your own code:
 
-    recorder = Recorder(time.monotonic)                # kvstore.tools.verify.history
+    recorder = Recorder(time.monotonic)                # kvstore.verify.history
     invocation = recorder.begin("p1", "put", "k", value="1")
     ...                                                # Send the request.
     recorder.ok(invocation, version=written.version)   # Or conflict, fail or unknown.
-    result = judge(recorder.history())                 # kvstore.tools.verify.judge
+    result = judge(recorder.history())                 # kvstore.verify.judge
     assert result.verdict is Verdict.VALID
 """

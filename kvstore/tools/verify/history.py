@@ -138,6 +138,16 @@ class Operation(msgspec.Struct, frozen=True):
         return self.outcome not in (Outcome.FAIL, Outcome.CONFLICT)
 
     @property
+    def more(self) -> Mapping[str, Any]:
+        """The name of `extra` in version 0.1."""
+        return self.extra
+
+    @property
+    def may_be_done(self) -> bool:
+        """The name of `may_have_applied` in version 0.1."""
+        return self.may_have_applied
+
+    @property
     def is_open(self) -> bool:
         """True if the outcome is unknown, so the operation may take effect at any time after its start, or never."""
         return self.completed is None

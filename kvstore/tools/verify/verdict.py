@@ -37,6 +37,11 @@ class Finding(msgspec.Struct, frozen=True):
     details: dict[str, Any] = {}
     """Machine-readable details of the violation, such as lost elements, counter bounds or fencing tokens."""
 
+    @property
+    def what(self) -> str:
+        """The name of `message` in version 0.1."""
+        return self.message
+
 
 class CheckResult(msgspec.Struct, frozen=True):
     """The result of one checker on a history, or the combined result of several checkers."""

@@ -1,0 +1,5 @@
+"""Check a recorded history with every checker that applies to its operations."""
+
+from kvstore.tools.verify.judge import judge
+
+__all__ = ["judge"]
