@@ -21,13 +21,13 @@ import pytest
 import kvstore
 from tests.contracts.stores.test_watches import kinds
 from tests.e2e.cluster.test_membership_changes import do, wait_said
-from tests.e2e.deploy.test_other_origins import browsing
 from tests.e2e.server.test_tokens import ROOT, ask
 from tests.integration.kvstore.tools.verify.test_timeline import needs_chromium
 from tests.support import repository
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import Links
+from tests.support.headless_browser import browsing
 
 Events = Iterator[dict[str, Any]]
 REPORT = b"""<script>new MutationObserver(() => navigator.sendBeacon("/", JSON.stringify(

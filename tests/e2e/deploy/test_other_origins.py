@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import http.server
 import json
-import os
 import re
-import signal
-import subprocess
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -15,17 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.kvstore.tools.verify.test_timeline import CHROMIUM, needs_chromium
+from tests.integration.kvstore.tools.verify.test_timeline import needs_chromium
 from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.headless_browser import browsing
 from tests.support.http_client import Client
 
-PAGE = Path(__file__).with_name("elsewhere.html")
+PAGE = Path(__file__).with_name("cross_origin.html")
 WAYS = ("form", "beacon", "no-cors", "no-referrer", "preflight", "mapped", "rebound")
-FLAGS = (
-    *("--headless", "--disable-gpu", "--no-first-run", "--no-proxy-server", "--disable-background-networking"),
-    "--host-resolver-rules=MAP *.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-    *(["--no-sandbox"] if os.geteuid() == 0 else []),
-)
 
 
 @contextmanager
@@ -48,15 +41,6 @@ def site(node: str) -> Iterator[int]:
             yield server.server_port
         finally:
             server.shutdown()
-
-
-@contextmanager
-def browsing(url: str, profile: Path) -> Iterator[None]:
-    with subprocess.Popen([str(CHROMIUM), *FLAGS, f"--user-data-dir={profile}", url], process_group=0) as browser:
-        try:
-            yield
-        finally:
-            os.killpg(browser.pid, signal.SIGKILL)
 
 
 @needs_chromium
