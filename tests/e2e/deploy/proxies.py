@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.tls.authority import Authority
-from tests.e2e.deploy.page import ADDRESSES, filled_in
+from tests.e2e.deploy.production_guide import ADDRESSES, filled_in
 from tests.support.cluster_harness import wait_until
 from tests.support.deployment_files import DEPLOY
 from tests.support.ports import PortBlock

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.e2e.deploy.page import ADDRESSES, BLOCKS, FIRST_STEPS, ON_MACHINES, RESTORE, Shell
+from tests.e2e.deploy.production_guide import ADDRESSES, BLOCKS, FIRST_STEPS, ON_MACHINES, RESTORE, Shell
 from tests.support.cluster_harness import clean_environment
 from tests.support.ports import BLOCK, PortBlock
 

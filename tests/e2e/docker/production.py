@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.deploy.page import ADDRESSES, APPLICATION, BLOCKS, FIRST_STEPS, ON_MACHINES, RESTORE, Shell
+from tests.e2e.deploy.production_guide import ADDRESSES, APPLICATION, BLOCKS, FIRST_STEPS, ON_MACHINES, RESTORE, Shell
 from tests.e2e.docker.compose import GENERATIONS, NODES, Compose, answers, prometheus_image, run
 from tests.support.cluster_harness import clean_environment, wait_until
 from tests.support.deployment_files import DEPLOY

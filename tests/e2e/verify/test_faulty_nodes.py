@@ -15,7 +15,7 @@ from kvstore.tools.verify.judge import judge
 from kvstore.tools.verify.plan import RunPlan
 from kvstore.tools.verify.runs import run_on_nodes
 from kvstore.tools.verify.workloads import watches
-from tests.e2e.verify.wrong_node import WrongNode
+from tests.e2e.verify.faulty_node import WrongNode
 from tests.support.cli_runner import Cli, Ended
 from tests.support.cluster_harness import ClusterHarness
 

@@ -8,7 +8,7 @@ import pytest
 
 from loadtests.verdict import LoadTestExitCode
 from tests.e2e.loadtests.locust_process import run_locust
-from tests.e2e.verify.wrong_node import WrongNode
+from tests.e2e.verify.faulty_node import WrongNode
 from tests.support.cluster_harness import ClusterHarness
 
 pytestmark = pytest.mark.cluster
