@@ -22,7 +22,7 @@ _BY = re.compile(r"\bby \(([^)]*)\)")
 _LEGEND = re.compile(r"\{\{(?: \$labels\.)?(\w+) ?\}\}")
 
 
-def yaml_of(path: str) -> Any:
+def load_yaml(path: str) -> Any:
     """A file of the project, parsed."""
     return yaml.safe_load((ROOT / path).read_text("utf-8"))
 
@@ -53,12 +53,12 @@ class Query:
         summed = {name.strip() for inside in _BY.findall(self.expression) for name in inside.split(",")}
         return chosen | summed | set(_LEGEND.findall(self.legend))
 
-    def as_prometheus_takes_it(self, window: str) -> str:
+    def expand_variables(self, window: str) -> str:
         """With Grafana's variables filled in: all nodes, and that window."""
         return self.expression.replace(RATE_INTERVAL, window).replace("$instance", ".*")
 
 
-def queries() -> list[Query]:
+def dashboard_queries() -> list[Query]:
     """All that the dashboard asks."""
     return [
         Query(panel["title"], target["expr"], target["legendFormat"])
@@ -69,7 +69,7 @@ def queries() -> list[Query]:
 
 def alerts() -> list[dict[str, Any]]:
     """Prometheus' rules."""
-    return [rule for group in yaml_of("deploy/prometheus/alerts.yml")["groups"] for rule in group["rules"]]
+    return [rule for group in load_yaml("deploy/prometheus/alerts.yml")["groups"] for rule in group["rules"]]
 
 
 def alert_queries() -> list[Query]:
@@ -77,7 +77,7 @@ def alert_queries() -> list[Query]:
     return [Query(rule["alert"], rule["expr"], rule["annotations"]["summary"]) for rule in alerts()]
 
 
-def stages() -> Iterator[tuple[str, str, list[str]]]:
+def dockerfile_stages() -> Iterator[tuple[str, str, list[str]]]:
     """The Dockerfile's stages: name, what each begins with, and its lines."""
     text = re.sub(r"\\\n", " ", (ROOT / "Dockerfile").read_text("utf-8"))
     lines = [line for line in text.splitlines() if line and not line.startswith("#")]
@@ -87,8 +87,8 @@ def stages() -> Iterator[tuple[str, str, list[str]]]:
         yield name, base, lines[begin + 1 : end]
 
 
-def environment_of(stage: str) -> Mapping[str, str]:
+def stage_environment(stage: str) -> Mapping[str, str]:
     """What the stage's own ENV lines set."""
-    lines = next(lines for name, _, lines in stages() if name == stage)
+    lines = next(lines for name, _, lines in dockerfile_stages() if name == stage)
     pairs = [pair for line in lines if line.startswith("ENV ") for pair in line.split()[1:]]
     return dict(pair.split("=", 1) for pair in pairs)

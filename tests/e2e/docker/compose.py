@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tests.support.cluster_harness import clean_environment, wait_until
-from tests.support.deployment_files import ROOT, yaml_of
+from tests.support.deployment_files import ROOT, load_yaml
 from tests.support.ports import PortBlock
 
 GENERATIONS = {"docker compose": ("docker", "compose"), "docker-compose": ("docker-compose",)}
@@ -48,7 +48,7 @@ def answers(*command: str) -> bool:
 
 def prometheus_image() -> str:
     """That of PROMETHEUS_IMAGE or the pinned one, where it is here or can be pulled; else Debian's program in one."""
-    pinned = yaml_of("docker-compose.yml")["services"]["prometheus"]["image"].partition(":-")[2].rstrip("}")
+    pinned = load_yaml("docker-compose.yml")["services"]["prometheus"]["image"].partition(":-")[2].rstrip("}")
     image = os.environ.get("PROMETHEUS_IMAGE", pinned)
     if answers("docker", "image", "inspect", image) or answers("docker", "pull", image):
         return image

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.deployment_files import DEPLOY, alerts, yaml_of
+from tests.support.deployment_files import DEPLOY, alerts, load_yaml
 
 MINUTES = 390
 """Longer than any rule waits."""
@@ -97,4 +97,4 @@ def test_every_alert_is_tried_and_says_what_it_means_and_what_to_do() -> None:
 
 @pytest.mark.parametrize("name", ["prometheus", "production"])
 def test_both_configurations_load_them(name: str) -> None:
-    assert yaml_of(f"deploy/prometheus/{name}.yml")["rule_files"] == ["alerts.yml"]
+    assert load_yaml(f"deploy/prometheus/{name}.yml")["rule_files"] == ["alerts.yml"]

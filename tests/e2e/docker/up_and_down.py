@@ -19,7 +19,7 @@ import pytest
 from tests.e2e.docker.compose import GENERATIONS, NODES, Compose, answers, prometheus_image, run
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
-from tests.support.deployment_files import Query, queries
+from tests.support.deployment_files import Query, dashboard_queries
 from tests.support.http_client import Client
 from tests.support.write_stream import Stream, check_strong
 
@@ -178,13 +178,13 @@ def test_prometheus_reaches_every_node_and_each_query_of_the_dashboard_finds_som
         return sorted(target["labels"]["instance"] for target in targets if target["health"] == "up")
 
     wait_until(lambda: up() == list(NODES), "Prometheus to reach all nodes")
-    for query in queries():
+    for query in dashboard_queries():
         wait_until(lambda query=query: found(prometheus, query), f"something for {query.expression}", 90.0, 0.5)  # type: ignore[misc]
 
 
 def found(prometheus: str, query: Query) -> list[Any]:
     """What Prometheus finds for it now."""
-    text = urllib.parse.urlencode({"query": query.as_prometheus_takes_it("1m")})
+    text = urllib.parse.urlencode({"query": query.expand_variables("1m")})
     answer = asked(f"{prometheus}/api/v1/query?{text}")
     assert answer is not None, f"Prometheus refuses {query.expression}"
     rows: list[Any] = answer["data"]["result"]

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from kvstore.server.config.node_config import NodeConfig, load_config
-from tests.support.deployment_files import environment_of, yaml_of
+from tests.support.deployment_files import load_yaml, stage_environment
 
-COMPOSE: dict[str, Any] = yaml_of("docker-compose.yml")
+COMPOSE: dict[str, Any] = load_yaml("docker-compose.yml")
 SERVICES: dict[str, dict[str, Any]] = COMPOSE["services"]
 NODES = ("n1", "n2", "n3")
 OURS = [name for name, service in SERVICES.items() if "build" in service]
@@ -18,7 +18,7 @@ OURS = [name for name, service in SERVICES.items() if "build" in service]
 
 def config_of(node: str, secret: Path) -> NodeConfig:
     """What a node makes of the image's environment and its service's."""
-    environment = {**environment_of("runtime"), **SERVICES[node]["environment"]}
+    environment = {**stage_environment("runtime"), **SERVICES[node]["environment"]}
     assert environment["KVSTORE_CLUSTER_SECRET_FILE"] == "/secret/cluster"
     return load_config({}, {**environment, "KVSTORE_CLUSTER_SECRET_FILE": str(secret)}, None)
 

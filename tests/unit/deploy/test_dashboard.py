@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvstore.tls.authority import Authority
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.deployment_files import DEPLOY, alert_queries, dashboard, queries, yaml_of
+from tests.support.deployment_files import DEPLOY, alert_queries, dashboard, dashboard_queries, load_yaml
 from tests.support.http_client import Client
 from tests.support.retrying import until_it_passes
 from tests.support.tls_cluster import flags_of
@@ -28,7 +28,7 @@ def assert_exports_all(client: Client) -> None:
     for family in text_string_to_metric_families(client.call("GET", "/metrics").body.decode()):
         for sample in family.samples:
             exported[sample.name] |= sample.labels.keys()
-    for query in queries() + alert_queries():
+    for query in dashboard_queries() + alert_queries():
         assert query.metrics, query
         assert query.metrics <= exported.keys(), query
         assert all(query.labels <= exported[metric] | FROM_PROMETHEUS for metric in query.metrics - {"up"}), query
@@ -72,9 +72,9 @@ def test_panels_have_ids_of_their_own_and_cover_one_another_nowhere() -> None:
 
 
 def test_grafana_finds_prometheus_and_the_dashboard_where_compose_puts_them() -> None:
-    services = yaml_of("docker-compose.yml")["services"]
-    source = yaml_of("deploy/grafana/provisioning/datasources/prometheus.yml")["datasources"][0]
-    folder = yaml_of("deploy/grafana/provisioning/dashboards/kvstore.yml")["providers"][0]["options"]["path"]
+    services = load_yaml("docker-compose.yml")["services"]
+    source = load_yaml("deploy/grafana/provisioning/datasources/prometheus.yml")["datasources"][0]
+    folder = load_yaml("deploy/grafana/provisioning/dashboards/kvstore.yml")["providers"][0]["options"]["path"]
     mounted = dict(volume.split(":")[:2] for volume in services["grafana"]["volumes"])
 
     assert source["url"] == "http://prometheus:9090"
@@ -86,10 +86,10 @@ def test_grafana_finds_prometheus_and_the_dashboard_where_compose_puts_them() ->
 
 
 def test_prometheus_asks_every_node() -> None:
-    job = yaml_of("deploy/prometheus/prometheus.yml")["scrape_configs"][0]
+    job = load_yaml("deploy/prometheus/prometheus.yml")["scrape_configs"][0]
 
     assert job["static_configs"] == [{"targets": TARGETS}]
-    assert all("kvstore_" in query.expression or 'job="kvstore"' in query.expression for query in queries())
+    assert all("kvstore_" in query.expression or 'job="kvstore"' in query.expression for query in dashboard_queries())
     assert job["job_name"] == "kvstore"
 
 

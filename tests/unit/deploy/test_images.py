@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from tests.support.deployment_files import ROOT, stages
+from tests.support.deployment_files import ROOT, dockerfile_stages
 
-STAGES = {name: (base, lines) for name, base, lines in stages()}
+STAGES = {name: (base, lines) for name, base, lines in dockerfile_stages()}
 
 
 def test_all_stages_stand_on_the_base_image_that_is_asked_for() -> None:
