@@ -67,6 +67,19 @@ class Cli:
         return clean_environment(**{"KVSTORE_ENDPOINTS": ",".join(self.endpoints), **self.settings, **variables})
 
 
+def do(cli: Cli, *commands: str) -> Any:
+    """What the last of these commands of `kvstore cluster` shows; all end well."""
+    for command in commands:
+        ended = cli("cluster", *command.split())
+        assert ended.code == 0, f"{command}: {ended.err}"
+    return ended.json()
+
+
+def wait_said(process: subprocess.Popen[bytes], words: bytes) -> None:
+    assert process.stderr is not None
+    assert any(words in line for line in process.stderr)
+
+
 def _heed_ctrl_c() -> None:
     """A shell's background job, such as `make test &`, hands down that SIGINT is ignored; a person's does not."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)

@@ -13,8 +13,7 @@ import pytest
 
 import kvstore
 from tests.contracts.stores.test_watches import take
-from tests.e2e.cluster.test_membership_changes import wait_said
-from tests.support.cli_runner import Cli
+from tests.support.cli_runner import Cli, wait_said
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
 from tests.support.http_client import Client

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, NoAnswer, see_all, until_ok
+from tests.e2e.cluster.node_status import is_up, metric, unfit, unready
+from tests.e2e.cluster.skewed_cluster import BentCluster
+from tests.support.cluster_harness import wait_until
+from tests.support.http_client import Client, see_all, until_ok
 from tests.support.write_stream import Stream, check_strong, check_weak
 
 HOUR_MS = 3_600_000
@@ -18,47 +19,11 @@ TIMEOUT = "20s"
 """Of requests that must not fail: far above what they take, so that a busy machine decides nothing."""
 
 
-class BentCluster(ClusterHarness):
-    """A harness whose nodes' wall clocks can be set."""
-
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
-        self.node_environment = {name: {"KVSTORE_TEST_CLOCK": str(self._file(name))} for name in self.names}
-
-    def bend(self, name: str, offset_ms: int) -> None:
-        """Sets the node's wall clock that far ahead, from one moment to the next."""
-        new = self._file(name).with_suffix(".new")
-        new.write_text(str(offset_ms))
-        os.replace(new, self._file(name))
-
-    def _file(self, name: str) -> Path:
-        return self.folder / f"{name}.clock"
-
-
 @pytest.fixture(scope="module")
 def cluster3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BentCluster]:
     """Three nodes, shared by the tests of this module: leave all of them running, ready and with the right time."""
     with BentCluster(tmp_path_factory.mktemp("clocks")) as cluster:
         yield cluster
-
-
-def unready(client: Client) -> str:
-    """Why the node is not ready; empty when it is."""
-    answer = client.call("GET", "/readyz")
-    assert answer.status == (503 if answer.json()["reasons"] else 200)
-    return "; ".join(answer.json()["reasons"])
-
-
-def metric(client: Client, name: str) -> float:
-    """The value of one series."""
-    lines = client.call("GET", "/metrics").body.decode().splitlines()
-    return float(next(line for line in lines if line.startswith(name + " ")).rpartition(" ")[2])
-
-
-def unfit(client: Client, name: str) -> str:
-    """What stands against a member, as this node sees it."""
-    members = client.call("GET", "/v1/cluster").json()["members"]
-    return "; ".join(next(member["unfit"] for member in members if member["name"] == name))
 
 
 def wait_well(clients: dict[str, Client]) -> None:
@@ -147,13 +112,6 @@ def test_an_hour_off_at_the_start(cluster3: BentCluster, clients: dict[str, Clie
     assert written.status == 200
     n2 = clients["n2"].put("fresh/2", b"sane", consistency="weak", w=3, timeout=TIMEOUT)
     assert int(written.version, 16) >> 22 < (int(n2.version, 16) >> 22) + HOUR_MS // 2, "its ballots follow its clock"
-
-
-def is_up(client: Client) -> bool:
-    try:
-        return client.call("GET", "/livez").status == 200
-    except NoAnswer:
-        return False
 
 
 def test_a_step_that_is_allowed_loses_and_stops_nothing(cluster3: BentCluster, clients: dict[str, Client]) -> None:

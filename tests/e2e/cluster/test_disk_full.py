@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.common.errors import ExitCode
-from tests.e2e.cluster.test_clocks import is_up, metric, unfit, unready
+from tests.e2e.cluster.node_status import is_up, metric, unfit, unready
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client, see_all, until_ok

@@ -7,19 +7,11 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.cluster.convergence import dump
+from tests.e2e.cluster.node_status import metric
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, NoAnswer, until_ok
+from tests.support.http_client import Client, until_ok
 
 KEYS = [f"hinted/{number}" for number in range(50)]
-
-
-def metric(client: Client, name: str) -> float | None:
-    """What the node's metrics say; None while it does not answer."""
-    try:
-        lines = client.call("GET", "/metrics").body.decode().splitlines()
-    except NoAnswer:
-        return None
-    return next((float(line.split()[1]) for line in lines if line.split()[0] == name), None)
 
 
 def versions(cluster: ClusterHarness, name: str) -> dict[str, str]:

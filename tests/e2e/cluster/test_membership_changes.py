@@ -13,7 +13,7 @@ from threading import Thread
 from typing import Any
 
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
-from tests.support.cli_runner import Cli
+from tests.support.cli_runner import Cli, do, wait_said
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.dev_runner import Dev
 from tests.support.http_client import Client, until_ok
@@ -22,14 +22,6 @@ from tests.support.write_stream import Stream, check_strong, check_weak
 VALUES = {f"kept/{number}": f"{number:04}" * 1_000 for number in range(200)}
 CRAWLING = ("--move-bytes-per-s", "1KiB")
 """With these values no test sees the end of that."""
-
-
-def do(cli: Cli, *commands: str) -> Any:
-    """What the last of these commands of `kvstore cluster` shows; all end well."""
-    for command in commands:
-        ended = cli("cluster", *command.split())
-        assert ended.code == 0, f"{command}: {ended.err}"
-    return ended.json()
 
 
 def members(cli: Cli) -> dict[str, Any]:
@@ -58,11 +50,6 @@ def committing(cli: Cli) -> Iterator[subprocess.Popen[bytes]]:
             yield process
         finally:
             process.kill()
-
-
-def wait_said(process: subprocess.Popen[bytes], words: bytes) -> None:
-    assert process.stderr is not None
-    assert any(words in line for line in process.stderr)
 
 
 def test_from_one_node_to_five_and_back_to_three_while_it_is_written_to(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from itertools import permutations
 import pytest
 
 import kvstore
-from tests.e2e.cluster.test_upgrade import MixedCluster, source_of
+from tests.e2e.cluster.mixed_cluster import MixedCluster, source_of
 from tests.support.http_client import Client, see_all, until_ok
 
 pytestmark = pytest.mark.cluster

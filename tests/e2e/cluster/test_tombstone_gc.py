@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import shortest_purge_after_s
 from tests.e2e.cluster.convergence import write_all
-from tests.e2e.cluster.test_clocks import BentCluster
+from tests.e2e.cluster.skewed_cluster import BentCluster
 from tests.support.cluster_harness import wait_until
 from tests.support.http_client import Client
 

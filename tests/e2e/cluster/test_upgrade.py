@@ -3,81 +3,24 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import cast
 
 import pytest
 
 import kvstore
-from kvstore.tools.local.node_process import die_with_parent_hook
+from tests.e2e.cluster.mixed_cluster import MixedCluster, source_of
 from tests.support.cli_runner import Cli
-from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
-from tests.support.forked import Forked
-from tests.support.http_client import Answer, Client, see_all
+from tests.support.cluster_harness import clean_environment, wait_until
+from tests.support.http_client import Client
 from tests.support.repository import ROOT
 from tests.support.steady_load import TIMEOUT_S, SteadyLoad
 
 RELEASE = "4faefa2"
 BEFORE_REQUEST_IDS = "4ccdb3c"
-REPOSITORY = ROOT
-
-
-class MixedCluster(ClusterHarness):
-    """Those that are in `old` start as the released program."""
-
-    def __init__(self, folder: Path, source: Path, module: str = "cli") -> None:
-        super().__init__(folder)
-        self._source = source
-        self._module = module
-        self.old = set(self.names)
-
-    def spawn(self, name: str) -> None:
-        if name not in self.old:
-            super().spawn(name)
-            return
-        with self._log(name).open("ab") as log:
-            process = subprocess.Popen(
-                [sys.executable, "-P", "-m", self._module, "serve", *self._arguments(name)],
-                env=clean_environment(PYTHONPATH=str(self._source)),
-                stdout=log,
-                stderr=log,
-                preexec_fn=die_with_parent_hook(os.getpid()),  # noqa: PLW1509 - it takes no lock
-            )
-        self._processes[name] = cast(Forked, process)
-
-    def swap(self, name: str) -> None:
-        """Restarts the node as the other program."""
-        assert self.terminate(name) == 0
-        self.old ^= {name}
-        self.restart(name)
-        for observer in self.names:
-            with closing(Client(self.http_address(observer))) as client:
-                see_all({observer: client})
-
-    def change(self, method: str, what: str, **body: object) -> Answer:
-        """Asks n1 about a change of members."""
-        with closing(Client(self.http_address("n1"))) as client:
-            content = json.dumps(body).encode() if body else None
-            return client.call(method, f"/v1/cluster/{what}", content, {"Content-Type": "application/json"})
-
-
-def source_of(release: str, folder: Path) -> Path:
-    """Unpack the source of that commit below the folder, or skip the test."""
-    git = ["git", "-C", str(REPOSITORY)]
-    source = folder / "release"
-    try:
-        subprocess.run([*git, "cat-file", "-e", f"{release}^{{commit}}"], check=True)
-    except (FileNotFoundError, subprocess.CalledProcessError):
-        pytest.skip(f"git has no commit {release} here, which is the released program")
-    source.mkdir()
-    archive = subprocess.check_output([*git, "archive", release, "cli", "cluster", "kvstore", "storage"])
-    subprocess.run(["tar", "-x", "-C", str(source)], input=archive, check=True)
-    return source
 
 
 @pytest.fixture
@@ -144,7 +87,7 @@ def test_old_and_new_clients_see_no_error_during_an_upgrade_to_request_ids(tmp_p
     with (
         MixedCluster(tmp_path, source, "kvstore") as cluster,
         default_client_load(cluster, source) as old_errors,
-        default_client_load(cluster, REPOSITORY) as new_errors,
+        default_client_load(cluster, ROOT) as new_errors,
     ):
         for name in cluster.names:
             assert old_errors() == new_errors() == []

@@ -20,14 +20,13 @@ import pytest
 
 import kvstore
 from tests.contracts.stores.test_watches import kinds
-from tests.e2e.cluster.test_membership_changes import do, wait_said
-from tests.e2e.server.test_tokens import ROOT, ask
 from tests.integration.kvstore.tools.verify.test_timeline import needs_chromium
 from tests.support import repository
-from tests.support.cli_runner import Cli
+from tests.support.cli_runner import Cli, do, wait_said
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import Links
 from tests.support.headless_browser import browsing
+from tests.support.tokens import ROOT, ask
 
 Events = Iterator[dict[str, Any]]
 REPORT = b"""<script>new MutationObserver(() => navigator.sendBeacon("/", JSON.stringify(

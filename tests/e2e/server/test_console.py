@@ -19,11 +19,11 @@ from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import Links
 from tests.support.http_client import Answer, Client, kv_path, until_ok
 from tests.support.retrying import until_it_passes
+from tests.support.tokens import ROOT
 
 pytestmark = needs_chromium
 expect.set_options(timeout=40_000)
 
-ROOT = "the-root-token-of-these-tests"
 AS_ROOT = {"Authorization": f"Bearer {ROOT}", "Content-Type": "application/json"}
 MARKUP = '<img src=x onerror="alert(1)">'
 ODD_KEY = f"app/../{MARKUP}?#%+&" + "long" * 30

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,9 +11,9 @@ import pytest
 
 from tests.support.cluster_harness import wait_until
 from tests.support.faulty_links import Links
-from tests.support.http_client import Answer, Client
+from tests.support.http_client import Client
+from tests.support.tokens import ROOT, ask
 
-ROOT = "the-root-token-of-these-tests"
 PROMISED_S = 5.0
 WEAK = "/v1/kv/none?consistency=weak"
 
@@ -25,12 +24,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Links]:
     (folder / "root").write_text(ROOT)
     with Links(folder, flags=["--root-token-file", str(folder / "root"), "--log-level", "debug"]) as nodes:
         yield nodes
-
-
-def ask(cluster: Links, node: str, token: str, method: str, path: str, **body: object) -> Answer:
-    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
-    with closing(Client(cluster.http_address(node))) as client:
-        return client.call(method, path, json.dumps(body).encode() if body else None, headers)
 
 
 def make(cluster: Links, name: str, **more: str) -> str:

@@ -1,0 +1,72 @@
+"""A cluster in which each node runs either an older release or the current code."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from kvstore.tools.local.node_process import die_with_parent_hook
+from tests.support.cluster_harness import ClusterHarness, clean_environment
+from tests.support.forked import Forked
+from tests.support.http_client import Answer, Client, see_all
+from tests.support.repository import ROOT
+
+
+class MixedCluster(ClusterHarness):
+    """Those that are in `old` start as the released program."""
+
+    def __init__(self, folder: Path, source: Path, module: str = "cli") -> None:
+        super().__init__(folder)
+        self._source = source
+        self._module = module
+        self.old = set(self.names)
+
+    def spawn(self, name: str) -> None:
+        if name not in self.old:
+            super().spawn(name)
+            return
+        with self._log(name).open("ab") as log:
+            process = subprocess.Popen(
+                [sys.executable, "-P", "-m", self._module, "serve", *self._arguments(name)],
+                env=clean_environment(PYTHONPATH=str(self._source)),
+                stdout=log,
+                stderr=log,
+                preexec_fn=die_with_parent_hook(os.getpid()),  # noqa: PLW1509 - it takes no lock
+            )
+        self._processes[name] = cast(Forked, process)
+
+    def swap(self, name: str) -> None:
+        """Restarts the node as the other program."""
+        assert self.terminate(name) == 0
+        self.old ^= {name}
+        self.restart(name)
+        for observer in self.names:
+            with closing(Client(self.http_address(observer))) as client:
+                see_all({observer: client})
+
+    def change(self, method: str, what: str, **body: object) -> Answer:
+        """Asks n1 about a change of members."""
+        with closing(Client(self.http_address("n1"))) as client:
+            content = json.dumps(body).encode() if body else None
+            return client.call(method, f"/v1/cluster/{what}", content, {"Content-Type": "application/json"})
+
+
+def source_of(release: str, folder: Path) -> Path:
+    """Unpack the source of that commit below the folder, or skip the test."""
+    git = ["git", "-C", str(ROOT)]
+    source = folder / "release"
+    try:
+        subprocess.run([*git, "cat-file", "-e", f"{release}^{{commit}}"], check=True)
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        pytest.skip(f"git has no commit {release} here, which is the released program")
+    source.mkdir()
+    archive = subprocess.check_output([*git, "archive", release, "cli", "cluster", "kvstore", "storage"])
+    subprocess.run(["tar", "-x", "-C", str(source)], input=archive, check=True)
+    return source

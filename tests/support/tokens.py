@@ -1,0 +1,17 @@
+"""A root token for tests, and HTTP requests that authenticate with a token."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+
+from tests.support.cluster_harness import ClusterHarness
+from tests.support.http_client import Answer, Client
+
+ROOT = "the-root-token-of-these-tests"
+
+
+def ask(cluster: ClusterHarness, node: str, token: str, method: str, path: str, **body: object) -> Answer:
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    with closing(Client(cluster.http_address(node))) as client:
+        return client.call(method, path, json.dumps(body).encode() if body else None, headers)
