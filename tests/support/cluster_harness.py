@@ -12,32 +12,32 @@ from pathlib import Path
 from types import TracebackType
 
 from kvstore.tools.local.readiness import unready_reason
-from tests.support.forked import Forked
+from tests.support.forked import ForkedProcess
 from tests.support.ports import BLOCK, PortBlock
 
 READY_TIMEOUT_S = 60.0
 """Generous: other tests share the machine, and time never decides a test."""
-RARELY_S = 0.25
+POLL_INTERVAL_MAX_S = 0.25
 LOG_LINES = 30
 
 
-class NotInTime(AssertionError):
+class WaitTimeout(AssertionError):
     """A condition did not come true while a test waited for it."""
 
 
 def wait_until(
     condition: Callable[[], object], what: str, timeout_s: float = READY_TIMEOUT_S, interval_s: float = 0.02
 ) -> None:
-    """Waits until the condition is true. Raises NotInTime, naming what was waited for.
+    """Waits until the condition is true. Raises WaitTimeout, naming what was waited for.
 
     interval_s: between the first looks; who waits long looks more rarely, for each look costs the nodes something.
     """
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
-            raise NotInTime(f"waited {timeout_s:g} s in vain for: {what}")
+            raise WaitTimeout(f"waited {timeout_s:g} s in vain for: {what}")
         time.sleep(interval_s)
-        interval_s = max(interval_s, min(1.2 * interval_s, RARELY_S))
+        interval_s = max(interval_s, min(1.2 * interval_s, POLL_INTERVAL_MAX_S))
 
 
 def kvstore_command(*arguments: str) -> list[str]:
@@ -81,7 +81,7 @@ class ClusterHarness:
         node_flags: Mapping[str, Sequence[str]] | None = None,
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        self.folder = folder
+        self.directory = folder
         self.names = [f"n{number}" for number in range(1, nodes + 1)]
         self._joins: dict[str, str] = {}
         self.flags = list(flags)
@@ -93,7 +93,7 @@ class ClusterHarness:
         self._replicas = replicas
         self._zones = dict(zip(self.names, zones, strict=True)) if zones else {}
         self._ports = PortBlock()
-        self._processes: dict[str, Forked] = {}
+        self._processes: dict[str, ForkedProcess] = {}
 
     def __enter__(self) -> ClusterHarness:
         self.start()
@@ -148,7 +148,7 @@ class ClusterHarness:
 
     def data(self, name: str) -> Path:
         """The node's data folder."""
-        return self.folder / name
+        return self.directory / name
 
     def exit_code(self, name: str, timeout_s: float = READY_TIMEOUT_S) -> int:
         """Waits for the node to end by itself."""
@@ -165,7 +165,7 @@ class ClusterHarness:
         self.data(name).mkdir(parents=True, exist_ok=True)
         environment = clean_environment(**self.environment, **self.node_environment.get(name, {}))
         with open(os.devnull, "rb") as nothing, self._log(name).open("ab") as log:
-            self._processes[name] = Forked(["serve", *self._arguments(name)], environment, nothing, log, log)
+            self._processes[name] = ForkedProcess(["serve", *self._arguments(name)], environment, nothing, log, log)
 
     def add(self, via: str = "n1", *flags: str) -> str:
         """Starts one more node, which asks that member to be admitted, and waits until it answers. Returns its name."""
@@ -174,10 +174,10 @@ class ClusterHarness:
         self._joins[name] = self.peer_address(via)
         self.node_flags[name] = flags
         self.spawn(name)
-        wait_until(lambda: "no response yet" not in str(self.unready_because(name)), f"{name} to answer")
+        wait_until(lambda: "no response yet" not in str(self.unready_reason(name)), f"{name} to answer")
         return name
 
-    def unready_because(self, name: str) -> str | None:
+    def unready_reason(self, name: str) -> str | None:
         """None where it is ready. Fails when it has ended."""
         code = self._processes[name].poll()
         assert code is None, f"{name} ended with {code} instead of becoming ready\n{self.logs()}"
@@ -189,8 +189,8 @@ class ClusterHarness:
         for name in names or self.names:
             try:
                 wait_until(lambda name=name: self._is_ready(name), f"{name} to be ready")  # type: ignore[misc]
-            except NotInTime as error:
-                raise NotInTime(f"{error}\n{self.logs()}") from None
+            except WaitTimeout as error:
+                raise WaitTimeout(f"{error}\n{self.logs()}") from None
 
     def kill(self, *names: str) -> None:
         """SIGKILL, to all of these at the same moment: what a power cut is to a process."""
@@ -209,11 +209,11 @@ class ClusterHarness:
         self.spawn(name)
         self.wait_ready(name)
 
-    def stop(self, name: str) -> None:
+    def pause(self, name: str) -> None:
         """SIGSTOP: it holds its connections and says nothing."""
         self._processes[name].send_signal(signal.SIGSTOP)
 
-    def cont(self, name: str) -> None:
+    def resume(self, name: str) -> None:
         """SIGCONT: it goes on as if no time had passed."""
         self._processes[name].send_signal(signal.SIGCONT)
 
@@ -231,7 +231,7 @@ class ClusterHarness:
         )
 
     def _log(self, name: str) -> Path:
-        return self.folder / f"{name}.log"
+        return self.directory / f"{name}.log"
 
     def _arguments(self, name: str) -> list[str]:
         members = ",".join(self._member(member) for member in self.others(*self._joins))
@@ -249,4 +249,4 @@ class ClusterHarness:
         return f"{name}={self.peer_address(name)}" + (f"@{zone}" if zone else "")
 
     def _is_ready(self, name: str) -> bool:
-        return self.unready_because(name) is None
+        return self.unready_reason(name) is None

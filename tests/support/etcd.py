@@ -24,7 +24,7 @@ from tests.support.ports import BLOCK, PortBlock
 READY_TIMEOUT_S = 60.0
 
 
-def coded(text: str) -> str:
+def to_base64(text: str) -> str:
     """Encode a key or a value for the gateway. Each character stands for one byte."""
     return b64encode(text.encode("latin-1")).decode()
 
@@ -36,7 +36,7 @@ class EtcdCluster:
         """flags: for each member, behind the usual ones."""
         if shutil.which("etcd") is None:
             pytest.skip("etcd is not installed (Debian: etcd-server)")
-        self._folder = folder
+        self._directory = folder
         self._flags = flags
         self._ports = PortBlock()
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -45,7 +45,7 @@ class EtcdCluster:
         self.address = "etcd://" + ",".join(self.hosts)
 
     def __enter__(self) -> Self:
-        self._folder.mkdir(parents=True, exist_ok=True)
+        self._directory.mkdir(parents=True, exist_ok=True)
         try:
             self.start(*self.members)
         except BaseException:
@@ -60,7 +60,7 @@ class EtcdCluster:
     def start(self, *members: int) -> None:
         """Starts them with the data they had, and waits until they serve."""
         for member in members:
-            with (self._folder / f"m{member}.log").open("ab") as log:
+            with (self._directory / f"m{member}.log").open("ab") as log:
                 self._processes[member] = subprocess.Popen(self._command(member), stdout=log, stderr=log)
         self._wait_for(*members)
 
@@ -90,11 +90,11 @@ class EtcdCluster:
         while True:  # a busy machine may have them elect at any time
             self._wait_for(*self._processes)
             for member in self._processes:
-                status = self.ask("maintenance/status", member=member)
+                status = self.call("maintenance/status", member=member)
                 if status.get("leader") == status["header"]["member_id"]:
                     return member
 
-    def ask(self, call: str, /, member: int = 0, **request: Any) -> Any:
+    def call(self, call: str, /, member: int = 0, **request: Any) -> Any:
         """A call of the JSON gateway, such as `kv/range`, as another program would make it: again after an election."""
         try:
             return self._fetch(member, f"v3/{call}", orjson.dumps(request))
@@ -107,20 +107,22 @@ class EtcdCluster:
 
     def add_user(self, name: str, permissions: Mapping[str, str]) -> str:
         """Add a user with READ or READWRITE on each prefix, and return the address with which it logs in."""
-        self.ask("auth/user/add", name=name, password="secret", options={})  # Early releases of 3.4 need the options.
-        self.ask("auth/role/add", name=name)
-        self.ask("auth/user/grant", user=name, role=name)
+        self.call("auth/user/add", name=name, password="secret", options={})  # Early releases of 3.4 need the options.
+        self.call("auth/role/add", name=name)
+        self.call("auth/user/grant", user=name, role=name)
         for prefix, kind in permissions.items():
             end = prefix[:-1] + chr(ord(prefix[-1]) + 1)
-            self.ask(
-                "auth/role/grant", name=name, perm={"permType": kind, "key": coded(prefix), "range_end": coded(end)}
+            self.call(
+                "auth/role/grant",
+                name=name,
+                perm={"permType": kind, "key": to_base64(prefix), "range_end": to_base64(end)},
             )
         return self.address.replace("://", f"://{name}:secret@")
 
     def enable_auth(self) -> None:
         """Require a login from now on. ask() has none, so it no longer works."""
         self.add_user("root", {})
-        self.ask("auth/enable")
+        self.call("auth/enable")
 
     def _fetch(self, member: int, path: str, body: bytes | None = None) -> Any:
         with build_opener(ProxyHandler({})).open(f"http://{self.hosts[member]}/{path}", body, 10) as answer:
@@ -129,12 +131,12 @@ class EtcdCluster:
     def _wait_for(self, *members: int) -> None:
         deadline = time.monotonic() + READY_TIMEOUT_S
         for member in members:
-            while not self._serves(member):
+            while not self._is_healthy(member):
                 if self._processes[member].poll() is not None or time.monotonic() > deadline:
-                    pytest.fail(f"etcd does not serve:\n{(self._folder / f'm{member}.log').read_text()[-2000:]}")
+                    pytest.fail(f"etcd does not serve:\n{(self._directory / f'm{member}.log').read_text()[-2000:]}")
                 time.sleep(0.02)
 
-    def _serves(self, member: int) -> bool:
+    def _is_healthy(self, member: int) -> bool:
         with suppress(OSError):
             return bool(self._fetch(member, "health")["health"] == "true")
         return False
@@ -143,7 +145,7 @@ class EtcdCluster:
         peers = [f"http://127.0.0.1:{self._ports.base + BLOCK // 2 + one}" for one in self.members]
         flags = {
             "name": f"m{member}",
-            "data-dir": self._folder / f"m{member}",
+            "data-dir": self._directory / f"m{member}",
             "listen-client-urls": f"http://{self.hosts[member]}",
             "advertise-client-urls": f"http://{self.hosts[member]}",
             "listen-peer-urls": peers[member],

@@ -17,7 +17,7 @@ from tests.support.cluster_harness import ClusterHarness
 from tests.support.ports import BLOCK
 
 
-class Links(ClusterHarness):
+class ProxiedCluster(ClusterHarness):
     """A cluster behind proxies. `cut`, `change` and `heal` may be called at any time from the test's thread."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:

@@ -21,11 +21,11 @@ from functools import cache
 from pathlib import Path
 from typing import IO
 
-ANSWER_BYTES_MAX = 100
-_one_asks = threading.Lock()
+REPLY_BYTES_MAX = 100
+_server_lock = threading.Lock()
 
 
-class Forked:
+class ForkedProcess:
     """The process, with what subprocess.Popen has for it."""
 
     def __init__(self, arguments: Sequence[str | bytes], environment: Mapping[str, str], *streams: IO[bytes]) -> None:
@@ -37,19 +37,19 @@ class Forked:
             "folder": os.getcwd(),
         }
         try:
-            self.pid = _ask(json.dumps(request), *(stream.fileno() for stream in streams), theirs)
+            self.pid = _call_server(json.dumps(request), *(stream.fileno() for stream in streams), theirs)
         finally:
             os.close(theirs)
-        self._life = open(life, "rb", buffering=0)  # noqa: SIM115 - ends when the process does
+        self._exit_pipe = open(life, "rb", buffering=0)  # noqa: SIM115 - ends when the process does
         self.returncode: int | None = None
 
     def wait(self, timeout_s: float | None = None) -> int:
         """Its exit code, less than 0 when a signal ended it. Raises subprocess.TimeoutExpired."""
         if self.returncode is None:
-            if not select.select([self._life], [], [], timeout_s)[0]:
+            if not select.select([self._exit_pipe], [], [], timeout_s)[0]:
                 raise subprocess.TimeoutExpired(f"kvstore, process {self.pid}", timeout_s or 0)
-            self.returncode = _ask(str(self.pid))
-            self._life.close()
+            self.returncode = _call_server(str(self.pid))
+            self._exit_pipe.close()
         return self.returncode
 
     def poll(self) -> int | None:
@@ -73,12 +73,12 @@ class Forked:
         self.send_signal(signal.SIGKILL)
 
 
-def _ask(request: str, *files: int) -> int:
+def _call_server(request: str, *files: int) -> int:
     """What the server of forks answers."""
-    with _one_asks:
+    with _server_lock:
         server = _server()
         socket.send_fds(server, [request.encode()], files)
-        return int(server.recv(ANSWER_BYTES_MAX))
+        return int(server.recv(REPLY_BYTES_MAX))
 
 
 @cache

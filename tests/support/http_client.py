@@ -13,14 +13,14 @@ from urllib.parse import quote, urlencode
 
 from tests.support.cluster_harness import wait_until
 
-GOES_ON_WITHIN_S = 60.0
+FAILOVER_TIMEOUT_S = 60.0
 """For one key, retries included, after a node's death: so far above what it takes that only a hang fails."""
-ANSWER_TIMEOUT_S = 30.0
+RESPONSE_TIMEOUT_S = 30.0
 """Far above any request's own timeout: a node that keeps silent this long has broken its word."""
-_MEMBER = re.compile(r'([a-z]+)=(?:"([^"]*)"|([^,]+))')
+_RECEIPT_FIELD = re.compile(r'([a-z]+)=(?:"([^"]*)"|([^,]+))')
 
 
-class NoAnswer(Exception):
+class NoResponse(Exception):
     """No whole answer came. `sent` tells whether the node may have seen the request."""
 
     def __init__(self, sent: bool, cause: BaseException) -> None:
@@ -29,7 +29,7 @@ class NoAnswer(Exception):
 
 
 @dataclass(frozen=True)
-class Answer:
+class HttpResponse:
     """What a node said."""
 
     status: int
@@ -53,7 +53,7 @@ class Answer:
     @property
     def receipt(self) -> dict[str, str]:
         """The members of KV-Receipt."""
-        return {name: quoted or plain for name, quoted, plain in _MEMBER.findall(self.headers["kv-receipt"])}
+        return {name: quoted or plain for name, quoted, plain in _RECEIPT_FIELD.findall(self.headers["kv-receipt"])}
 
     @property
     def replicas(self) -> list[str]:
@@ -69,39 +69,39 @@ class Client:
 
     def __init__(self, address: str) -> None:
         host, _, port = address.rpartition(":")
-        self._connection = http.client.HTTPConnection(host, int(port), timeout=ANSWER_TIMEOUT_S)
+        self._connection = http.client.HTTPConnection(host, int(port), timeout=RESPONSE_TIMEOUT_S)
 
     def call(
         self, method: str, path: str, body: bytes | None = None, headers: Mapping[str, str] | None = None
-    ) -> Answer:
-        """Sends one request and reads its answer. Raises NoAnswer."""
+    ) -> HttpResponse:
+        """Sends one request and reads its answer. Raises NoResponse."""
         try:
             if self._connection.sock is None:
                 self._connection.connect()
         except OSError as error:
-            raise NoAnswer(False, error) from error
+            raise NoResponse(False, error) from error
         try:
             self._connection.request(method, path, body, dict(headers or {}))
             answer = self._connection.getresponse()
             content = answer.read()
         except (OSError, http.client.HTTPException) as error:
             self._connection.close()
-            raise NoAnswer(True, error) from error
-        return Answer(answer.status, {name.lower(): value for name, value in answer.getheaders()}, content)
+            raise NoResponse(True, error) from error
+        return HttpResponse(answer.status, {name.lower(): value for name, value in answer.getheaders()}, content)
 
-    def get(self, key: str, **query: str | int) -> Answer:
+    def get(self, key: str, **query: str | int) -> HttpResponse:
         """Reads a key."""
         return self.call("GET", kv_path(key, **query))
 
-    def put(self, key: str, value: bytes, headers: Mapping[str, str] | None = None, **query: str | int) -> Answer:
+    def put(self, key: str, value: bytes, headers: Mapping[str, str] | None = None, **query: str | int) -> HttpResponse:
         """Writes a key."""
         return self.call("PUT", kv_path(key, **query), value, headers)
 
-    def delete(self, key: str, headers: Mapping[str, str] | None = None, **query: str | int) -> Answer:
+    def delete(self, key: str, headers: Mapping[str, str] | None = None, **query: str | int) -> HttpResponse:
         """Deletes a key."""
         return self.call("DELETE", kv_path(key, **query), headers=headers)
 
-    def page(self, **query: str | int) -> Answer:
+    def page(self, **query: str | int) -> HttpResponse:
         """One page of the listing."""
         return self.call("GET", "/v1/kv?" + urlencode(query))
 
@@ -116,7 +116,7 @@ class Client:
         """The names of the nodes that hold the key, in order of preference."""
         return [replica["name"] for replica in self.placement(key)["replicas"]]
 
-    def held(self, key: str) -> list[str | None]:
+    def replica_versions(self, key: str) -> list[str | None]:
         """The version that each replica of the key holds."""
         return [replica["version"] for replica in self.placement(key, versions="true", timeout="1s")["replicas"]]
 
@@ -143,9 +143,9 @@ CREATE = {"If-None-Match": "*"}
 """The header of a write that wants to be the key's first."""
 
 
-def until_ok(ask: Callable[[], Answer], timeout_s: float = GOES_ON_WITHIN_S) -> Answer:
+def until_ok(ask: Callable[[], HttpResponse], timeout_s: float = FAILOVER_TIMEOUT_S) -> HttpResponse:
     """Asks again for as long as the answer is an honest 503 or 504."""
-    answers: list[Answer] = []
+    answers: list[HttpResponse] = []
 
     def is_ok() -> bool:
         answers.append(ask())
@@ -156,7 +156,7 @@ def until_ok(ask: Callable[[], Answer], timeout_s: float = GOES_ON_WITHIN_S) -> 
     return answers[-1]
 
 
-def see_all(clients: Mapping[str, Client]) -> None:
+def wait_all_alive(clients: Mapping[str, Client]) -> None:
     """Waits until every node sees every member alive."""
     for name, client in clients.items():
         wait_until(
@@ -165,6 +165,6 @@ def see_all(clients: Mapping[str, Client]) -> None:
         )
 
 
-def led_by(client: Client, name: str, prefix: str) -> str:
+def key_with_primary(client: Client, name: str, prefix: str) -> str:
     """A key below the prefix whose primary is the node of that name."""
     return next(key for number in count() if client.placement(key := f"{prefix}/{number}")["primary"] == name)

@@ -13,34 +13,34 @@ import aiohttp
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.placement import replica_set
 from kvstore.storage.keyspace import partition_of
-from tests.support.cluster_harness import READY_TIMEOUT_S, ClusterHarness, NotInTime
+from tests.support.cluster_harness import READY_TIMEOUT_S, ClusterHarness, WaitTimeout
 
 PARTITIONS = 64
 
 
-def keepers_of(cluster: ClusterHarness, lock: str) -> tuple[str, ...]:
+def lock_managers_of(cluster: ClusterHarness, lock: str) -> tuple[str, ...]:
     """The nodes that keep the lock, in order of preference: the first that lives is its keeper."""
     return replica_set(partition_of(lock_key(lock), PARTITIONS), dict.fromkeys(cluster.names, ""), 3)
 
 
 async def until(condition: Any, what: str) -> None:
-    """Waits until the asynchronous condition is true. Raises NotInTime."""
+    """Waits until the asynchronous condition is true. Raises WaitTimeout."""
     try:
         async with asyncio.timeout(READY_TIMEOUT_S):
             while not await condition():  # noqa: ASYNC110 - what happens in other processes sets no event here
                 await asyncio.sleep(0.02)
     except TimeoutError:
-        raise NotInTime(f"waited {READY_TIMEOUT_S:g} s in vain for: {what}") from None
+        raise WaitTimeout(f"waited {READY_TIMEOUT_S:g} s in vain for: {what}") from None
 
 
 @dataclass
-class Lockers:
+class LockClients:
     """Asks for locks through any node. `granted` tells who was granted one, in the order in which it was heard."""
 
     cluster: ClusterHarness
     granted: list[str] = field(default_factory=list)
 
-    async def __aenter__(self) -> Lockers:
+    async def __aenter__(self) -> LockClients:
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
         self._waiting: set[asyncio.Task[Any]] = set()
         return self
@@ -74,7 +74,9 @@ class Lockers:
         async with self._session.get(self._url(node, lock)) as answer:
             return int((await answer.json(content_type=None)).get("waiters", 0))
 
-    def take_turn(self, node: str, lock: str, owner: str, ttl: str = "30s", wait: str = "120s") -> asyncio.Task[Any]:
+    def acquire_and_release(
+        self, node: str, lock: str, owner: str, ttl: str = "30s", wait: str = "120s"
+    ) -> asyncio.Task[Any]:
         """Waits for the lock, notes that it was granted, and releases it at once, all in the background."""
 
         async def turn() -> Any:
@@ -89,7 +91,7 @@ class Lockers:
         task.add_done_callback(self._waiting.discard)
         return task
 
-    async def in_line(self, node: str, lock: str, count: int) -> None:
+    async def wait_for_waiters(self, node: str, lock: str, count: int) -> None:
         """Waits until so many stand in the line."""
 
         async def are_there() -> bool:
@@ -97,7 +99,7 @@ class Lockers:
 
         await until(are_there, f"{count} to wait for {lock}")
 
-    async def have_been_granted(self, count: int) -> None:
+    async def wait_for_grants(self, count: int) -> None:
         """Waits until so many have had their turn."""
 
         async def are_through() -> bool:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from tests.support.cluster_harness import RARELY_S, READY_TIMEOUT_S
+from tests.support.cluster_harness import POLL_INTERVAL_MAX_S, READY_TIMEOUT_S
 
 
 def until_it_passes(attempt: Callable[[], object]) -> None:
@@ -16,5 +16,5 @@ def until_it_passes(attempt: Callable[[], object]) -> None:
         with suppress(AssertionError):
             attempt()
             return
-        time.sleep(RARELY_S)
+        time.sleep(POLL_INTERVAL_MAX_S)
     attempt()

@@ -15,7 +15,7 @@ import kvstore
 from kvstore.server.http.server import NOTICE_S
 from kvstore.values import Consistency
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, NoAnswer
+from tests.support.http_client import Client, NoResponse
 
 LEVELS: tuple[Consistency, ...] = ("strong", "weak", "eventual")
 HOT_KEYS = 6
@@ -27,7 +27,7 @@ TIMEOUT_S = 30.0
 Step = Callable[[int], object]
 
 
-class Refused(Exception):
+class RequestFailed(Exception):
     """A plain request was answered with an error."""
 
 
@@ -39,7 +39,7 @@ class SteadyLoad:
         self._lease_s = lease_s
         self._numbers = count()
         self._steps: Counter[str] = Counter()
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._written: dict[str, bytes] = {}
         self._counted: list[int] = []
         self.errors: list[tuple[str, Exception]] = []
@@ -56,20 +56,20 @@ class SteadyLoad:
                 users[f"lock {twin}"] = partial(self._lock, client)
             for name in self._cluster.names:
                 plain = opened.enter_context(contextlib.closing(Client(self._cluster.http_address(name))))
-                users[f"plain {name}"] = partial(self._ask_plainly, plain)
+                users[f"plain {name}"] = partial(self._send_plain_http, plain)
             self._steps = Counter(dict.fromkeys(users, 0))
             with ThreadPoolExecutor(len(users)) as pool:
                 running = [pool.submit(self._run, *user) for user in users.items()]
                 try:
-                    self.go_on()
+                    self.wait_for_steps()
                     yield
-                    self.go_on()
+                    self.wait_for_steps()
                 finally:
-                    self._over.set()
+                    self._stopped.set()
                     for each in running:
                         each.result()
 
-    def go_on(self, steps: int = 5) -> None:
+    def wait_for_steps(self, steps: int = 5) -> None:
         """Waits until every user has made so many more steps."""
         goal = {user: made + steps for user, made in self._steps.items()}
         wait_until(lambda: all(self._steps[user] >= goal[user] for user in goal), "all users to go on")
@@ -89,10 +89,10 @@ class SteadyLoad:
         assert len(self._counted) <= total <= len(self._counted) + unknown
 
     def _run(self, user: str, step: Step) -> None:
-        while not self._over.wait(PAUSE_S):
+        while not self._stopped.wait(PAUSE_S):
             try:
                 step(next(self._numbers))
-            except (kvstore.KvstoreError, NoAnswer, Refused) as error:
+            except (kvstore.KvstoreError, NoResponse, RequestFailed) as error:
                 self.errors.append((user, error))
             self._steps[user] += 1
 
@@ -115,7 +115,7 @@ class SteadyLoad:
         with client.lock(f"lock/{number % HOT_KEYS}", ttl=self._lease_s, wait=TIMEOUT_S):
             pass
 
-    def _ask_plainly(self, client: Client, number: int) -> None:
+    def _send_plain_http(self, client: Client, number: int) -> None:
         for level in LEVELS:
             key = f"hot/{level}/{number % HOT_KEYS}"
             for ask in (partial(client.put, key, b"plain"), partial(client.get, key)):
@@ -124,18 +124,18 @@ class SteadyLoad:
                     return
                 try:
                     answer = ask(consistency=level, timeout=f"{TIMEOUT_S:g}s")
-                except NoAnswer:
+                except NoResponse:
                     if time.monotonic() - looked_s > NOTICE_S:  # a busy machine: what it had heard was too old
                         return
                     raise
                 if answer.status not in {200, 404}:
-                    raise Refused(f"{key}: {answer}")
+                    raise RequestFailed(f"{key}: {answer}")
 
 
 def _is_ready(client: Client) -> bool:
     try:
         return client.call("GET", "/readyz").status == 200
-    except NoAnswer:
+    except NoResponse:
         return False
 
 

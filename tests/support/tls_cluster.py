@@ -14,10 +14,10 @@ from typing import Any
 from kvstore.api.addresses import parse_address
 from kvstore.tls.authority import Authority, Issued
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.faulty_links import Links
+from tests.support.faulty_links import ProxiedCluster
 
 
-def trusting(ca: Path, shown: Issued | None = None) -> ssl.SSLContext:
+def client_context(ca: Path, shown: Issued | None = None) -> ssl.SSLContext:
     """A strict client."""
     context = ssl.create_default_context(cafile=ca)
     context.verify_flags |= ssl.VERIFY_X509_STRICT
@@ -26,7 +26,7 @@ def trusting(ca: Path, shown: Issued | None = None) -> ssl.SSLContext:
     return context
 
 
-def flags_of(node: Issued, ca: Path) -> list[str]:
+def tls_flags(node: Issued, ca: Path) -> list[str]:
     """TLS on both ports."""
     return ["--tls-cert", str(node.cert), "--tls-key", str(node.key), "--peer-tls-ca", str(ca)]
 
@@ -37,13 +37,13 @@ def dial(address: str, tls: ssl.SSLContext | None, host: str = "localhost") -> s
     return plain if tls is None else tls.wrap_socket(plain, server_hostname=host, suppress_ragged_eofs=False)
 
 
-def request(line: str, body: bytes = b"", host: str = "localhost") -> bytes:
+def encode_request(line: str, body: bytes = b"", host: str = "localhost") -> bytes:
     """As it travels."""
     head = f"{line} HTTP/1.1\r\nHost: {host}\r\nContent-Type: application/json"
     return f"{head}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
 
 
-def ask(connection: socket.socket, sent: bytes) -> tuple[int, bytes]:
+def exchange(connection: socket.socket, sent: bytes) -> tuple[int, bytes]:
     """The status and the body of the next answer."""
     connection.sendall(sent)
     with http.client.HTTPResponse(connection) as answer:
@@ -51,18 +51,18 @@ def ask(connection: socket.socket, sent: bytes) -> tuple[int, bytes]:
         return answer.status, answer.read()
 
 
-def logged(cluster: ClusterHarness, name: str, words: str, times: int = 1) -> None:
+def wait_for_log(cluster: ClusterHarness, name: str, words: str, times: int = 1) -> None:
     """Waits until the node has said so."""
     wait_until(lambda: cluster.log(name).count(words) >= times, f"{name} to log {words!r}", 30)
 
 
-class Relay:
+class RecordingRelay:
     """Passes bytes on, from each address to its other."""
 
     def __init__(self, routes: dict[str, str]) -> None:
         self._routes = routes
         self._servers = []
-        self._passing = []
+        self._tasks = []
         self.seen = bytearray()
 
     async def start(self) -> None:
@@ -72,32 +72,34 @@ class Relay:
     async def close(self) -> None:
         for server in self._servers:
             server.close()
-        await asyncio.gather(*self._passing)
+        await asyncio.gather(*self._tasks)
 
     async def _serve(self, back: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._passing.append(asyncio.current_task())
+        self._tasks.append(asyncio.current_task())
         with closing(writer), suppress(OSError):
             from_node, to_node = await asyncio.open_connection(*back.split(":"))
-            await asyncio.gather(self._pass(reader, to_node), self._pass(from_node, writer))
+            await asyncio.gather(self._copy(reader, to_node), self._copy(from_node, writer))
 
-    async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):
             while data := await reader.read(1 << 16):
                 self.seen += data
                 writer.write(data)
 
 
-class Overheard(Links):
+class RecordedCluster(ProxiedCluster):
     """Three nodes behind a relay."""
 
     def __init__(self, folder: Path, **options: Any) -> None:
         super().__init__(folder, **options)
-        self.proxies = self.relay = Relay({self.peer_address(one): self.listen_address(one) for one in self.names})
+        self.proxies = self.relay = RecordingRelay(
+            {self.peer_address(one): self.listen_address(one) for one in self.names}
+        )
 
 
-def encrypt(cluster: ClusterHarness, authority: Authority, *names: str) -> ClusterHarness:
+def enable_tls(cluster: ClusterHarness, authority: Authority, *names: str) -> ClusterHarness:
     """These nodes, or all, have TLS from their next start on."""
     for name in names or cluster.names:
-        cluster.node_flags[name] = flags_of(authority.node(name), authority.cert)
-    cluster.tls = trusting(authority.cert, authority.client("tests"))
+        cluster.node_flags[name] = tls_flags(authority.node(name), authority.cert)
+    cluster.tls = client_context(authority.cert, authority.client("tests"))
     return cluster

@@ -6,12 +6,14 @@ import json
 from contextlib import closing
 
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.http_client import Answer, Client
+from tests.support.http_client import Client, HttpResponse
 
-ROOT = "the-root-token-of-these-tests"
+ROOT_TOKEN = "the-root-token-of-these-tests"
 
 
-def ask(cluster: ClusterHarness, node: str, token: str, method: str, path: str, **body: object) -> Answer:
+def call_with_token(
+    cluster: ClusterHarness, node: str, token: str, method: str, path: str, **body: object
+) -> HttpResponse:
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
     with closing(Client(cluster.http_address(node))) as client:
         return client.call(method, path, json.dumps(body).encode() if body else None, headers)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from types import TracebackType
 
 from tests.support.cluster_harness import wait_until
-from tests.support.http_client import Answer, Client, NoAnswer, kv_path, until_ok
+from tests.support.http_client import Client, HttpResponse, NoResponse, kv_path, until_ok
 
 REQUEST_TIMEOUT = "2s"
 PAUSE_S = 0.02
@@ -17,7 +17,7 @@ PAUSE_S = 0.02
 
 
 @dataclass
-class Told:
+class WriteHistory:
     """What the only writer of one key was told of its writes, each with a value of its own."""
 
     key: str
@@ -26,11 +26,11 @@ class Told:
     last: bytes | None = None
     """The value that was acknowledged last."""
     unknown: set[bytes] = field(default_factory=set)
-    refused: set[bytes] = field(default_factory=set)
-    strange: list[str] = field(default_factory=list)
+    rejected: set[bytes] = field(default_factory=set)
+    unexpected: list[str] = field(default_factory=list)
     """Answers that no fault excuses."""
 
-    def note(self, value: bytes, answer: Answer) -> None:
+    def record(self, value: bytes, answer: HttpResponse) -> None:
         """Takes down one answer."""
         if answer.status == 200:
             self.acknowledged[answer.version] = value
@@ -38,9 +38,9 @@ class Told:
         elif answer.status == 504 and answer.json()["outcome"] == "unknown":
             self.unknown.add(value)
         elif answer.status == 503 and answer.json()["outcome"] == "not-applied":
-            self.refused.add(value)
+            self.rejected.add(value)
         else:
-            self.strange.append(str(answer))
+            self.unexpected.append(str(answer))
 
     def may_be_read(self, value: bytes) -> bool:
         """Whether a strong read may find this value once the writer of strong writes has ended."""
@@ -52,20 +52,20 @@ class Told:
         return max(self.acknowledged, default="")
 
 
-class Stream:
+class WriteStream:
     """One writer per key, each writing without end, each time through the next node. A context manager."""
 
     def __init__(self, addresses: Sequence[str], keys: Iterable[str], **query: str | int) -> None:
         self._addresses = addresses
         self._query = {"timeout": REQUEST_TIMEOUT, **query}
-        self._over = threading.Event()
-        self.told = {key: Told(key) for key in keys}
+        self._stopped = threading.Event()
+        self.histories = {key: WriteHistory(key) for key in keys}
         self._threads = [
             threading.Thread(target=self._write, args=(told, number), daemon=True)
-            for number, told in enumerate(self.told.values())
+            for number, told in enumerate(self.histories.values())
         ]
 
-    def __enter__(self) -> Stream:
+    def __enter__(self) -> WriteStream:
         for thread in self._threads:
             thread.start()
         return self
@@ -73,50 +73,50 @@ class Stream:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._over.set()
+        self._stopped.set()
         for thread in self._threads:
             thread.join()
 
     def wait_acknowledged(self, count: int) -> None:
         """Waits until every writer has had that many more writes acknowledged."""
-        goals = {key: len(told.acknowledged) + count for key, told in self.told.items()}
+        goals = {key: len(told.acknowledged) + count for key, told in self.histories.items()}
         wait_until(
-            lambda: all(len(self.told[key].acknowledged) >= goal for key, goal in goals.items()),
+            lambda: all(len(self.histories[key].acknowledged) >= goal for key, goal in goals.items()),
             f"{count} more acknowledged writes on each of {', '.join(goals)}",
         )
 
-    def _write(self, told: Told, first: int) -> None:
+    def _write(self, told: WriteHistory, first: int) -> None:
         clients = [Client(address) for address in self._addresses]
         for number in itertools.count():
-            if self._over.is_set():
+            if self._stopped.is_set():
                 break
             value = f"{told.key} #{number}".encode()
             try:
                 answer = clients[(first + number) % len(clients)].call("PUT", kv_path(told.key, **self._query), value)
-            except NoAnswer as error:
-                (told.unknown if error.sent else told.refused).add(value)
-                self._over.wait(PAUSE_S)
+            except NoResponse as error:
+                (told.unknown if error.sent else told.rejected).add(value)
+                self._stopped.wait(PAUSE_S)
                 continue
-            told.note(value, answer)
+            told.record(value, answer)
             if answer.status != 200:
-                self._over.wait(PAUSE_S)
+                self._stopped.wait(PAUSE_S)
         for client in clients:
             client.close()
 
 
-def check_strong(client: Client, told: Told) -> None:
+def check_strong(client: Client, told: WriteHistory) -> None:
     """A strong read through this node shows what was acknowledged last, or what nobody knows of; nothing refused."""
-    assert not told.strange, told.strange[0]
+    assert not told.unexpected, told.unexpected[0]
     read = until_ok(lambda: client.get(told.key))
     assert told.may_be_read(read.body), (read.body, told.last, sorted(told.unknown)[-3:])
-    assert read.body not in told.refused
+    assert read.body not in told.rejected
     assert read.version >= told.newest
 
 
-def check_weak(client: Client, told: Told) -> None:
+def check_weak(client: Client, told: WriteHistory) -> None:
     """The newest of what all replicas hold is nothing older than what was acknowledged."""
-    assert not told.strange, told.strange[0]
+    assert not told.unexpected, told.unexpected[0]
     read = until_ok(lambda: client.get(told.key, consistency="weak", r="all"))
     assert read.version >= told.newest, (told.key, read.version, told.newest, read.body, told.last)
     assert read.body == told.acknowledged.get(read.version, read.body)
-    assert read.body not in told.refused
+    assert read.body not in told.rejected

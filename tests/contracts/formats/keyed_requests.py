@@ -114,7 +114,7 @@ def recorded_by_etcd(folder):
         send_calls(etcd.address)
         send_invalid_batches(etcd.address)
         first, end = (b64encode(key).decode() for key in (b"__kvstore/once/", b"__kvstore/once0"))
-        cells = etcd.ask("kv/range", key=first, range_end=end)["kvs"]
+        cells = etcd.call("kv/range", key=first, range_end=end)["kvs"]
     marks = {b64decode(cell["key"]).decode(): json.loads(b64decode(cell["value"])) for cell in cells}
     return {key.rpartition("/")[2]: mark["asked"] for key, mark in marks.items() if "asked" in mark}
 

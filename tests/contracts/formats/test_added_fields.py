@@ -60,4 +60,4 @@ def test_a_node_reads_from_its_data_directory_that_a_restore_is_unfinished(tmp_p
         assert cluster.terminate("n1") == 0
         asyncio.run(store_the_sample(cluster.data("n1")))
         cluster.spawn("n1")
-        wait_until(lambda: "--accept-partial" in str(cluster.unready_because("n1")), "the node to report the restore")
+        wait_until(lambda: "--accept-partial" in str(cluster.unready_reason("n1")), "the node to report the restore")

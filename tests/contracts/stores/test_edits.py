@@ -16,10 +16,10 @@ import kvstore
 from kvstore import Append, Client, Compare, Delete, Fence, Get, GetSet, Incr, Put, Touch
 from kvstore.api.limits import VALUE_BYTES_MAX
 from kvstore.client.stores import backend_kind, parse_file_address
-from tests.support.cli_runner import Cli, Ended
+from tests.support.cli_runner import Cli, CommandResult
 from tests.support.cluster_harness import kvstore_command, wait_until
 
-Run = Callable[..., Ended]
+Run = Callable[..., CommandResult]
 WITHOUT_NODES = Cli(["no://address"])
 
 

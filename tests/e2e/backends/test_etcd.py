@@ -26,7 +26,7 @@ from kvstore.tls.authority import Authority
 from tests.contracts.stores.test_edits import held
 from tests.contracts.stores.test_watches import kinds, take
 from tests.support.cluster_harness import wait_until
-from tests.support.etcd import EtcdCluster, coded
+from tests.support.etcd import EtcdCluster, to_base64
 from tests.support.ports import PortBlock
 
 
@@ -39,7 +39,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 @pytest.fixture
 def db(etcd: EtcdCluster) -> Iterator[Client]:
     etcd.leader()
-    etcd.ask("kv/deleterange", key=coded("\0"), range_end=coded("\0"))
+    etcd.call("kv/deleterange", key=to_base64("\0"), range_end=to_base64("\0"))
     with kvstore.connect(etcd.address, timeout=30) as client:
         yield client
 
@@ -77,7 +77,7 @@ def test_the_layout_that_clients_of_all_versions_share(etcd: EtcdCluster, db: Cl
         db.put("k", "7", content_type="a/b", ttl=600, fence=lock, idempotency_key="put")
         db.delete("x", idempotency_key="delete")
         fence = lock.fence
-        found = etcd.ask("kv/range", key=coded("\0"), range_end=coded("\0"))["kvs"]
+        found = etcd.call("kv/range", key=to_base64("\0"), range_end=to_base64("\0"))["kvs"]
     stored = {re.sub("#.{32}", "#TOKEN", b64decode(kv["key"]).decode()): b64decode(kv.get("value", "")) for kv in found}
     written = {"version": "7fffffffffffffff", "level": "strong", "acks": 2, "replicas": 3, "receipt": ANY}
     assert {key: value and json.loads(value) for key, value in stored.items()} == {
@@ -95,7 +95,7 @@ def test_the_layout_that_clients_of_all_versions_share(etcd: EtcdCluster, db: Cl
             "fingerprint": "01c48c8db0270263e5598f1a0a5503be9e",
             "results": [{"key": "x", **written}],
         },
-        "__kvstore/vote/v": [["me", coded("1")], ANY],
+        "__kvstore/vote/v": [["me", to_base64("1")], ANY],
     }
     assert [(one.key, one.content_type) for one in db.list()] == [("k", "a/b")]
 
@@ -103,13 +103,15 @@ def test_the_layout_that_clients_of_all_versions_share(etcd: EtcdCluster, db: Cl
 def test_what_other_programs_write_is_read_as_it_is(etcd: EtcdCluster, db: Client) -> None:
     db.put("k", "ours", content_type="a/b", ttl=60)
     with db.watch() as watch:
-        etcd.ask("kv/put", key=coded("j\xff"))
-        put = etcd.ask("kv/put", key=coded("k"), value=coded("5"), lease=etcd.ask("lease/grant", TTL=9_000)["ID"])
+        etcd.call("kv/put", key=to_base64("j\xff"))
+        put = etcd.call(
+            "kv/put", key=to_base64("k"), value=to_base64("5"), lease=etcd.call("lease/grant", TTL=9_000)["ID"]
+        )
         version = f"{int(put['header']['revision']):016x}"
         for found in (held(db, "k"), *db.list(values=True)):
             assert (found.text, found.version, found.content_type) == ("5", version, "application/octet-stream")
         assert (db.incr("k"), held(db, "k").expires_in) == (6, pytest.approx(9_000, abs=180))
-        etcd.ask("kv/deleterange", key=coded("k"))
+        etcd.call("kv/deleterange", key=to_base64("k"))
         assert [event.kind for event in take(watch, 3)] == ["put", "put", "delete"]
 
 
@@ -136,12 +138,12 @@ def test_what_etcd_can_not_do_is_refused_by_name(db: Client) -> None:
 def test_batches_share_leases_and_outlive_their_loss(etcd: EtcdCluster, db: Client) -> None:
     for _ in range(2):
         db.batch([Put(f"k{number:02}", "", ttl=600 + number / 50) for number in range(50)])
-        found = etcd.ask("kv/range", key=coded("k"), range_end=coded("l"))["kvs"]
+        found = etcd.call("kv/range", key=to_base64("k"), range_end=to_base64("l"))["kvs"]
         leases = {kv["lease"] for kv in found}
         assert (len(found), len(leases) <= 2) == (50, True)
-        assert 601 <= int(etcd.ask("lease/timetolive", ID=found[-1]["lease"])["grantedTTL"]) <= 602
+        assert 601 <= int(etcd.call("lease/timetolive", ID=found[-1]["lease"])["grantedTTL"]) <= 602
         for lease in leases:
-            etcd.ask("lease/revoke", ID=lease)
+            etcd.call("lease/revoke", ID=lease)
 
 
 def test_a_listing_that_narrows_its_range_misses_nothing(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,7 +178,7 @@ def test_a_watch_goes_on_within_a_transaction_and_reads_anew_after_compaction(et
         first, last = take(watch, 2)
     with db.watch(after=first.id) as watch:
         assert take(watch) == [last]
-    etcd.ask("kv/compaction", revision=int(db.delete("a").version, 16), physical=True)
+    etcd.call("kv/compaction", revision=int(db.delete("a").version, 16), physical=True)
     with db.watch(after=last.id) as watch:
         assert (kinds(watch), watch.resets) == ({("put", "b")}, 1)
 
@@ -200,10 +202,10 @@ def test_calls_locks_and_watches_outlive_the_leader(etcd: EtcdCluster, fault: st
 
 def test_without_a_majority_weak_reads_go_on_and_writes_are_refused(etcd: EtcdCluster, db: Client) -> None:
     db.put("k", "1")
-    etcd.ask("kv/range", key=coded("k"))
+    etcd.call("kv/range", key=to_base64("k"))
     etcd.kill(1, 2)
     try:
-        wait_until(lambda: "leader" not in etcd.ask("maintenance/status"), "the last member to miss its leader")
+        wait_until(lambda: "leader" not in etcd.call("maintenance/status"), "the last member to miss its leader")
         assert held(db, "k", consistency="weak").text == "1"
         with pytest.raises(kvstore.NotApplied):
             db.incr("k", timeout=0.3)
@@ -317,14 +319,14 @@ def test_tls_and_users(tmp_path: Path, ports: PortBlock, monkeypatch: pytest.Mon
     flags.append(f"--listen-client-urls=http://{etcd.hosts[0]},https://{host}")
     with etcd, kvstore.connect(f"etcd://app:a%2Cb@{host}", ca=authority.cert, timeout=30) as db:
         for name in ("root", "app"):
-            etcd.ask("auth/user/add", name=name, password="a,b", options={})
-            etcd.ask("auth/role/add", name=name)
-            etcd.ask("auth/user/grant", user=name, role=name)
+            etcd.call("auth/user/add", name=name, password="a,b", options={})
+            etcd.call("auth/role/add", name=name)
+            etcd.call("auth/user/grant", user=name, role=name)
         for folder in ("app", "__kvstore"):
-            right = {"permType": "READWRITE", "key": coded(folder + "/"), "range_end": coded(folder + "0")}
-            etcd.ask("auth/role/grant", name="app", perm=right)
+            right = {"permType": "READWRITE", "key": to_base64(folder + "/"), "range_end": to_base64(folder + "0")}
+            etcd.call("auth/role/grant", name="app", perm=right)
         db.incr("app/n")
-        etcd.ask("auth/enable")
+        etcd.call("auth/enable")
         with db.watch("app/", values=True) as watch:
             etcd.restart(0)
             with db.lock("l") as lock:

@@ -15,7 +15,7 @@ from tests.contracts.stores.test_edits import held
 from tests.contracts.stores.test_watches import take
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
-from tests.support.etcd import EtcdCluster, coded
+from tests.support.etcd import EtcdCluster, to_base64
 
 
 @pytest.fixture(scope="module")
@@ -26,31 +26,31 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 
 @pytest.fixture
 def db(etcd: EtcdCluster) -> Iterator[Client]:
-    etcd.ask("kv/deleterange", key=coded("\0"), range_end=coded("\0"))
+    etcd.call("kv/deleterange", key=to_base64("\0"), range_end=to_base64("\0"))
     with kvstore.connect(etcd.address, timeout=30) as client:
         yield client
 
 
 def put_with_long_lease(etcd: EtcdCluster, *keys: str, expires_in: float = -1) -> str:
     """Store the value 7 as a client does, but with a lease that outlasts its expiry time. Return its version."""
-    lease = etcd.ask("lease/grant", TTL=9_000)["ID"]
+    lease = etcd.call("lease/grant", TTL=9_000)["ID"]
     note = json.dumps({"content_type": "a/b", "expires_at_ms": int((time.time() + expires_in) * 1000)})
     pairs = [pair for key in keys for pair in ((key, "7"), (f"__kvstore/note/{key}", note))]
-    puts = [{"request_put": {"key": coded(key), "value": coded(value), "lease": lease}} for key, value in pairs]
-    return f"{int(etcd.ask('kv/txn', success=puts)['header']['revision']):016x}"
+    puts = [{"request_put": {"key": to_base64(key), "value": to_base64(value), "lease": lease}} for key, value in pairs]
+    return f"{int(etcd.call('kv/txn', success=puts)['header']['revision']):016x}"
 
 
 def is_stored(etcd: EtcdCluster, key: str) -> bool:
-    return "kvs" in etcd.ask("kv/range", key=coded(key))
+    return "kvs" in etcd.call("kv/range", key=to_base64(key))
 
 
 def test_a_value_expires_although_its_lease_is_renewed(etcd: EtcdCluster, db: Client) -> None:
     db.put("k", "secret", ttl=2)
-    leases = etcd.ask("lease/leases")["leases"]
+    leases = etcd.call("lease/leases")["leases"]
 
     def is_gone() -> bool:
         for lease in leases:
-            etcd.ask("lease/keepalive", **lease)
+            etcd.call("lease/keepalive", **lease)
         return db.get("k") is None
 
     wait_until(is_gone, "the value to expire")

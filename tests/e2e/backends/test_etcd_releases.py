@@ -21,7 +21,7 @@ from kvstore import Client, Get, Put
 from kvstore.backends.credentials import NO_CREDENTIALS
 from kvstore.backends.engines.address import resolve_engine
 from tests.contracts.stores.test_edits import held
-from tests.support.etcd import EtcdCluster, coded
+from tests.support.etcd import EtcdCluster, to_base64
 
 FORMAT = "__kvstore/format"
 UNNUMBERED = Path(__file__).with_name("etcd_layout_unnumbered.json")
@@ -36,13 +36,13 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 
 @pytest.fixture
 def db(etcd: EtcdCluster) -> Iterator[Client]:
-    etcd.ask("kv/deleterange", key=coded("\0"), range_end=coded("\0"))
+    etcd.call("kv/deleterange", key=to_base64("\0"), range_end=to_base64("\0"))
     with kvstore.connect(etcd.address, timeout=30) as client:
         yield client
 
 
 def stored(etcd: EtcdCluster) -> dict[str, str]:
-    found = etcd.ask("kv/range", key=coded("\0"), range_end=coded("\0")).get("kvs", ())
+    found = etcd.call("kv/range", key=to_base64("\0"), range_end=to_base64("\0")).get("kvs", ())
     return {b64decode(kv["key"]).decode(): b64decode(kv.get("value", "")).decode() for kv in found}
 
 
@@ -126,7 +126,7 @@ def test_no_lease_collects_many_keys(etcd: EtcdCluster, db: Client, monkeypatch:
     for number in range(30):
         db.put(f"single{number}", "")
     db.batch([Put(f"batch{number}", "", ttl=600) for number in range(30)])
-    found = etcd.ask("kv/range", key=coded("\0"), range_end=coded("\0"))["kvs"]
+    found = etcd.call("kv/range", key=to_base64("\0"), range_end=to_base64("\0"))["kvs"]
     keys_by_lease = Counter(kv["lease"] for kv in found if "lease" in kv and b"/note/" not in b64decode(kv["key"]))
     assert max(keys_by_lease.values()) == 5
 
@@ -136,9 +136,9 @@ def test_the_keys_of_earlier_releases_are_understood(
     etcd: EtcdCluster, db: Client, version_key: dict[str, str]
 ) -> None:
     sample = json.loads(UNNUMBERED.read_text()) | version_key
-    lease = etcd.ask("lease/grant", TTL=600)["ID"]
-    puts = [{"key": coded(key), "value": coded(value), "lease": lease} for key, value in sample.items()]
-    etcd.ask("kv/txn", success=[{"request_put": put} for put in puts])
+    lease = etcd.call("lease/grant", TTL=600)["ID"]
+    puts = [{"key": to_base64(key), "value": to_base64(value), "lease": lease} for key, value in sample.items()]
+    etcd.call("kv/txn", success=[{"request_put": put} for put in puts])
     fence = json.loads(sample["__kvstore/fences/k"])["l"]
     assert [(entry.key, entry.content_type) for entry in db.list()] == [
         ("k", "a/b"),
@@ -154,7 +154,7 @@ def test_the_keys_of_earlier_releases_are_understood(
 def test_a_newer_layout_is_refused(etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.backends.engines.layout_version.RECHECK_S", 0)
     db.put("k", "1")
-    etcd.ask("kv/put", key=coded(FORMAT), value=coded('{"version":2,"more":true}'))
+    etcd.call("kv/put", key=to_base64(FORMAT), value=to_base64('{"version":2,"more":true}'))
     before = stored(etcd)
     with kvstore.connect(etcd.address, timeout=30) as new:
         for call in (lambda: db.put("k", "2"), lambda: new.get("k"), new.count, lambda: new.vote("v", "me")):

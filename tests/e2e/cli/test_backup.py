@@ -114,7 +114,7 @@ def test_a_chain_of_backups_fills_a_cluster_of_another_size(
         with old.lock("job") as lock:
             latest = old.put("fenced", "1", fence=(after := lock.fenced))
 
-        aside = Path(files[1]).rename(lone.folder / "moved")
+        aside = Path(files[1]).rename(lone.directory / "moved")
         assert "is missing" in new_cli("restore", files[2]).err
         assert new_cli("restore", files[2], str(aside)).json()["keys"] == old.count("")
 

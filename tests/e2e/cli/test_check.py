@@ -65,7 +65,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
         fill(cluster)
         for name, end in (("killed", cluster.kill), ("stopped", cluster.terminate)):
             end("n1")
-            shutil.copytree(cluster.data("n1"), cluster.folder / name, ignore=shutil.ignore_patterns("reserve"))
+            shutil.copytree(cluster.data("n1"), cluster.directory / name, ignore=shutil.ignore_patterns("reserve"))
             cluster.restart("n1")
         yield cluster
 
@@ -87,7 +87,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
     ],
 )
 def test_damage_is_named(alone: ClusterHarness, tmp_path: Path, ended: str, harm: Harm, part: str | None) -> None:
-    folder = shutil.copytree(alone.folder / ended, tmp_path / "a ?#% folder")
+    folder = shutil.copytree(alone.directory / ended, tmp_path / "a ?#% folder")
     harm(folder)
     report = check(folder)
     assert next((one["part"] for one in report["findings"]), None) == part
@@ -99,7 +99,7 @@ def test_what_is_no_stopped_nodes_folder_is_refused(alone: ClusterHarness, tmp_p
     cli("--file", str(tmp_path / "app.db"), "put", "key", "value")
     for path, words in (
         (alone.data("n1"), f"process {alone.pid('n1')}"),
-        (alone.folder, f"kvstore check {alone.data('n1')}"),
+        (alone.directory, f"kvstore check {alone.data('n1')}"),
         (tmp_path / "app.db", "embedded"),
         (tmp_path, "not a node's data directory"),
     ):
@@ -133,7 +133,7 @@ def test_the_others_are_asked_and_the_advice_mends(cluster3: ClusterHarness, alo
             subprocess.run(["/bin/sh", "-c", step["command"]], check=True)
         assert start["do"].startswith("Start n3")
         cluster3.restart("n3")
-        wait_until(lambda: all(len(set(client.held(key))) == 1 for key in VALUES), "n3 to have every key")
+        wait_until(lambda: all(len(set(client.replica_versions(key))) == 1 for key in VALUES), "n3 to have every key")
     cluster3.terminate("n3")
     assert check(folder)["state"] == "sound"
     cluster3.restart("n3")

@@ -12,7 +12,7 @@ from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.tools.backup.file import BackupHeader, BackupWriter
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Answer, Client
+from tests.support.http_client import Client, HttpResponse
 
 FOR_DATA = (
     *(("GET", f"/v1/kv/a?consistency={level}") for level in ("strong", "weak", "eventual")),
@@ -22,7 +22,7 @@ FOR_DATA = (
 )
 
 
-def call(cluster: ClusterHarness, name: str, method: str, path: str, **body: object) -> Answer:
+def call(cluster: ClusterHarness, name: str, method: str, path: str, **body: object) -> HttpResponse:
     with closing(Client(cluster.http_address(name))) as client:
         encoded = json.dumps(body).encode() if body else None
         return client.call(method, path, encoded, {"Content-Type": "application/json"})
@@ -49,7 +49,7 @@ def restore_only_the_first_key(cluster: ClusterHarness, backup: str) -> None:
 
 def assert_refuses_data(cluster: ClusterHarness, *names: str) -> None:
     for name in names:
-        wait_until(lambda name=name: "--accept-partial" in str(cluster.unready_because(name)), f"{name} to say why")
+        wait_until(lambda name=name: "--accept-partial" in str(cluster.unready_reason(name)), f"{name} to say why")
         for method, path in FOR_DATA:
             response = call(cluster, name, method, path)
             assert (response.status, response.code) == (503, "restore-unfinished"), (name, path)

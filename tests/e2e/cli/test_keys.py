@@ -206,7 +206,7 @@ def test_a_reader_that_goes_away_is_no_traceback(cli: Cli) -> None:
 
 def test_a_paused_node_holds_up_nothing_and_alone_leaves_a_write_unknown(cluster3: ClusterHarness, cli: Cli) -> None:
     assert cli("put", "paused", "before").code == 0
-    cluster3.stop("n1")  # the first of the endpoints; the kernel still takes connections for it
+    cluster3.pause("n1")  # the first of the endpoints; the kernel still takes connections for it
     try:
         began = time.monotonic()
         read = cli("get", "paused", "--consistency", "weak", "--timeout", "30s")
@@ -218,5 +218,5 @@ def test_a_paused_node_holds_up_nothing_and_alone_leaves_a_write_unknown(cluster
         assert written.code == 6, written.err
         assert "may or may not have been applied" in written.err
     finally:
-        cluster3.cont("n1")
+        cluster3.resume("n1")
     cluster3.wait_ready()

@@ -57,16 +57,16 @@ def test_no_node_at_all_is_exit_code_8(cluster: ClusterHarness) -> None:
 def test_a_lost_majority_is_exit_code_5_and_a_silent_node_6(cluster: ClusterHarness) -> None:
     alone = Cli([cluster.url("n1")])
     assert alone("put", "k", "before").code == 0
-    cluster.stop("n2")
-    cluster.stop("n3")
+    cluster.pause("n2")
+    cluster.pause("n3")
     wait_until(lambda: alone("put", "k", "during", "--timeout", "500ms").code == 5, "n1 to know that it is alone")
     assert alone("get", "k", "--timeout", "500ms").code in {5, 6}
     assert alone("get", "k", "--consistency", "weak").code == 0
 
-    cluster.stop("n1")  # it takes the connection and never answers
+    cluster.pause("n1")  # it takes the connection and never answers
     silent = alone("put", "k", "never", "--timeout", "250ms")
     assert silent.code == 6
     assert "may or may not have been applied" in silent.err
     assert alone("get", "k", "--timeout", "250ms").code == 8
     for name in cluster.names:
-        cluster.cont(name)
+        cluster.resume(name)

@@ -15,18 +15,18 @@ import pytest
 
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import kvstore_command, wait_until
-from tests.support.faulty_links import Links
+from tests.support.faulty_links import ProxiedCluster
 from tests.support.http_client import Client
 from tests.support.retrying import until_it_passes
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Links]:
-    with Links(tmp_path_factory.mktemp("top")) as cluster:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster]:
+    with ProxiedCluster(tmp_path_factory.mktemp("top")) as cluster:
         yield cluster
 
 
-def wait_for_verdict(cluster: Links, member: str, cause: str) -> None:
+def wait_for_verdict(cluster: ProxiedCluster, member: str, cause: str) -> None:
     """Asks the slow member itself."""
     with closing(Client(cluster.http_address(member))) as client:
 
@@ -36,7 +36,7 @@ def wait_for_verdict(cluster: Links, member: str, cause: str) -> None:
         wait_until(lambda: (member, cause) in found(), f"{member} to be found slow: {cause}")
 
 
-def test_a_slow_link_is_found_on_an_idle_cluster(cluster: Links) -> None:
+def test_a_slow_link_is_found_on_an_idle_cluster(cluster: ProxiedCluster) -> None:
     cluster.change([("n1", "n2"), ("n3", "n2")], delay_s=0.15)
     try:
         wait_for_verdict(cluster, "n2", "link")
@@ -44,7 +44,7 @@ def test_a_slow_link_is_found_on_an_idle_cluster(cluster: Links) -> None:
         cluster.heal()
 
 
-def test_one_node_tells_of_the_requests_of_another(cluster: Links) -> None:
+def test_one_node_tells_of_the_requests_of_another(cluster: ProxiedCluster) -> None:
     top = Cli(cluster.endpoints[:1])
     statuses: list[int] = []
 
@@ -66,14 +66,14 @@ def test_one_node_tells_of_the_requests_of_another(cluster: Links) -> None:
     until_it_passes(read_and_look)
 
 
-def test_a_throttled_process_is_found(cluster: Links) -> None:
+def test_a_throttled_process_is_found(cluster: ProxiedCluster) -> None:
     found = threading.Event()
 
     def throttle() -> None:
         while not found.wait(0.02):
-            cluster.stop("n3")
+            cluster.pause("n3")
             found.wait(0.2)
-            cluster.cont("n3")
+            cluster.resume("n3")
 
     throttling = threading.Thread(target=throttle)
     throttling.start()
@@ -84,7 +84,7 @@ def test_a_throttled_process_is_found(cluster: Links) -> None:
         throttling.join()
 
 
-def test_the_screen_outlasts_its_only_endpoint_and_q_gives_the_terminal_back(cluster: Links) -> None:
+def test_the_screen_outlasts_its_only_endpoint_and_q_gives_the_terminal_back(cluster: ProxiedCluster) -> None:
     ours, theirs = pty.openpty()
     before = termios.tcgetattr(theirs)
     seen = bytearray()

@@ -16,8 +16,8 @@ import pytest
 
 import kvstore
 from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
-from tests.support.http_client import Client, see_all
-from tests.support.lock_waiters import keepers_of
+from tests.support.http_client import Client, wait_all_alive
+from tests.support.lock_waiters import lock_managers_of
 
 WAITERS = 300
 
@@ -32,7 +32,7 @@ def client(cluster3: ClusterHarness) -> Iterator[kvstore.Client]:
 def back_again(cluster: ClusterHarness, clients: dict[str, Client], name: str) -> None:
     """The node that was killed is started, and all see it."""
     cluster.restart(name)
-    see_all(clients)
+    wait_all_alive(clients)
 
 
 # -- keys and values -----------------------------------------------------------------------------------------------
@@ -196,7 +196,7 @@ def test_a_stopped_node_holds_up_no_call(cluster3: ClusterHarness, clients: dict
     ):
         for number in range(20):
             used.put(f"stopped/{number}", "0")
-        cluster3.stop("n1")
+        cluster3.pause("n1")
         began = time.monotonic()
         unknown = 0
         for client in (used, new):
@@ -210,8 +210,8 @@ def test_a_stopped_node_holds_up_no_call(cluster3: ClusterHarness, clients: dict
                     unknown += 1
         assert unknown <= 2, "one at n1, and one that another node had handed to it"
         assert time.monotonic() - began < 50, "n1 was waited for"
-        cluster3.cont("n1")
-    see_all(clients)
+        cluster3.resume("n1")
+    wait_all_alive(clients)
 
 
 async def test_a_stopped_node_holds_up_nobody_who_waits_for_a_lock(
@@ -233,21 +233,21 @@ async def test_a_stopped_node_holds_up_nobody_who_waits_for_a_lock(
         began = time.monotonic()
         async with holds.lock("in passing"), waits.lock("in passing too"):
             usual_s = time.monotonic() - began
-        cluster3.stop("n1")
+        cluster3.pause("n1")
         began = time.monotonic()
         took_s = list[float]()
         for one in waiting:
             one.add_done_callback(lambda _: took_s.append(time.monotonic() - began))
         await asyncio.gather(*(lock.release() for lock in held), *waiting)
-        cluster3.cont("n1")
+        cluster3.resume("n1")
         # Milliseconds are usual; where other work on this machine holds up everything, so it does this.
         assert statistics.median(took_s) < 1 + 10 * usual_s, (took_s, usual_s)
-    see_all(clients)
+    wait_all_alive(clients)
 
 
 def kept_by(cluster: ClusterHarness, keeper: str) -> list[int]:
     """Numbers of three locks of that name whose keeper the node is."""
-    return [number for number in range(100) if keepers_of(cluster, f"{keeper}/{number}")[0] == keeper][:3]
+    return [number for number in range(100) if lock_managers_of(cluster, f"{keeper}/{number}")[0] == keeper][:3]
 
 
 def alive(client: Client) -> set[str]:
@@ -282,7 +282,7 @@ def test_without_a_majority_it_says_not_applied_and_weaker_levels_go_on(
     for name in cluster3.names:
         cluster3.spawn(name)
     cluster3.wait_ready()
-    see_all(clients)
+    wait_all_alive(clients)
 
 
 # -- locks, votes, elections ---------------------------------------------------------------------------------------

@@ -16,30 +16,30 @@ from yarl import URL
 import kvstore
 from kvstore.api.sessions import KEYS_MAX
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.faulty_links import Links
+from tests.support.faulty_links import ProxiedCluster
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
-    with Links(tmp_path_factory.mktemp("promises")) as linked:
+    with ProxiedCluster(tmp_path_factory.mktemp("promises")) as linked:
         yield linked
 
 
-def test_each_increment_counts_once_while_a_node_falls_silent(cluster: Links) -> None:
+def test_each_increment_counts_once_while_a_node_falls_silent(cluster: ProxiedCluster) -> None:
     with kvstore.connect(cluster.endpoints, timeout=60, routing=False) as client, ThreadPoolExecutor(4) as threads:
         sums = threads.map(client.incr, ["hits"] * 60)
         wait_until(lambda: client.exists("hits"), "the first increment")
-        cluster.stop("n1")
+        cluster.pause("n1")
         try:
             assert sorted(sums) == [*range(1, 61)]
         finally:
-            cluster.cont("n1")
+            cluster.resume("n1")
         cluster.wait_ready()
         assert client.incr("hits") == 61
 
 
 @asynccontextmanager
-async def losing_answers(cluster: Links, count: float) -> AsyncIterator[str]:
+async def losing_answers(cluster: ProxiedCluster, count: float) -> AsyncIterator[str]:
     """The address of a proxy before n1 that hangs up in place of so many of its first answers."""
 
     async def hand_on(request: web.Request) -> web.Response:
@@ -56,7 +56,7 @@ async def losing_answers(cluster: Links, count: float) -> AsyncIterator[str]:
         yield str(proxy.make_url("")).rstrip("/")
 
 
-async def test_the_key_of_an_unknown_outcome_finds_out_what_became_of_it(cluster: Links) -> None:
+async def test_the_key_of_an_unknown_outcome_finds_out_what_became_of_it(cluster: ProxiedCluster) -> None:
     async with losing_answers(cluster, math.inf) as url, kvstore.connect(url, timeout=2) as client:
         with pytest.raises(kvstore.OutcomeUnknown) as unknown:
             await client.incr("paid")
@@ -68,7 +68,7 @@ async def test_the_key_of_an_unknown_outcome_finds_out_what_became_of_it(cluster
 
 
 @pytest.mark.parametrize("key", [None, "mine"])
-async def test_a_batch_whose_answer_is_lost_is_carried_out_once(cluster: Links, key: str | None) -> None:
+async def test_a_batch_whose_answer_is_lost_is_carried_out_once(cluster: ProxiedCluster, key: str | None) -> None:
     async with losing_answers(cluster, 1) as url, kvstore.connect(url, timeout=30) as client:
         (written,) = await client.batch([kvstore.Put(f"batch/{key}", "", if_match=None)], idempotency_key=key)
         assert written.version == (await client.get(f"batch/{key}")).version
@@ -77,7 +77,9 @@ async def test_a_batch_whose_answer_is_lost_is_carried_out_once(cluster: Links, 
 
 
 @pytest.mark.parametrize("wait", [0, 30])
-async def test_a_lock_whose_grant_is_lost_is_held_long_before_that_runs_out(cluster: Links, wait: float) -> None:
+async def test_a_lock_whose_grant_is_lost_is_held_long_before_that_runs_out(
+    cluster: ProxiedCluster, wait: float
+) -> None:
     async with (
         losing_answers(cluster, 1) as url,
         kvstore.connect(url, timeout=30) as client,
@@ -86,10 +88,10 @@ async def test_a_lock_whose_grant_is_lost_is_held_long_before_that_runs_out(clus
         assert (await client.lock_info("lost")).fence == lock.fence
 
 
-def test_a_node_that_is_heard_and_can_call_nobody_keeps_no_key_from_the_others(cluster: Links) -> None:
+def test_a_node_that_is_heard_and_can_call_nobody_keeps_no_key_from_the_others(cluster: ProxiedCluster) -> None:
     for other in cluster.others("n1"):
         cluster.cut_one_way("n1", other)
-    wait_until(lambda: cluster.unready_because("n1"), "n1 to find that it reaches nobody")
+    wait_until(lambda: cluster.unready_reason("n1"), "n1 to find that it reaches nobody")
     with kvstore.connect(cluster.url("n2"), timeout=10) as client:
         for number in range(12):  # n1 is the primary of some
             with client.lock(f"one-way/{number}", wait=0) as lock:
@@ -98,7 +100,7 @@ def test_a_node_that_is_heard_and_can_call_nobody_keeps_no_key_from_the_others(c
     cluster.wait_ready()
 
 
-def test_a_session_is_shown_nothing_by_a_replica_that_is_behind_it(cluster: Links) -> None:
+def test_a_session_is_shown_nothing_by_a_replica_that_is_behind_it(cluster: ProxiedCluster) -> None:
     keys = ["written", "deleted", "seen deleted", "seen deleted in a transaction", "beyond its room"]
     with kvstore.connect(cluster.url("n1"), timeout=30) as client:
         for key in [*keys, "unchanged"]:

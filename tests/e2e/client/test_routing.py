@@ -22,7 +22,7 @@ from kvstore.backends.cluster.routing.table import RoutingTable, decode_overview
 from kvstore.client.async_client import AsyncClient
 from tests.integration.kvstore.client.test_routing import has_learnt
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until
-from tests.support.http_client import GOES_ON_WITHIN_S, Client, see_all
+from tests.support.http_client import FAILOVER_TIMEOUT_S, Client, wait_all_alive
 
 ZONES = ["a", "a", "b", "b", "c"]
 WRITES = 120
@@ -149,7 +149,7 @@ async def test_killed_one_after_another_every_node_is_written_around(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
     """Counters, so that a write that was made twice, or lost, is seen."""
-    async with routed_client(cluster3.endpoints, timeout=GOES_ON_WITHIN_S) as client:
+    async with routed_client(cluster3.endpoints, timeout=FAILOVER_TIMEOUT_S) as client:
         sure: Counter[str] = Counter()
         unsure: Counter[str] = Counter()
         is_over = False
@@ -176,7 +176,7 @@ async def test_killed_one_after_another_every_node_is_written_around(
                 clients[name].close()
                 cluster3.kill(name)
                 before = dict(sure)
-                async with asyncio.timeout(4 * GOES_ON_WITHIN_S):
+                async with asyncio.timeout(4 * FAILOVER_TIMEOUT_S):
                     while True:
                         if all(sure[key] > before.get(key, 0) + 2 for key in keys):
                             break
@@ -184,7 +184,7 @@ async def test_killed_one_after_another_every_node_is_written_around(
                         await asyncio.sleep(0.02)
                 cluster3.spawn(name)  # here: it dies with the thread that started it
                 await asyncio.to_thread(cluster3.wait_ready, name)
-                await asyncio.to_thread(see_all, clients)
+                await asyncio.to_thread(wait_all_alive, clients)
         finally:
             is_over = True
             await asyncio.gather(*counting)
@@ -201,7 +201,7 @@ async def test_a_paused_primary_delays_no_more_than_the_calls_that_reached_it(
         table = table_of(cluster3)
         keys = [f"pause/{number}" for number in range(40)]
         theirs = [key for key in keys if table.endpoint_for(Destination(key.encode(), True)) == cluster3.url("n2")]
-        cluster3.stop("n2")
+        cluster3.pause("n2")
         try:
             with suppress(kvstore.OutcomeUnknown):  # unless it was asked first whether it is there
                 await client.put(theirs[0], "unknown")
@@ -214,8 +214,8 @@ async def test_a_paused_primary_delays_no_more_than_the_calls_that_reached_it(
                 assert written.receipt is not None
                 assert written.receipt.coordinator != "n2"
         finally:
-            cluster3.cont("n2")
-        await asyncio.to_thread(see_all, clients)
+            cluster3.resume("n2")
+        await asyncio.to_thread(wait_all_alive, clients)
 
 
 async def test_a_wrong_guess_costs_a_hop_and_nothing_else(

@@ -13,7 +13,7 @@ import pytest
 
 import kvstore
 from tests.contracts.stores.test_watches import take
-from tests.support.cli_runner import Cli, wait_said
+from tests.support.cli_runner import Cli, wait_for_stderr
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
 from tests.support.http_client import Client
@@ -147,13 +147,13 @@ def test_an_outage_is_reported_to_programs_and_in_the_log(backend: Backend, capl
         Cli([backend.address]).started("watch", "app/", "--max-outage", "3s") as command,
     ):
         try:
-            wait_said(command, b"watching")
+            wait_for_stderr(command, b"watching")
             assert (patient.is_connected, patient.disconnected_for) == (True, 0)
             with backend.stopped():
                 wait_until(lambda: not patient.is_connected, "the outage to be noticed without a call of next()")
                 with pytest.raises(kvstore.Unavailable, match="may be stale"):
                     limited.next(30)
-                wait_said(command, b"is disconnected and keeps retrying")
+                wait_for_stderr(command, b"is disconnected and keeps retrying")
                 assert command.wait(30) == 5
                 wait_until(lambda: "is disconnected" in caplog.text, "the warning")
                 assert patient.disconnected_for > 1

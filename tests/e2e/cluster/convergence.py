@@ -25,7 +25,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.faulty_links import Links
+from tests.support.faulty_links import ProxiedCluster
 from tests.support.http_client import Client
 
 BATCH = 500
@@ -125,7 +125,7 @@ def away(cluster: ClusterHarness, keys: int, changes: int, *, seed: int, limit_s
     return _equal(cluster, began, limit_s)
 
 
-def partitioned(cluster: Links, keys: int, changes: int, *, seed: int, limit_s: float, say: Say) -> Result:
+def partitioned(cluster: ProxiedCluster, keys: int, changes: int, *, seed: int, limit_s: float, say: Say) -> Result:
     """Cuts the first node off, writes the same keys eventually on both sides, heals."""
     chance = random.Random(seed)
     names = [f"key/{number:07d}" for number in range(keys)]
@@ -174,7 +174,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000)
     arguments = parser.parse_args()
     print(f"seed {arguments.seed}")
-    for story, kind in ((away, ClusterHarness), (partitioned, Links)):
+    for story, kind in ((away, ClusterHarness), (partitioned, ProxiedCluster)):
         print(f"-- {story.__name__}", flush=True)
         with tempfile.TemporaryDirectory() as folder, kind(Path(folder)) as cluster:
             result = story(  # type: ignore[operator]

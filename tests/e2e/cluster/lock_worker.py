@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from tests.support.http_client import Answer, Client, NoAnswer
+from tests.support.http_client import Client, HttpResponse, NoResponse
 
 WAIT = "20s"
 
@@ -51,11 +51,13 @@ class Worker:
         """One line of the log."""
         self._log.write(json.dumps({"what": what, "at": time.monotonic(), "pid": os.getpid(), **more}) + "\n")
 
-    def _call(self, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> Answer:
+    def _call(
+        self, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None
+    ) -> HttpResponse:
         """Through one node; through the next one the next time, if that one did not answer."""
         try:
             return self._clients[self._turn].call(method, path, body, headers)
-        except NoAnswer:
+        except NoResponse:
             self._turn = (self._turn + 1) % len(self._clients)
             raise
 
@@ -64,7 +66,7 @@ class Worker:
         wish = json.dumps({"owner": self._name, "ttl": self._ttl, "wait": WAIT}).encode()
         try:
             answer = self._call("POST", path, wish, {"Content-Type": "application/json"})
-        except NoAnswer:
+        except NoResponse:
             self.tell("no-lock")
             return
         if answer.status != 201:
@@ -83,7 +85,7 @@ class Worker:
         fenced = {"KV-Fence": f"{quote(self._lock, safe='')}={fence}"}
         try:
             found = self._call("GET", f"/v1/kv/{self._key}", headers=fenced if self._reads_fenced else None)
-        except NoAnswer:
+        except NoResponse:
             return
         if found.status not in (200, 404):
             return
@@ -94,7 +96,7 @@ class Worker:
             os.kill(os.getpid(), signal.SIGSTOP)
         try:
             written = self._call("PUT", f"/v1/kv/{self._key}", str(value).encode(), fenced)
-        except NoAnswer as silence:
+        except NoResponse as silence:
             self.tell("unknown" if silence.sent else "refused", fence=fence, value=value)
             return
         if written.status == 200:
@@ -107,7 +109,7 @@ class Worker:
     def _release(self, path: str, token: str) -> None:
         try:
             self._call("DELETE", path, headers={"KV-Lock-Token": token})
-        except NoAnswer:
+        except NoResponse:
             self.tell("release-lost")
 
 

@@ -14,8 +14,8 @@ import pytest
 
 from kvstore.tools.local.node_process import die_with_parent_hook
 from tests.support.cluster_harness import ClusterHarness, clean_environment
-from tests.support.forked import Forked
-from tests.support.http_client import Answer, Client, see_all
+from tests.support.forked import ForkedProcess
+from tests.support.http_client import Client, HttpResponse, wait_all_alive
 from tests.support.repository import ROOT
 
 
@@ -40,25 +40,25 @@ class MixedCluster(ClusterHarness):
                 stderr=log,
                 preexec_fn=die_with_parent_hook(os.getpid()),  # noqa: PLW1509 - it takes no lock
             )
-        self._processes[name] = cast(Forked, process)
+        self._processes[name] = cast(ForkedProcess, process)
 
-    def swap(self, name: str) -> None:
+    def switch_release(self, name: str) -> None:
         """Restarts the node as the other program."""
         assert self.terminate(name) == 0
         self.old ^= {name}
         self.restart(name)
         for observer in self.names:
             with closing(Client(self.http_address(observer))) as client:
-                see_all({observer: client})
+                wait_all_alive({observer: client})
 
-    def change(self, method: str, what: str, **body: object) -> Answer:
+    def call_cluster_api(self, method: str, what: str, **body: object) -> HttpResponse:
         """Asks n1 about a change of members."""
         with closing(Client(self.http_address("n1"))) as client:
             content = json.dumps(body).encode() if body else None
             return client.call(method, f"/v1/cluster/{what}", content, {"Content-Type": "application/json"})
 
 
-def source_of(release: str, folder: Path) -> Path:
+def unpack_release(release: str, folder: Path) -> Path:
     """Unpack the source of that commit below the folder, or skip the test."""
     git = ["git", "-C", str(ROOT)]
     source = folder / "release"

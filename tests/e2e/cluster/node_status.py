@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from tests.support.http_client import Client, NoAnswer
+from tests.support.http_client import Client, NoResponse
 
 
 def is_up(client: Client) -> bool:
     try:
         return client.call("GET", "/livez").status == 200
-    except NoAnswer:
+    except NoResponse:
         return False
 
 
-def unready(client: Client) -> str:
+def unready_reasons(client: Client) -> str:
     """Why the node is not ready; empty when it is."""
     answer = client.call("GET", "/readyz")
     assert answer.status == (503 if answer.json()["reasons"] else 200)
     return "; ".join(answer.json()["reasons"])
 
 
-def unfit(client: Client, name: str) -> str:
+def health_flags(client: Client, name: str) -> str:
     """What stands against a member, as this node sees it."""
     members = client.call("GET", "/v1/cluster").json()["members"]
     return "; ".join(next(member["unfit"] for member in members if member["name"] == name))
@@ -29,6 +29,6 @@ def metric(client: Client, name: str) -> float | None:
     """Return the value of the metric's first series, or None if the node does not respond or has no such series."""
     try:
         lines = client.call("GET", "/metrics").body.decode().splitlines()
-    except NoAnswer:
+    except NoResponse:
         return None
     return next((float(line.split()[-1]) for line in lines if line.startswith((name + " ", name + "{"))), None)

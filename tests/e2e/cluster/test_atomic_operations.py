@@ -13,9 +13,9 @@ import pytest
 
 from kvstore.api import sessions
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import CREATE, Answer, Client, if_match
+from tests.support.http_client import CREATE, Client, HttpResponse, if_match
 
-Ask = Callable[..., Answer]
+Ask = Callable[..., HttpResponse]
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ def ask(cluster3: ClusterHarness) -> Ask:
     """Each request goes to the next node."""
     names = cycle(cluster3.names)
 
-    def send(line: str, body: Any = None, headers: dict[str, str] | None = None) -> Answer:
+    def send(line: str, body: Any = None, headers: dict[str, str] | None = None) -> HttpResponse:
         method, path = line.split()
         if isinstance(body, dict):
             body = json.dumps(body).encode()
@@ -157,7 +157,7 @@ def test_a_batch_whose_node_has_died_is_not_carried_out_again(cluster3: ClusterH
     body = json.dumps({"operations": puts}).encode()
     headers = {"Content-Type": "application/json"}
 
-    def send(name: str) -> Answer:
+    def send(name: str) -> HttpResponse:
         with closing(Client(cluster3.http_address(name))) as client:
             return client.call("POST", "/v1/batch?timeout=60s", body, headers | {"Idempotency-Key": "interrupted"})
 
@@ -181,8 +181,8 @@ def test_a_batch_that_met_a_pause_is_carried_out_when_it_comes_again(cluster3: C
             return client.call("POST", f"/v1/batch?timeout={timeout}", body, headers).status
 
     with ThreadPoolExecutor(6) as pool:
-        list(map(cluster3.stop, others))
+        list(map(cluster3.pause, others))
         first = set(pool.map(send, range(6)))
-        list(map(cluster3.cont, others))
+        list(map(cluster3.resume, others))
         assert first == {503}
         wait_until(lambda: set(pool.map(send, range(6), ["5s"] * 6)) == {200}, "all to be carried out")

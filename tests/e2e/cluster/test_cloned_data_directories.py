@@ -15,7 +15,7 @@ import pytest
 from kvstore.tools.local.readiness import unready_reason
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Answer, Client, see_all
+from tests.support.http_client import Client, HttpResponse, wait_all_alive
 
 PATIENCE = "60s"
 """Of the cluster's clients: a machine that is busy with others is no harm that a copy has done."""
@@ -27,7 +27,7 @@ class Load:
 
     def __init__(self, cluster: ClusterHarness) -> None:
         self.done = 0
-        self.failed: list[Answer] = []
+        self.failed: list[HttpResponse] = []
         self._is_over = False
         self._thread = threading.Thread(target=self._run, args=(cluster,), daemon=True)
         self._thread.start()
@@ -149,7 +149,7 @@ def test_copies_become_a_cluster_of_their_own(original: ClusterHarness, load: Lo
         copies.restart("n2")  # or does not
         with closing(Client(copies.http_address("n2"))) as client:
             assert client.get(KEYS[0]).body == b"written to the new cluster"
-            see_all({"n2": client})
+            wait_all_alive({"n2": client})
     with closing(Client(original.http_address("n3"))) as client:
         assert client.get(KEYS[0]).body == KEYS[0].encode()
 

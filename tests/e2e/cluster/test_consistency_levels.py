@@ -15,7 +15,7 @@ from typing import TypeVar
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import CREATE, Answer, Client, if_match, see_all, until_ok
+from tests.support.http_client import CREATE, Client, HttpResponse, if_match, until_ok, wait_all_alive
 
 CLIENTS = 24
 MIXED_S = 3.0
@@ -57,7 +57,7 @@ def test_nodes_don_t_take_the_processor_from_each_other_for_every_message(cluste
 def test_a_healthy_cluster_never_fails_whatever_the_mix(
     cluster3: ClusterHarness, clients: dict[str, Client], keys: int
 ) -> None:
-    see_all(clients)  # The test before this one may have just restarted a node.
+    wait_all_alive(clients)  # The test before this one may have just restarted a node.
     names = [f"mix/{keys}/{number}" for number in range(keys)]
 
     def work(number: int, client: Client) -> Counter[int]:
@@ -80,10 +80,10 @@ def test_a_healthy_cluster_never_fails_whatever_the_mix(
     for name in names:
         settled = clients["n2"].get(name, r="all")
         assert settled.status in {200, 404}
-        wait_until(lambda name=name: len(set(clients["n1"].held(name))) == 1, "equal replicas")  # type: ignore[misc]
+        wait_until(lambda name=name: len(set(clients["n1"].replica_versions(name))) == 1, "equal replicas")  # type: ignore[misc]
 
 
-def _anything(chance: random.Random, client: Client, key: str, version: str) -> Answer:
+def _anything(chance: random.Random, client: Client, key: str, version: str) -> HttpResponse:
     level = chance.choice(LEVELS)
     count = chance.choice([None, 1, 2, 3])
     if count is not None and (level != "strong" or count > 1):
@@ -105,7 +105,7 @@ def _anything(chance: random.Random, client: Client, key: str, version: str) -> 
             return client.put(key, b"compared", if_match(version or "0" * 16))
 
 
-def _check_receipt(answer: Answer) -> None:
+def _check_receipt(answer: HttpResponse) -> None:
     receipt = answer.receipt
     names = answer.replicas
     assert int(receipt["acks"]) == len(names) >= int(receipt["needed"]), answer
@@ -180,7 +180,7 @@ def test_a_version_outlives_repairs_and_restarts(cluster3: ClusterHarness, clien
         key = f"etag/without-{victim}"
         written[f"without-{victim}"] = until_ok(lambda other=other, key=key: other.put(key, b"value"))  # type: ignore[misc]
         cluster3.restart(victim)
-        see_all(clients)
+        wait_all_alive(clients)
         for name, answer in written.items():
             for level in LEVELS:
                 for node in cluster3.names:
@@ -197,9 +197,9 @@ def test_a_read_brings_along_a_replica_that_missed_a_write(
     cluster3.kill("n3")
     until_ok(lambda: clients["n1"].put(key, b"value"))
     cluster3.restart("n3")
-    see_all(clients)
+    wait_all_alive(clients)
     assert clients["n1"].get(key, consistency=level, r="all").status == 200
-    wait_until(lambda: len(set(clients["n1"].held(key))) == 1, "equal replicas")
+    wait_until(lambda: len(set(clients["n1"].replica_versions(key))) == 1, "equal replicas")
 
 
 @pytest.mark.parametrize("level", ["weak", "eventual"])
@@ -213,8 +213,8 @@ def test_a_read_brings_a_weak_write_over_a_strong_one(
     cluster3.kill("n3")
     written = until_ok(lambda: clients["n1"].put(key, b"new", consistency=level, w=2))
     cluster3.restart("n3")
-    see_all(clients)
+    wait_all_alive(clients)
     read = clients["n1"].get(key, consistency="weak", r="all")
     assert (read.status, read.body) == (200, b"new")
-    wait_until(lambda: set(clients["n1"].held(key)) == {written.version}, "the weak write on all replicas")
+    wait_until(lambda: set(clients["n1"].replica_versions(key)) == {written.version}, "the weak write on all replicas")
     assert clients["n3"].get(key).body == b"new"

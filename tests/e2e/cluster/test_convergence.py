@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.cluster.convergence import away, partitioned
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.faulty_links import Links
+from tests.support.faulty_links import ProxiedCluster
 
 KEYS = 3_000
 CHANGES = 1_000
@@ -26,7 +26,7 @@ def test_a_node_that_was_away_becomes_equal_without_a_reader(tmp_path: Path) -> 
 
 @pytest.mark.timeout(400)
 def test_two_sides_of_a_partition_become_equal_without_a_reader(tmp_path: Path) -> None:
-    with Links(tmp_path) as cluster:
+    with ProxiedCluster(tmp_path) as cluster:
         result = partitioned(cluster, KEYS, CHANGES, seed=2, limit_s=LIMIT_S, say=print)
     assert result.keys == KEYS
     assert 0 < result.live < KEYS

@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.common.errors import ExitCode
-from tests.e2e.cluster.node_status import is_up, metric, unfit, unready
+from tests.e2e.cluster.node_status import health_flags, is_up, metric, unready_reasons
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, see_all, until_ok
-from tests.support.write_stream import Stream, check_strong
+from tests.support.http_client import Client, until_ok, wait_all_alive
+from tests.support.write_stream import WriteStream, check_strong
 
 DISK_BYTES = 64 << 20
 LEVELS = ("strong", "weak", "eventual")
@@ -89,7 +89,7 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[SmallDis
 def clients(cluster: SmallDiskCluster) -> Iterator[dict[str, Client]]:
     """A client for each node, by its name."""
     opened = {name: Client(cluster.http_address(name)) for name in cluster.names}
-    see_all(opened)
+    wait_all_alive(opened)
     yield opened
     for client in opened.values():
         client.close()
@@ -97,7 +97,7 @@ def clients(cluster: SmallDiskCluster) -> Iterator[dict[str, Client]]:
 
 def check_equal(client: Client, key: str) -> None:
     """Waits until all replicas of the key hold the same."""
-    wait_until(lambda: len(set(client.held(key))) == 1, f"all replicas to hold the same of {key}")
+    wait_until(lambda: len(set(client.replica_versions(key))) == 1, f"all replicas to hold the same of {key}")
 
 
 def test_a_full_disk_is_read_only_until_there_is_room(cluster: SmallDiskCluster, clients: dict[str, Client]) -> None:
@@ -106,7 +106,7 @@ def test_a_full_disk_is_read_only_until_there_is_room(cluster: SmallDiskCluster,
     for number in range(10):
         until_ok(lambda number=number: n2.put(f"key/{number}", b"before", w=3, timeout=TIMEOUT))  # type: ignore[misc]
     cluster.fill(leave=DISK_BYTES // 40)
-    wait_until(lambda: "Disk full: this node has" in unready(n1), "n1 to notice")
+    wait_until(lambda: "Disk full: this node has" in unready_reasons(n1), "n1 to notice")
     for level in LEVELS:
         refused = n1.put("key/0", b"x", consistency=level)
         problem = refused.json()
@@ -128,7 +128,7 @@ def test_a_full_disk_is_read_only_until_there_is_room(cluster: SmallDiskCluster,
     status = person("status", "--output", "json").json()
     assert "Disk full: this node has" in str(next(row for row in status["members"] if row["name"] == "n1")["ready"])
     for client in (n2, n3):
-        wait_until(lambda client=client: "read-only" in unfit(client, "n1"), "the others to know")  # type: ignore[misc]
+        wait_until(lambda client=client: "read-only" in health_flags(client, "n1"), "the others to know")  # type: ignore[misc]
     for number in range(10):
         for level in LEVELS:
             client = (n2, n3)[number % 2]
@@ -139,7 +139,7 @@ def test_a_full_disk_is_read_only_until_there_is_room(cluster: SmallDiskCluster,
         read = until_ok(lambda number=number: n1.get(f"key/{number}", timeout=TIMEOUT))  # type: ignore[misc]
         assert read.body == b"eventual", "a strong read through it goes to the others"
     cluster.empty()
-    wait_until(lambda: not unready(n1), "n1 to take writes again")
+    wait_until(lambda: not unready_reasons(n1), "n1 to take writes again")
     for level in LEVELS:
         until_ok(lambda level=level: n1.put("key/again", level.encode(), consistency=level, w=3, timeout=TIMEOUT))  # type: ignore[misc]
     for number in range(10):
@@ -162,8 +162,8 @@ def test_deletions_are_the_way_out(cluster: SmallDiskCluster, clients: dict[str,
         until_ok(lambda number=number: n2.put(f"large/{number}", value, w=3, timeout=TIMEOUT))  # type: ignore[misc]
     for stop in (cluster.kill, cluster.terminate):
         cluster.fill(leave=0)
-        wait_until(lambda: "Disk full: this node has" in unready(n1), "n1 to notice")
-        wait_until(lambda: "just started" not in unready(n1) + unfit(n2, "n1"), "n1 to take part")
+        wait_until(lambda: "Disk full: this node has" in unready_reasons(n1), "n1 to notice")
+        wait_until(lambda: "just started" not in unready_reasons(n1) + health_flags(n2, "n1"), "n1 to take part")
         first = 0 if stop == cluster.kill else 6
         for number in range(first, first + 6):
             through = (n1, n2)[number % 2]
@@ -175,7 +175,7 @@ def test_deletions_are_the_way_out(cluster: SmallDiskCluster, clients: dict[str,
         wait_until(lambda: is_up(n1), "n1 to answer")
     for number in range(12, 60):
         until_ok(lambda number=number: n1.delete(f"large/{number}", w=3, timeout=TIMEOUT))  # type: ignore[misc]
-    wait_until(lambda: not unready(n1), "n1 to have room")
+    wait_until(lambda: not unready_reasons(n1), "n1 to have room")
     until_ok(lambda: n1.put("after", value, w=3, timeout=TIMEOUT))
 
 
@@ -189,12 +189,12 @@ def test_a_node_starts_on_a_full_disk(cluster: SmallDiskCluster, clients: dict[s
     cluster.fill(leave)
     cluster.spawn("n1")
     wait_until(lambda: is_up(n1), "n1 to answer")
-    wait_until(lambda: "Disk full: this node has" in unready(n1), "n1 to notice")
+    wait_until(lambda: "Disk full: this node has" in unready_reasons(n1), "n1 to notice")
     assert until_ok(lambda: n1.get("key", timeout=TIMEOUT)).body == b"before"
     assert n1.put("key", b"x").status == 507
     until_ok(lambda: n2.put("key", b"meanwhile", w=2, timeout=TIMEOUT))
     cluster.empty()
-    wait_until(lambda: not unready(n1), "n1 to take writes")
+    wait_until(lambda: not unready_reasons(n1), "n1 to take writes")
     until_ok(lambda: n1.put("after", b"value", w=3, timeout=TIMEOUT))
     check_equal(n2, "key")
 
@@ -206,24 +206,24 @@ def test_not_even_room_for_a_transaction(cluster: SmallDiskCluster, clients: dic
     keys = [f"stream/{number}" for number in range(6)]
     everybody = [cluster.http_address(name) for name in cluster.names]
     value = os.urandom(64 << 10)
-    with Stream(everybody, keys) as stream:
+    with WriteStream(everybody, keys) as stream:
         stream.wait_acknowledged(5)
         cluster.fill(leave=256 << 10)
         for number in range(64):  # 4 MiB: more than is left
             clients["n2"].put(f"large/{number}", value, timeout="1s")
-        wait_until(lambda: "Disk full: this node has" in unready(clients["n1"]), "n1 to notice")
+        wait_until(lambda: "Disk full: this node has" in unready_reasons(clients["n1"]), "n1 to notice")
         refused = clients["n1"].put("refused", b"x")
         assert (refused.status, refused.code) == (507, "disk-full")
-        for told in stream.told.values():
-            told.strange.clear()  # a 507, which a stream does not expect
+        for told in stream.histories.values():
+            told.unexpected.clear()  # a 507, which a stream does not expect
         large = until_ok(lambda: clients["n3"].put("large/more", value, timeout=TIMEOUT))
         assert large.replicas == ["n2", "n3"]
         cluster.empty()
-        wait_until(lambda: not unready(clients["n1"]), "n1 to take writes again")
+        wait_until(lambda: not unready_reasons(clients["n1"]), "n1 to take writes again")
         stream.wait_acknowledged(5)
     assert cluster.pid("n1") == pid
-    for told in stream.told.values():
-        told.strange.clear()
+    for told in stream.histories.values():
+        told.unexpected.clear()
         for client in clients.values():
             check_strong(client, told)
         check_equal(clients["n2"], told.key)

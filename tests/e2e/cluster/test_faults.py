@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, see_all, until_ok
-from tests.support.write_stream import Stream, check_strong, check_weak
+from tests.support.http_client import Client, until_ok, wait_all_alive
+from tests.support.write_stream import WriteStream, check_strong, check_weak
 
 
 @pytest.mark.parametrize("victim", ["n1", "n2", "n3"])
@@ -27,7 +27,7 @@ def test_one_of_three_dies_and_strong_requests_go_on(
     cluster3.restart(victim)
     for key in keys:
         assert until_ok(lambda key=key: clients[victim].get(key)).body == b"after"  # type: ignore[misc]
-    see_all(clients)
+    wait_all_alive(clients)
 
 
 def test_nodes_die_one_after_another_under_writes_of_all_levels(
@@ -36,7 +36,7 @@ def test_nodes_die_one_after_another_under_writes_of_all_levels(
     addresses = [cluster3.http_address(name) for name in cluster3.names]
     levels = ("strong", "weak", "eventual")
     streams = {
-        level: Stream(addresses, [f"rounds/{level}/{number}" for number in range(3)], consistency=level)
+        level: WriteStream(addresses, [f"rounds/{level}/{number}" for number in range(3)], consistency=level)
         for level in levels
     }
     with streams["strong"], streams["weak"], streams["eventual"]:
@@ -48,7 +48,7 @@ def test_nodes_die_one_after_another_under_writes_of_all_levels(
                 stream.wait_acknowledged(5)
             cluster3.restart(victim)
     for level, stream in streams.items():
-        for told in stream.told.values():
+        for told in stream.histories.values():
             for client in clients.values():
                 (check_strong if level == "strong" else check_weak)(client, told)
 
@@ -58,15 +58,15 @@ def test_mixed_levels_on_one_key_lose_nothing_when_nodes_die(
 ) -> None:
     addresses = [cluster3.http_address(name) for name in cluster3.names]
     levels = ("strong", "weak", "eventual")
-    streams = [Stream(addresses, ["mixed/key"], consistency=level) for level in levels]
+    streams = [WriteStream(addresses, ["mixed/key"], consistency=level) for level in levels]
     with streams[0], streams[1], streams[2]:
         for victim in cluster3.names:
             for stream in streams:
                 stream.wait_acknowledged(5)
             cluster3.kill(victim)
             cluster3.restart(victim)
-    told = [stream.told["mixed/key"] for stream in streams]
-    assert not [answer for each in told for answer in each.strange]
+    told = [stream.histories["mixed/key"] for stream in streams]
+    assert not [answer for each in told for answer in each.unexpected]
     newest = max(each.newest for each in told)
     wait_until(
         lambda: clients["n1"].get("mixed/key", consistency="weak", r="all").version >= newest,
@@ -77,14 +77,14 @@ def test_mixed_levels_on_one_key_lose_nothing_when_nodes_die(
 @pytest.mark.parametrize("attempt", range(3))
 def test_all_three_die_at_once(cluster3: ClusterHarness, clients: dict[str, Client], attempt: int) -> None:
     addresses = [cluster3.http_address(name) for name in cluster3.names]
-    with Stream(addresses, [f"all-die/{attempt}/{number}" for number in range(12)]) as stream:
+    with WriteStream(addresses, [f"all-die/{attempt}/{number}" for number in range(12)]) as stream:
         stream.wait_acknowledged(10)
         cluster3.kill(*cluster3.names)
     for name in cluster3.names:
         cluster3.spawn(name)
     cluster3.wait_ready()
-    for told in stream.told.values():
+    for told in stream.histories.values():
         assert told.last is not None
         for client in clients.values():
             check_strong(client, told)
-    see_all(clients)
+    wait_all_alive(clients)

@@ -14,7 +14,7 @@ from urllib.parse import quote
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Answer, Client, see_all, until_ok
+from tests.support.http_client import Client, HttpResponse, until_ok, wait_all_alive
 
 JSON = {"Content-Type": "application/json"}
 LATER_MS = 600_000
@@ -80,7 +80,7 @@ def check_fenced(clients: dict[str, Client], key: str, grants: Grants) -> None:
 
 def until_version(clients: dict[str, Client], key: str) -> str | None:
     """The version that a strong read shows, None for no value."""
-    answers: list[Answer] = []
+    answers: list[HttpResponse] = []
 
     def is_told() -> bool:
         answers.append(next(iter(clients.values())).get(key))
@@ -178,7 +178,7 @@ def test_a_fence_outlives_the_death_of_all(cluster3: ClusterHarness, clients: di
     for name in cluster3.names:
         cluster3.spawn(name)
     cluster3.wait_ready()
-    see_all(clients)
+    wait_all_alive(clients)
     check_fenced(clients, "killed/key", grants)
     check_fenced(clients, "killed/deleted", grants)
 
@@ -211,7 +211,7 @@ def test_a_fence_outlives_the_purge_of_its_key(cluster3: ClusterHarness, clients
 
 def set_clocks(cluster: ClusterHarness, offset_ms: int) -> None:
     """The wall clocks of all nodes at once."""
-    file = cluster.folder / "clock"
+    file = cluster.directory / "clock"
     new = file.with_suffix(".new")
     new.write_text(str(offset_ms))
     os.replace(new, file)
@@ -231,18 +231,18 @@ def test_a_fence_outlives_a_lost_folder_of_one_of_two_that_had_it(
     cluster3.kill("n3")
     write_fresh(clients["n1"], key, grants)
     cluster3.restart("n3")
-    see_all(clients)
+    wait_all_alive(clients)
     assert until_ok(lambda: clients["n1"].put(key, b"weak", consistency="weak", w=3)).status == 200
     clients["n1"].close()
     cluster3.kill("n1")
     shutil.rmtree(cluster3.data("n1"))
     cluster3.restart("n1")
-    see_all(clients)
+    wait_all_alive(clients)
     clients["n2"].close()
     cluster3.kill("n2")
     two = {name: clients[name] for name in ("n1", "n3")}
     wait_until(lambda: two["n1"].states()["n2"] == "down", "n2 to be missed")
     check_fenced(two, key, grants)
     cluster3.restart("n2")
-    see_all(clients)
+    wait_all_alive(clients)
     check_fenced(clients, key, grants)

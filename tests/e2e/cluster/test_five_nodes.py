@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Answer, Client, until_ok
+from tests.support.http_client import Client, HttpResponse, until_ok
 
 ZONES = ["a", "a", "b", "b", "c"]
 KEYS = [f"five/{number:03}" for number in range(60)]
@@ -130,7 +130,7 @@ def test_with_two_nodes_dead_the_keys_that_keep_a_majority_go_on(
         assert until_ok(lambda key=key: clients5["n5"].get(key)).body == (b"after" if len(names) > 1 else b"before")  # type: ignore[misc]
 
 
-def _check_refused(answer: Answer, outcome: str) -> None:
+def _check_refused(answer: HttpResponse, outcome: str) -> None:
     assert (answer.status, answer.code) == (503, "quorum-unavailable"), answer
     problem = answer.json()
     assert (problem["needed"], problem["got"], problem["outcome"]) == (2, 1, outcome)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, NoAnswer, see_all
+from tests.support.http_client import Client, NoResponse, wait_all_alive
 
 ODD = ["%", "%41", "_", "__", "A", "AB", "a", "ab", "aB", "a/b", "a//b", "ä", "ÿ", "\u07ff", "\uffff", "\U0010ffff",
        "\U0010ffff\U0010ffff", "+", " ", "a b", "\n", "\x7f", "..", "~"]  # fmt: skip
@@ -139,7 +139,7 @@ class Churn:
     def _does(ask: object) -> bool:
         try:
             status = ask()  # type: ignore[operator]
-        except NoAnswer:
+        except NoResponse:
             return False
         assert status in {200, 503, 504}
         return bool(status == 200)
@@ -200,14 +200,14 @@ def test_with_one_node_killed_or_stopped_listings_go_on(cluster3: ClusterHarness
     for number in range(30):
         assert clients["n1"].put(f"survive/{number:02}", b"x").status == 200
     keys = [f"survive/{number:02}" for number in range(30)]
-    cluster3.stop("n2")
+    cluster3.pause("n2")
     for client in (clients["n1"], clients["n3"]):  # at once, while nobody knows that n2 is silent
         assert listed(client, "survive/", limit=7, timeout="3s") == keys
     wait_until(lambda: clients["n1"].states()["n2"] != "alive", "n2 to be suspected")
     assert clients["n1"].delete("survive/00").status == 200
     assert listed(clients["n3"], "survive/", timeout="3s") == keys[1:]
-    cluster3.cont("n2")
-    see_all(clients)
+    cluster3.resume("n2")
+    wait_all_alive(clients)
     assert listed(clients["n2"], "survive/") == keys[1:]
     clients["n3"].close()
     cluster3.kill("n3")
@@ -215,7 +215,7 @@ def test_with_one_node_killed_or_stopped_listings_go_on(cluster3: ClusterHarness
         assert listed(client, "survive/", limit=7, timeout="3s") == keys[1:]
     assert clients["n1"].delete("survive/01").status == 200
     cluster3.restart("n3")
-    see_all(clients)
+    wait_all_alive(clients)
     assert listed(clients["n3"], "survive/") == keys[2:]
 
 
@@ -225,14 +225,14 @@ def test_a_weak_write_on_a_minority_is_not_shown_before_it_is_settled(
     assert clients["n1"].put("minority/key", b"settled", w=3).status == 200
     for name in ("n2", "n3"):
         clients[name].close()
-        cluster3.stop(name)
+        cluster3.pause(name)
     wait_until(lambda: "alive" not in clients["n1"].states().values(), "n1 to suspect both peers")
     assert clients["n1"].put("minority/key", b"on n1 only", consistency="weak").status == 200
     for name in ("n2", "n3"):
         cluster3.kill(name)  # and with it what lay unread in its sockets
         cluster3.spawn(name)
     cluster3.wait_ready()
-    see_all(clients)
+    wait_all_alive(clients)
     seen = ""
     for turn in range(20):
         client = clients[cluster3.names[turn % 3]]
@@ -255,9 +255,9 @@ def test_one_killed_and_one_stopped_of_five(cluster5: ClusterHarness) -> None:
     churn = Churn(cluster5, "five/", ["n1", "n3", "n5"])
     wait_until(lambda: len(churn.gone) > 10, "the first deletions")
     cluster5.kill("n2")
-    cluster5.stop("n4")
+    cluster5.pause("n4")
     for turn in range(12):
         check_listing(client, churn, "five/", (5, 1000)[turn % 2])
     churn.end()
     check_listing(client, churn, "five/", 10)
-    cluster5.cont("n4")
+    cluster5.resume("n4")

@@ -12,8 +12,8 @@ import pytest
 
 from kvstore.tools.local.readiness import unready_reason
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, if_match, kv_path, led_by, see_all, until_ok
-from tests.support.write_stream import Stream, check_strong
+from tests.support.http_client import Client, if_match, key_with_primary, kv_path, until_ok, wait_all_alive
+from tests.support.write_stream import WriteStream, check_strong
 
 _JSON = {"Content-Type": "application/json"}
 
@@ -24,14 +24,14 @@ def n1_alone(cluster3: ClusterHarness, clients: dict[str, Client]) -> Iterator[C
     for number in range(12):
         assert clients["n1"].put(f"alone/{number}", b"before").status == 200
     for name in ("n2", "n3"):
-        cluster3.stop(name)
+        cluster3.pause(name)
     wait_until(lambda: list(clients["n1"].states().values()).count("self") == 1, "n1 to answer")
     wait_until(lambda: "alive" not in clients["n1"].states().values(), "n1 to suspect both peers")
     yield clients["n1"]
     for name in ("n2", "n3"):
-        cluster3.cont(name)
+        cluster3.resume(name)
     cluster3.wait_ready()
-    see_all(clients)
+    wait_all_alive(clients)
 
 
 def test_a_majority_lost_is_told_at_once(cluster3: ClusterHarness, n1_alone: Client) -> None:
@@ -69,7 +69,7 @@ def test_one_silent_node_holds_up_no_write(cluster3: ClusterHarness, clients: di
     keys = [f"silent/{silent}/{number}" for number in range(6)]
     for key in keys:
         assert clients["n1"].put(key, b"before").status == 200  # promises stand in the way of weak writes
-    cluster3.stop(silent)
+    cluster3.pause(silent)
     for name in left:
         wait_until(lambda name=name: clients[name].states()[silent] != "alive", f"{name} to suspect it")  # type: ignore[misc]
     for number, key in enumerate(keys):
@@ -80,28 +80,28 @@ def test_one_silent_node_holds_up_no_write(cluster3: ClusterHarness, clients: di
             written = client.put(key, level.encode(), consistency=level, w=2)
             assert (written.status, written.replicas) == (200, left), written
             assert client.get(key, consistency=level, r=2).body == level.encode()
-    cluster3.cont(silent)
+    cluster3.resume(silent)
     cluster3.wait_ready()
-    see_all(clients)
+    wait_all_alive(clients)
 
 
 def test_what_was_refused_never_appears(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     keys = [f"refused/{number}" for number in range(6)]
     versions = {key: clients["n1"].put(key, b"before").version for key in keys}
-    with Stream([cluster3.http_address("n1")], keys) as stream:
+    with WriteStream([cluster3.http_address("n1")], keys) as stream:
         stream.wait_acknowledged(3)
-        cluster3.stop("n2")
-        cluster3.stop("n3")
-        wait_until(lambda: all(told.refused for told in stream.told.values()), "refusals on every key")
-        cluster3.cont("n2")
-        cluster3.cont("n3")
+        cluster3.pause("n2")
+        cluster3.pause("n3")
+        wait_until(lambda: all(told.rejected for told in stream.histories.values()), "refusals on every key")
+        cluster3.resume("n2")
+        cluster3.resume("n3")
         stream.wait_acknowledged(1)
     for key in keys:
-        told = stream.told[key]
+        told = stream.histories[key]
         assert told.newest > versions[key]
         for client in clients.values():
             check_strong(client, told)
-    see_all(clients)
+    wait_all_alive(clients)
 
 
 def test_a_primary_that_was_paused_leaves_no_later_outcome_unknown(
@@ -109,17 +109,17 @@ def test_a_primary_that_was_paused_leaves_no_later_outcome_unknown(
 ) -> None:
     """What was promised to it before is worth nothing once others have proposed in its place."""
     asked = clients["n1"]
-    keys = [led_by(asked, "n2", f"proxy/{number}") for number in range(20)]
+    keys = [key_with_primary(asked, "n2", f"proxy/{number}") for number in range(20)]
     for key in keys:
         assert asked.put(key, b"by n2").status == 200
-    cluster3.stop("n2")
+    cluster3.pause("n2")
     wait_until(lambda: asked.states()["n2"] != "alive", "n1 to suspect it")
     for key in keys:
         assert asked.put(key, b"in its place").status == 200
-    cluster3.cont("n2")
+    cluster3.resume("n2")
     wait_until(lambda: asked.states()["n2"] == "alive", "n1 to hear it again")
     assert {key: asked.put(key, b"by n2 again").status for key in keys} == dict.fromkeys(keys, 200)
-    see_all(clients)
+    wait_all_alive(clients)
 
 
 @pytest.mark.parametrize("primary", ["n2", "n3"])
@@ -127,7 +127,7 @@ def test_a_stopped_primary_never_applies_a_step_twice(
     cluster3: ClusterHarness, clients: dict[str, Client], primary: str
 ) -> None:
     """A counter by compare-and-set: each acknowledged step counts once, each unknown one at most once."""
-    key = led_by(clients["n1"], primary, "counter")
+    key = key_with_primary(clients["n1"], primary, "counter")
     assert clients["n1"].put(key, b"0").status == 200
     over = threading.Event()
     asked_by = cluster3.others(primary)
@@ -153,12 +153,12 @@ def test_a_stopped_primary_never_applies_a_step_twice(
         for _ in range(2):
             begun = int(until_ok(lambda: clients["n1"].get(key)).body)
             wait_until(lambda begun=begun: int(clients["n1"].get(key).body or b"0") > begun, "the counter to move")  # type: ignore[misc]
-            cluster3.stop(primary)
+            cluster3.pause(primary)
             wait_until(lambda: clients["n1"].states()[primary] != "alive", f"{primary} to be suspected")
             begun = int(until_ok(lambda: clients["n1"].get(key)).body)
             wait_until(lambda begun=begun: _count_of(clients["n1"], key) > begun, "the counter to go on without it")  # type: ignore[misc]
-            cluster3.cont(primary)
-            see_all(clients)
+            cluster3.resume(primary)
+            wait_all_alive(clients)
         over.set()
         totals = [each.result() for each in counting]
     done = sum(total[0] for total in totals)
@@ -177,10 +177,10 @@ def test_nobody_waits_for_a_primary_that_was_stopped(cluster3: ClusterHarness, c
     """What was handed to it is unknown soon, and a read under a fence, which changes no value, goes to another."""
     client = clients["n1"]
     address = cluster3.http_address("n1")
-    key = led_by(client, "n3", "held")
+    key = key_with_primary(client, "n3", "held")
     assert client.put(key, b"before").status == 200
     granted = client.call("POST", "/v1/locks/held", b'{"owner": "o", "ttl": "60s"}', _JSON).json()
-    cluster3.stop("n3")
+    cluster3.pause("n3")
     began_s = time.monotonic()
     with ThreadPoolExecutor(3) as pool:  # all of them before n1 can know
         put = pool.submit(Client(address).put, key, b"late", timeout="60s")
@@ -191,23 +191,25 @@ def test_nobody_waits_for_a_primary_that_was_stopped(cluster3: ClusterHarness, c
     assert (put.result().status, put.result().code) == (504, "outcome-unknown")
     assert [result["code"] for result in batch.result().json()["results"]] == ["outcome-unknown"]
     assert time.monotonic() - began_s < 30, "an answer of n3 was waited for"
-    cluster3.cont("n3")
-    see_all(clients)
+    cluster3.resume("n3")
+    wait_all_alive(clients)
 
 
 def test_a_primary_that_wakes_up_drops_what_is_past_its_time(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
-    key = led_by(clients["n1"], "n3", "stale")  # never written, so that n3 would have to prepare, and would win
-    cluster3.stop("n3")
+    key = key_with_primary(
+        clients["n1"], "n3", "stale"
+    )  # never written, so that n3 would have to prepare, and would win
+    cluster3.pause("n3")
     late = clients["n1"].put(key, b"late", timeout="300ms")  # n1 can't know yet that n3 says nothing
     assert (late.status, late.json()["outcome"]) == (504, "unknown")
     wait_until(lambda: clients["n1"].states()["n3"] != "alive", "n3 to be suspected")
     after = until_ok(lambda: clients["n1"].put(key, b"after"))
-    cluster3.cont("n3")
-    see_all(clients)
+    cluster3.resume("n3")
+    wait_all_alive(clients)
     # What n1 had sent to n3 lies before these in the same connection, so it has been looked at by now.
-    wait_until(lambda: "unreachable" not in clients["n1"].held(key), "all replicas to answer")
+    wait_until(lambda: "unreachable" not in clients["n1"].replica_versions(key), "all replicas to answer")
     for client in (clients["n3"], clients["n1"], clients["n2"]):
         read = until_ok(lambda client=client: client.get(key))  # type: ignore[misc]
         assert (read.body, read.version) == (b"after", after.version)

@@ -12,10 +12,12 @@ import pytest
 import kvstore
 from kvstore.api import request_ids
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import CREATE, Answer, Client
+from tests.support.http_client import CREATE, Client, HttpResponse
 
 
-def send(cluster: ClusterHarness, node: str, line: str, key: str, body: bytes | None = None, **headers: str) -> Answer:
+def send(
+    cluster: ClusterHarness, node: str, line: str, key: str, body: bytes | None = None, **headers: str
+) -> HttpResponse:
     method, path = line.split()
     with closing(Client(cluster.http_address(node))) as client:
         return client.call(method, f"/v1/{path}", body, {"Idempotency-Key": key, **headers})

@@ -9,8 +9,8 @@ from itertools import permutations
 import pytest
 
 import kvstore
-from tests.e2e.cluster.mixed_cluster import MixedCluster, source_of
-from tests.support.http_client import Client, see_all, until_ok
+from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
+from tests.support.http_client import Client, until_ok, wait_all_alive
 
 pytestmark = pytest.mark.cluster
 
@@ -23,13 +23,13 @@ ROOMY = ("--value-bytes-max=2MiB", "--consistency=strong")
 def cluster(tmp_path_factory):
     """n1 runs the first release with idempotency keys, n2 has the same settings, and n3 has others."""
     folder = tmp_path_factory.mktemp("settings")
-    mixed = MixedCluster(folder, source_of("4ccdb3c", folder), "kvstore")
+    mixed = MixedCluster(folder, unpack_release("4ccdb3c", folder), "kvstore")
     mixed.old = {"n1"}
     mixed.node_flags = {"n1": ROOMY, "n2": ROOMY, "n3": ("--value-bytes-max=1KiB", "--consistency=weak")}
     with mixed:
         for name in mixed.names:
             with closing(Client(mixed.http_address(name))) as client:
-                see_all({name: client})
+                wait_all_alive({name: client})
                 until_ok(lambda: client.put("warm", b"", {"Idempotency-Key": "warm"}))
         yield mixed
 

@@ -11,7 +11,7 @@ def test_a_restart_of_each_node_in_turn_gives_no_client_an_error(cluster3: Clust
     with load.running():
         for name in cluster3.names:
             assert cluster3.terminate(name) == 0
-            load.go_on()
+            load.wait_for_steps()
             cluster3.restart(name)
     assert load.errors == []
     load.assert_nothing_is_lost()

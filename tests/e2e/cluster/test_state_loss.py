@@ -15,7 +15,7 @@ import pytest
 from kvstore.tools.local.readiness import unready_reason
 from tests.e2e.cluster.convergence import JSON, are_equal, dump, write_all
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, NoAnswer, until_ok
+from tests.support.http_client import Client, NoResponse, until_ok
 
 KEYS = 120
 PAGE = 4096
@@ -90,7 +90,7 @@ def metric(cluster: ClusterHarness, node: str, name: str) -> float:
     with closing(Client(cluster.http_address(node))) as client:
         try:
             lines = client.call("GET", "/metrics").body.decode().splitlines()
-        except NoAnswer:
+        except NoResponse:
             return -1
     return next((float(line.split()[-1]) for line in lines if line.startswith((name + " ", name + "{"))), -1)
 

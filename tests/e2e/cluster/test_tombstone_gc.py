@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import shortest_purge_after_s
 from tests.e2e.cluster.convergence import write_all
-from tests.e2e.cluster.skewed_cluster import BentCluster
+from tests.e2e.cluster.skewed_cluster import SkewedCluster
 from tests.support.cluster_harness import wait_until
 from tests.support.http_client import Client
 
@@ -31,7 +31,7 @@ def size(folder: Path) -> int:
 
 
 def test_what_is_deleted_goes_from_all_disks_and_stays_away(tmp_path: Path) -> None:
-    cluster = BentCluster(tmp_path)
+    cluster = SkewedCluster(tmp_path)
     cluster.flags += ["--purge-after-s", f"{SHORTEST_S:g}"]
     with cluster:
         client = Client(cluster.http_address("n1"))
@@ -44,7 +44,7 @@ def test_what_is_deleted_goes_from_all_disks_and_stays_away(tmp_path: Path) -> N
         wait_until(lambda: min(map(size, folders)) > KEYS * len(VALUE), "all of it to be in the databases")
         wait_until(lambda: [rows(folder) for folder in folders] == [KEYS + 1] * 3, "a row for each key")
         for name in cluster.names:  # together: they stay right for one another
-            cluster.bend(name, int(1000 * SHORTEST_S))
+            cluster.set_clock_offset(name, int(1000 * SHORTEST_S))
         wait_until(lambda: [rows(folder) for folder in folders] == [1] * 3, "all rows to go", interval_s=0.5)
         wait_until(lambda: max(map(size, folders)) < KEYS * len(VALUE) // 4, "the room to be given back", 60)
         for name in cluster.names:

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import CREATE, Client, if_match, kv_path, led_by, see_all, until_ok
+from tests.support.http_client import CREATE, Client, if_match, key_with_primary, kv_path, until_ok, wait_all_alive
 
 STEPS_MS = {"n1": -2_000, "n2": 0, "n3": 2_000}
 LEVELS = ("strong", "weak", "eventual")
@@ -92,7 +92,7 @@ def test_once_gone_gone(clients: dict[str, Client], name: str, level: str) -> No
 @pytest.mark.parametrize("leader", STEPS_MS)
 def test_a_create_succeeds_through_any_node(clients: dict[str, Client], name: str, leader: str) -> None:
     """As soon as one node, whose clock is ahead, has said that the value is gone."""
-    key = led_by(clients["n1"], leader, f"create/{name}")
+    key = key_with_primary(clients["n1"], leader, f"create/{name}")
     assert clients["n2"].put(key, b"old", ttl="1s", timeout=TIMEOUT).status == 200
     wait_until(lambda: clients["n3"].get(key, timeout=TIMEOUT).status == 404, "the old value to be gone")
     created = clients[name].put(key, b"new", CREATE, timeout=TIMEOUT)
@@ -114,7 +114,7 @@ def test_it_stays_gone_when_nodes_were_killed(cluster3: ClusterHarness, clients:
         cluster3.restart(name)
     for client in clients.values():
         client.close()
-    see_all(clients)
+    wait_all_alive(clients)
     for reader in clients.values():
         assert reader.get(key, timeout=TIMEOUT).status == 404
         assert until_ok(lambda reader=reader: reader.get(lasting, timeout=TIMEOUT)).body == b"v"  # type: ignore[misc]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from tests.e2e.cluster.mixed_cluster import MixedCluster, source_of
+from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import clean_environment, wait_until
 from tests.support.http_client import Client
@@ -26,7 +26,7 @@ BEFORE_REQUEST_IDS = "4ccdb3c"
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
     """Three nodes of the release."""
-    with MixedCluster(tmp_path, source_of(RELEASE, tmp_path)) as mixed:
+    with MixedCluster(tmp_path, unpack_release(RELEASE, tmp_path)) as mixed:
         yield mixed
 
 
@@ -37,33 +37,33 @@ def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: Mi
     load = SteadyLoad(cluster, lease_s=1.0)
     with load.running():
         for name in [*cluster.names, *reversed(cluster.names)]:
-            cluster.swap(name)
-            load.go_on()
+            cluster.switch_release(name)
+            load.wait_for_steps()
             assert read_every_kind(cluster, name) == before
     load.assert_nothing_is_lost()
 
-    cluster.swap("n1")
-    cluster.swap("n2")
+    cluster.switch_release("n1")
+    cluster.switch_release("n2")
     older_first = Cli(cluster.endpoints[::-1])
-    assert older_first("backup", str(cluster.folder / "backup")).code == older_first("trace", "old/weak").code == 0
+    assert older_first("backup", str(cluster.directory / "backup")).code == older_first("trace", "old/weak").code == 0
     touched = Cli([cluster.url("n3")])("touch", "old/weak", "--ttl", "1h")
     assert (touched.code, "older version" in touched.err) == (2, True), "3 would say that the key has no value"
     joining = cluster.add("n3")
     wait_until(
-        lambda: "does not support membership changes" in str(cluster.unready_because(joining)),
+        lambda: "does not support membership changes" in str(cluster.unready_reason(joining)),
         "the new node to say why it waits",
     )
     cluster.kill(joining)
     cluster.names.remove(joining)
-    staged = cluster.change("POST", "replicas", replicas=2)
-    refused = cluster.change("POST", "commit") if staged.status == 200 else staged
+    staged = cluster.call_cluster_api("POST", "replicas", replicas=2)
+    refused = cluster.call_cluster_api("POST", "commit") if staged.status == 200 else staged
     assert refused.status == 409, refused
     assert "n3" in refused.json()["detail"]
 
-    cluster.swap("n3")
-    assert cluster.change("POST", "replicas", replicas=2).status == 200
-    assert (committed := cluster.change("POST", "commit")).status < 300, committed
-    wait_until(lambda: cluster.change("GET", "progress").json()["state"] == "done", "the change to be done")
+    cluster.switch_release("n3")
+    assert cluster.call_cluster_api("POST", "replicas", replicas=2).status == 200
+    assert (committed := cluster.call_cluster_api("POST", "commit")).status < 300, committed
+    wait_until(lambda: cluster.call_cluster_api("GET", "progress").json()["state"] == "done", "the change to be done")
 
     assert cluster.terminate("n3") == 0
     database = (cluster.data("n3") / "kvstore.db").read_bytes()
@@ -83,7 +83,7 @@ def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: Mi
 
 @pytest.mark.timeout(300)
 def test_old_and_new_clients_see_no_error_during_an_upgrade_to_request_ids(tmp_path: Path) -> None:
-    source = source_of(BEFORE_REQUEST_IDS, tmp_path)
+    source = unpack_release(BEFORE_REQUEST_IDS, tmp_path)
     with (
         MixedCluster(tmp_path, source, "kvstore") as cluster,
         default_client_load(cluster, source) as old_errors,
@@ -91,13 +91,13 @@ def test_old_and_new_clients_see_no_error_during_an_upgrade_to_request_ids(tmp_p
     ):
         for name in cluster.names:
             assert old_errors() == new_errors() == []
-            cluster.swap(name)
+            cluster.switch_release(name)
         with closing(Client(cluster.http_address("n1"))) as client:
             wait_until(lambda: "kv-time" in client.call("GET", "/livez").headers, "the node to offer request ids")
         for _ in range(2):  # In the first round, the new client learns that it can use request ids.
             assert old_errors() == new_errors() == []
         # A write that is in doubt during a rollback may stay unknown, but the final check allows none to count twice.
-        cluster.swap("n1")
+        cluster.switch_release("n1")
         assert old_errors() == []
         assert {kind for _, kind, _ in new_errors()} <= {"OutcomeUnknown"}
 

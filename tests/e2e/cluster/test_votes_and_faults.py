@@ -14,7 +14,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from tests.support.faulty_links import Links
+from tests.support.faulty_links import ProxiedCluster
 
 VOTES_MIN = 500
 FAULTS_MIN = 3
@@ -25,12 +25,12 @@ SECTIONS_MIN = 10
 
 
 @pytest.fixture
-def links(tmp_path: Path) -> Iterator[Links]:
-    with Links(tmp_path) as links:
+def links(tmp_path: Path) -> Iterator[ProxiedCluster]:
+    with ProxiedCluster(tmp_path) as links:
         yield links
 
 
-async def propose(session: aiohttp.ClientSession, links: Links, node: str, vote: str, candidate: str) -> Any:
+async def propose(session: aiohttp.ClientSession, links: ProxiedCluster, node: str, vote: str, candidate: str) -> Any:
     """The answer's status and winner; None where none came."""
     proposal = {"candidate": candidate, "value": {"of": candidate}}
     try:
@@ -45,7 +45,7 @@ async def propose(session: aiohttp.ClientSession, links: Links, node: str, vote:
     return None
 
 
-async def faults(links: Links, were_enough: asyncio.Event, is_over: asyncio.Event) -> None:
+async def faults(links: ProxiedCluster, were_enough: asyncio.Event, is_over: asyncio.Event) -> None:
     """Cuts a node off, heals, kills a node, starts it again, and so on."""
     chance = random.Random(7)
     for count in itertools.count():
@@ -65,7 +65,7 @@ async def faults(links: Links, were_enough: asyncio.Event, is_over: asyncio.Even
         await asyncio.sleep(0.5)
 
 
-async def test_every_vote_has_one_winner(links: Links) -> None:
+async def test_every_vote_has_one_winner(links: ProxiedCluster) -> None:
     winners: defaultdict[str, Counter[str]] = defaultdict(Counter)
     decided_here: Counter[str] = Counter()
     were_enough = asyncio.Event()
@@ -108,7 +108,7 @@ async def test_every_vote_has_one_winner(links: Links) -> None:
         assert len(winners) >= VOTES_MIN
 
 
-async def test_never_two_holders_while_links_are_cut_and_nodes_die(links: Links) -> None:
+async def test_never_two_holders_while_links_are_cut_and_nodes_die(links: ProxiedCluster) -> None:
     """What is held is held until it is released or its lease is over by the holder's own, stricter count."""
     held: dict[str, tuple[str, float]] = {}
     sections: Counter[str] = Counter()

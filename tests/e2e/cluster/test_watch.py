@@ -22,11 +22,11 @@ import kvstore
 from tests.contracts.stores.test_watches import kinds
 from tests.integration.kvstore.tools.verify.test_timeline import needs_chromium
 from tests.support import repository
-from tests.support.cli_runner import Cli, do, wait_said
+from tests.support.cli_runner import Cli, run_cluster_commands, wait_for_stderr
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.faulty_links import Links
+from tests.support.faulty_links import ProxiedCluster
 from tests.support.headless_browser import browsing
-from tests.support.tokens import ROOT, ask
+from tests.support.tokens import ROOT_TOKEN, call_with_token
 
 Events = Iterator[dict[str, Any]]
 REPORT = b"""<script>new MutationObserver(() => navigator.sendBeacon("/", JSON.stringify(
@@ -34,14 +34,14 @@ REPORT = b"""<script>new MutationObserver(() => navigator.sendBeacon("/", JSON.s
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Links]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster]:
     flags = ["--allowed-hosts", "allowed.test", "--connections-max", "32", "--requests-in-flight-max", "16"]
-    with Links(tmp_path_factory.mktemp("watch"), flags=flags) as nodes:
+    with ProxiedCluster(tmp_path_factory.mktemp("watch"), flags=flags) as nodes:
         yield nodes
 
 
 @pytest.fixture
-def db(cluster: Links) -> Iterator[kvstore.Client]:
+def db(cluster: ProxiedCluster) -> Iterator[kvstore.Client]:
     cluster.wait_ready()
     with kvstore.connect(cluster.url("n3"), timeout=30) as client:
         yield client
@@ -63,17 +63,17 @@ def watching(cluster: ClusterHarness, node: str, query: str, after: str = "", to
         yield events()
 
 
-def test_watchers_count_neither_as_connections_nor_as_requests(cluster: Links, db: kvstore.Client) -> None:
+def test_watchers_count_neither_as_connections_nor_as_requests(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     with ExitStack() as stack:
         streams = [stack.enter_context(watching(cluster, "n3", f"many/{number}/")) for number in range(50)]
         for number, events in enumerate(streams):
             assert db.put(f"many/{number}/key", "").version == next(events)["version"]
 
 
-def test_a_slow_reader_is_told_and_goes_on(cluster: Links, db: kvstore.Client) -> None:
+def test_a_slow_reader_is_told_and_goes_on(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     def is_dropped() -> bool:
         db.put("slow/large", b"\1" * 500_000)
-        return b"kvstore_watch_resets_total 0" not in ask(cluster, "n2", "", "GET", "/metrics").body
+        return b"kvstore_watch_resets_total 0" not in call_with_token(cluster, "n2", "", "GET", "/metrics").body
 
     with watching(cluster, "n2", "slow/&values=true") as events:
         wait_until(is_dropped, "events to be dropped")
@@ -81,7 +81,7 @@ def test_a_slow_reader_is_told_and_goes_on(cluster: Links, db: kvstore.Client) -
         assert db.put("slow/last", "").version in (event["version"] for event in events)
 
 
-def test_another_node_tells_what_happened_while_nobody_watched(cluster: Links, db: kvstore.Client) -> None:
+def test_another_node_tells_what_happened_while_nobody_watched(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     with watching(cluster, "n1", "gap/") as events:
         db.put("gap/brief", "", ttl=0.5)
         first = next(events)
@@ -99,11 +99,11 @@ def test_another_node_tells_what_happened_while_nobody_watched(cluster: Links, d
                 seen.add((event["key"], event["kind"]))
 
 
-def test_a_node_that_is_cut_off_says_so_and_the_client_moves_on(cluster: Links, db: kvstore.Client) -> None:
+def test_a_node_that_is_cut_off_says_so_and_the_client_moves_on(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     with kvstore.connect(cluster.endpoints) as client, client.watch("cut/") as watch:
         with watching(cluster, "n1", "cut/") as events:
             cluster.cut(["n1"], ["n2", "n3"])
-            ask(cluster, "n1", "", "PUT", "/v1/kv/cut/alone?consistency=eventual")
+            call_with_token(cluster, "n1", "", "PUT", "/v1/kv/cut/alone?consistency=eventual")
             db.put("cut/others", "")
             assert list(events) == []
         with pytest.raises(HTTPError, match="503") as refusal, watching(cluster, "n1", "cut/&timeout=10ms"):
@@ -114,7 +114,7 @@ def test_a_node_that_is_cut_off_says_so_and_the_client_moves_on(cluster: Links, 
         assert kinds(watch) == {("put", "cut/alone")}
 
 
-def test_the_command_shows_events_or_runs_another_for_each(cluster: Links, db: kvstore.Client) -> None:
+def test_the_command_shows_events_or_runs_another_for_each(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     cli = Cli(cluster.endpoints)
     script = 'echo "$KVSTORE_EVENT_KIND $KVSTORE_EVENT_KEY $(cat)"; exit 1'
     with (
@@ -122,8 +122,8 @@ def test_the_command_shows_events_or_runs_another_for_each(cluster: Links, db: k
         cli.started("watch", "cli/", "--", "sh", "-c", script) as runs,
     ):
         try:
-            wait_said(shows, b"watching")
-            wait_said(runs, b"watching")
+            wait_for_stderr(shows, b"watching")
+            wait_for_stderr(runs, b"watching")
             for value in ("one", "two"):
                 db.put("cli/a b", value)
                 assert json.loads(shows.stdout.readline())["value"] == value
@@ -134,13 +134,13 @@ def test_the_command_shows_events_or_runs_another_for_each(cluster: Links, db: k
     assert cli("watch", "cli/", "--", "no-such-program").code == 2
     with cli.started("watch", "--", "sh") as mistaken:
         try:
-            wait_said(mistaken, b"as the prefix")
+            wait_for_stderr(mistaken, b"as the prefix")
         finally:
             mistaken.terminate()
 
 
 @needs_chromium
-def test_the_page_shows_a_prefix_live(cluster: Links, db: kvstore.Client, tmp_path: Path) -> None:
+def test_the_page_shows_a_prefix_live(cluster: ProxiedCluster, db: kvstore.Client, tmp_path: Path) -> None:
     page = (repository.ROOT / "examples/live.html").read_bytes()
     shown = queue.Queue()
 
@@ -162,7 +162,9 @@ def test_the_page_shows_a_prefix_live(cluster: Links, db: kvstore.Client, tmp_pa
             assert ["<b>é</b>"] in tables
 
 
-def test_an_event_source_is_told_to_retry_while_its_node_has_no_quorum(cluster: Links, db: kvstore.Client) -> None:
+def test_an_event_source_is_told_to_retry_while_its_node_has_no_quorum(
+    cluster: ProxiedCluster, db: kvstore.Client
+) -> None:
     def opened(query: str, **headers: str) -> Any:
         headers |= {"Accept": "text/event-stream", "Cache-Control": "no-cache", "Origin": "http://allowed.test"}
         request = Request(cluster.url("n1", f"/v1/watch?prefix=source/&{query}"), headers=headers)
@@ -187,7 +189,7 @@ def test_an_event_source_is_told_to_retry_while_its_node_has_no_quorum(cluster: 
     ("number", "script"),
     [(signal.SIGTERM, "sleep 600 & echo started; wait"), (signal.SIGKILL, "echo started; exec sleep 600")],
 )
-def test_the_command_ends_with_its_watch(cluster: Links, db: kvstore.Client, number: int, script: str) -> None:
+def test_the_command_ends_with_its_watch(cluster: ProxiedCluster, db: kvstore.Client, number: int, script: str) -> None:
     db.put("ending/key", "")
     with Cli(cluster.endpoints).started("watch", "ending/", "--initial", "--", "sh", "-c", script) as watch:
         assert watch.stdout.readline() == b"started\n"
@@ -203,7 +205,7 @@ def test_a_stream_goes_on_where_its_node_stays_and_ends_where_it_leaves(tmp_path
         watching(nodes, "n1", "") as staying,
         watching(nodes, "n3", "") as leaving,
     ):
-        epoch = do(Cli(nodes.endpoints), "leave n2", "leave n3", "commit")["epoch"]
+        epoch = run_cluster_commands(Cli(nodes.endpoints), "leave n2", "leave n3", "commit")["epoch"]
         db.put("after", "")
         event = next(staying)
         assert (event["key"], event["id"].partition("-")[0]) == ("after", f"{epoch:x}"), "it needs nobody who has left"
@@ -211,17 +213,19 @@ def test_a_stream_goes_on_where_its_node_stays_and_ends_where_it_leaves(tmp_path
 
 
 def test_tokens_restarts_and_a_new_member(tmp_path: Path) -> None:
-    (tmp_path / "root").write_text(ROOT)
+    (tmp_path / "root").write_text(ROOT_TOKEN)
     with (
         ClusterHarness(tmp_path, 1, flags=["--root-token-file", str(tmp_path / "root")]) as alone,
-        kvstore.connect(alone.endpoints, token=ROOT, timeout=30) as db,
+        kvstore.connect(alone.endpoints, token=ROOT_TOKEN, timeout=30) as db,
     ):
-        token = ask(alone, "n1", ROOT, "POST", "/v1/tokens", name="shop", allow=["read:app"]).json()["token"]
+        token = call_with_token(alone, "n1", ROOT_TOKEN, "POST", "/v1/tokens", name="shop", allow=["read:app"]).json()[
+            "token"
+        ]
         with watching(alone, "n1", "", token=token) as events:
             db.put("apple", "")
             db.put("app/1", "")
             assert next(events)["key"] == "app/1"
-            ask(alone, "n1", ROOT, "DELETE", "/v1/tokens/shop")
+            call_with_token(alone, "n1", ROOT_TOKEN, "DELETE", "/v1/tokens/shop")
             assert list(events) == []
 
         with db.watch("") as watch:
@@ -231,12 +235,12 @@ def test_tokens_restarts_and_a_new_member(tmp_path: Path) -> None:
             assert (kinds(watch), watch.resets) == ({("delete", "apple")}, 1)
 
             alone.add()
-            do(Cli([alone.url("n1")], {"KVSTORE_TOKEN": ROOT}), "join n2", "commit")
+            run_cluster_commands(Cli([alone.url("n1")], {"KVSTORE_TOKEN": ROOT_TOKEN}), "join n2", "commit")
             db.put("app/2", "")
             assert kinds(watch) == {("put", "app/2")}
 
 
-def test_a_watch_that_nobody_closes_ends_quietly_with_its_program(cluster: Links) -> None:
+def test_a_watch_that_nobody_closes_ends_quietly_with_its_program(cluster: ProxiedCluster) -> None:
     program = "import gc, kvstore, sys; db = kvstore.connect(sys.argv[1]); db.watch('x/').next(0.01); gc.collect()"
     ended = subprocess.run([sys.executable, "-c", program, cluster.url("n1")], capture_output=True, check=True)
     assert ended.stderr == b""

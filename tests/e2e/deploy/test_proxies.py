@@ -22,7 +22,7 @@ import pytest
 from kvstore.tls.authority import Authority
 from tests.e2e.deploy.proxies import running
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import ANSWER_TIMEOUT_S
+from tests.support.http_client import RESPONSE_TIMEOUT_S
 
 pytestmark = pytest.mark.cluster
 ROOT_TOKEN = "the-root-token-of-this-test"
@@ -103,7 +103,7 @@ class Door:
 
     def __post_init__(self) -> None:
         self._tls = ssl.create_default_context(cafile=self.authority.cert)
-        self.kept = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=ANSWER_TIMEOUT_S, context=self._tls)
+        self.kept = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=RESPONSE_TIMEOUT_S, context=self._tls)
 
     def begin(self, who: str, method: str, path: str, body: str | None) -> None:
         headers = {"Authorization": f"Bearer {self.tokens[who]}"} if who else {}
@@ -123,7 +123,7 @@ class Door:
     def send(self, *pieces: str) -> str:
         """All that is answered to them on a new connection. Others ask after each, so that it travels alone."""
         answered = b""
-        plain = socket.create_connection(("127.0.0.1", self.port), ANSWER_TIMEOUT_S)
+        plain = socket.create_connection(("127.0.0.1", self.port), RESPONSE_TIMEOUT_S)
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         with self._tls.wrap_socket(plain, server_hostname="localhost") as wire:
             for piece in (*pieces, LAST):

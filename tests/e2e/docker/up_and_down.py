@@ -21,7 +21,7 @@ from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
 from tests.support.deployment_files import Query, dashboard_queries
 from tests.support.http_client import Client
-from tests.support.write_stream import Stream, check_strong
+from tests.support.write_stream import WriteStream, check_strong
 
 pytestmark = [
     pytest.mark.timeout(1800),
@@ -196,7 +196,7 @@ def test_services_are_added_and_taken_away_under_load(compose: Compose, cli: Cli
     first = [compose.containers(node) for node in NODES]
     addresses = [compose.endpoint(node).removeprefix("http://") for node in NODES]
     assert cli("put", "moved", "6").code == 0
-    with Stream(addresses, [f"stream/{number}" for number in range(4)], timeout="30s") as stream:
+    with WriteStream(addresses, [f"stream/{number}" for number in range(4)], timeout="30s") as stream:
         compose("up", "-d", profiles=["grow"])
         wait_until(lambda: len(cli("status").json()["candidates"]) == 2, "n4 and n5 to call")
         for command in ("join n4", "join n5", "plan", "commit"):
@@ -211,6 +211,6 @@ def test_services_are_added_and_taken_away_under_load(compose: Compose, cli: Cli
 
     assert [compose.containers(node) for node in NODES] == first
     with closing(Client(addresses[0])) as client:
-        for told in stream.told.values():
-            assert (told.unknown, told.refused) == (set(), set())
+        for told in stream.histories.values():
+            assert (told.unknown, told.rejected) == (set(), set())
             check_strong(client, told)

@@ -90,7 +90,7 @@ def test_a_node_waits_until_its_certificate_is_valid(tmp_path: Path) -> None:
     with closing(ClusterHarness(tmp_path, 1, replicas=1, flags=flags)) as cluster:
         cluster.spawn("n1")
         wait_until(lambda: "is not yet valid" in cluster.log("n1"), "the node to say what it waits for")
-        assert cluster.unready_because("n1") is not None
+        assert cluster.unready_reason("n1") is not None
 
         install_certificate(timedelta(seconds=2))
         cluster.wait_ready()

@@ -16,34 +16,36 @@ from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 from tests.integration.kvstore.tools.verify.test_timeline import CHROMIUM, needs_chromium
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.faulty_links import Links
-from tests.support.http_client import Answer, Client, kv_path, until_ok
+from tests.support.faulty_links import ProxiedCluster
+from tests.support.http_client import Client, HttpResponse, kv_path, until_ok
 from tests.support.retrying import until_it_passes
-from tests.support.tokens import ROOT
+from tests.support.tokens import ROOT_TOKEN
 
 pytestmark = needs_chromium
 expect.set_options(timeout=40_000)
 
-AS_ROOT = {"Authorization": f"Bearer {ROOT}", "Content-Type": "application/json"}
+AS_ROOT = {"Authorization": f"Bearer {ROOT_TOKEN}", "Content-Type": "application/json"}
 MARKUP = '<img src=x onerror="alert(1)">'
 ODD_KEY = f"app/../{MARKUP}?#%+&" + "long" * 30
 VALUES = {ODD_KEY: MARKUP.encode(), "app/binary": b"\xff\x00\x01", "app/large": "€".encode() * 300_000, "secret": b"s"}
 
 
-def ask(cluster: ClusterHarness, method: str, path: str, body: Any = None) -> Answer:
+def ask(cluster: ClusterHarness, method: str, path: str, body: Any = None) -> HttpResponse:
     with closing(Client(cluster.http_address("n1"))) as client:
         return client.call(method, path, json.dumps(body).encode() if isinstance(body, dict) else body, AS_ROOT)
 
 
-def put(cluster: Links, key: str, value: bytes, w: str = "all") -> None:
+def put(cluster: ProxiedCluster, key: str, value: bytes, w: str = "all") -> None:
     until_ok(lambda: ask(cluster, "PUT", kv_path(key, w=w), value))
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Links]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster]:
     folder = tmp_path_factory.mktemp("console")
-    (folder / "root").write_text(ROOT)
-    with Links(folder, flags=["--root-token-file", str(folder / "root"), "--anti-entropy-interval-s", "3600"]) as nodes:
+    (folder / "root").write_text(ROOT_TOKEN)
+    with ProxiedCluster(
+        folder, flags=["--root-token-file", str(folder / "root"), "--anti-entropy-interval-s", "3600"]
+    ) as nodes:
         for key, value in VALUES.items():
             put(nodes, key, value)
         yield nodes
@@ -56,7 +58,7 @@ def browser() -> Iterator[Browser]:
 
 
 @pytest.fixture
-def page(browser: Browser, cluster: Links) -> Iterator[Page]:
+def page(browser: Browser, cluster: ProxiedCluster) -> Iterator[Page]:
     """As wide as a phone. No script may fail, break the policy, or ask anybody but its node."""
     faults: list[object] = []
     with browser.new_context(viewport={"width": 360, "height": 740}, base_url=cluster.url("n1")) as context:
@@ -69,7 +71,7 @@ def page(browser: Browser, cluster: Links) -> Iterator[Page]:
     assert faults == []
 
 
-def sign_in(page: Page, token: str = ROOT) -> None:
+def sign_in(page: Page, token: str = ROOT_TOKEN) -> None:
     expect(page.get_by_label("Token")).to_be_focused()
     page.keyboard.insert_text(token)
     page.keyboard.press("Enter")
@@ -85,7 +87,7 @@ def follow(page: Page, name: str) -> None:
     page.get_by_role("link", name=name, exact=True).press("Enter")
 
 
-def test_a_limited_token_sees_its_own_keys_as_text_until_it_is_revoked(page: Page, cluster: Links) -> None:
+def test_a_limited_token_sees_its_own_keys_as_text_until_it_is_revoked(page: Page, cluster: ProxiedCluster) -> None:
     token = ask(cluster, "POST", "/v1/tokens", {"name": "app", "allow": ["read:app/"]}).json()["token"]
     with page.expect_response(re.compile("whoami")) as refusal:
         sign_in(page, "wrong")
@@ -116,7 +118,7 @@ def test_a_limited_token_sees_its_own_keys_as_text_until_it_is_revoked(page: Pag
     expect(page.get_by_label("Token")).to_be_visible()
 
 
-def test_replicas_are_compared_page_by_page_without_what_is_deleted(cluster: Links) -> None:
+def test_replicas_are_compared_page_by_page_without_what_is_deleted(cluster: ProxiedCluster) -> None:
     until_ok(lambda: ask(cluster, "DELETE", kv_path("app/gone", w="all")))
 
     def go_through() -> None:
@@ -133,7 +135,9 @@ def test_replicas_are_compared_page_by_page_without_what_is_deleted(cluster: Lin
     until_it_passes(go_through)
 
 
-def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(page: Page, cluster: Links) -> None:
+def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(
+    page: Page, cluster: ProxiedCluster
+) -> None:
     put(cluster, "price", b"old")
     cluster.cut(["n3"], ["n1", "n2"])
     put(cluster, "price", b"new", w="quorum")
@@ -171,7 +175,7 @@ def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(pa
     cluster.heal()
 
 
-def test_levels_are_tried_while_nodes_are_away(page: Page, cluster: Links) -> None:
+def test_levels_are_tried_while_nodes_are_away(page: Page, cluster: ProxiedCluster) -> None:
     sign_in(page)
     follow(page, "Consistency levels")
     cluster.cut(["n1"], ["n2", "n3"])

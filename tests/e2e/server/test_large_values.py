@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.http_client import Answer, Client
+from tests.support.http_client import Client, HttpResponse
 
 MIB = 1 << 20
 KEYS = [f"large/{number:02}" for number in range(40)]
@@ -30,7 +30,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
         yield cluster
 
 
-def call(node: ClusterHarness, method: str, path: str, body: Any = None, **headers: str) -> Answer:
+def call(node: ClusterHarness, method: str, path: str, body: Any = None, **headers: str) -> HttpResponse:
     if isinstance(body, list):
         body = json.dumps({"operations": body}).encode()
     headers = {"Content-Type": "application/json"} | {name.replace("_", "-"): text for name, text in headers.items()}

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until
-from tests.support.http_client import Client, NoAnswer, kv_path, see_all, until_ok
+from tests.support.http_client import Client, NoResponse, kv_path, until_ok, wait_all_alive
 
 LEVELS = ("strong", "weak", "eventual")
 
@@ -26,7 +26,7 @@ def test_versions_only_grow_over_kills(cluster3: ClusterHarness, clients: dict[s
         clients[victim].close()
         cluster3.kill(victim)
         cluster3.restart(victim)
-        see_all(clients)
+        wait_all_alive(clients)
         seen += [_put(clients[name], "grow", consistency=level, w=3) for name in (victim, *cluster3.others(victim))]
     assert seen == sorted(set(seen))
 
@@ -41,7 +41,7 @@ def test_versions_only_grow_when_all_are_killed_at_once(cluster3: ClusterHarness
         for name in cluster3.names:
             cluster3.spawn(name)
         cluster3.wait_ready()
-        see_all(clients)
+        wait_all_alive(clients)
         assert until_ok(lambda: clients["n2"].get("grow/all")).version == seen[-1]
     assert seen == sorted(set(seen))
 
@@ -78,7 +78,7 @@ def n3_ended(cluster3: ClusterHarness, clients: dict[str, Client]) -> Iterator[C
     assert cluster3.terminate("n3") == 0
     yield cluster3
     cluster3.restart("n3")
-    see_all(clients)
+    wait_all_alive(clients)
     assert clients["n3"].get("folder", consistency="weak").body == b"kept"
 
 
@@ -138,7 +138,7 @@ class Users:
         while not self._over.is_set():
             try:
                 answer = client.put(f"drain/{number}", body) if number % 2 else client.get(f"drain/{number - 1}")
-            except NoAnswer as error:
+            except NoResponse as error:
                 self.told["refused" if not error.sent else f"cut off: {type(error.__cause__).__name__}"] += 1
                 if not error.sent:
                     return
@@ -167,7 +167,7 @@ def test_a_slow_write_under_way_is_answered_before_the_node_ends(
 ) -> None:
     """w=3 with a silent replica takes as long as its timeout: SIGTERM meets it half-way."""
     clients["n1"].put("slow", b"before")
-    cluster3.stop("n3")
+    cluster3.pause("n3")
     with ThreadPoolExecutor(1) as pool:
         slow = pool.submit(lambda: Client(cluster3.http_address("n1")).put("slow", b"after", w=2, timeout="1500ms"))
         slower = Client(cluster3.http_address("n2"))
@@ -183,7 +183,7 @@ def test_a_slow_write_under_way_is_answered_before_the_node_ends(
         assert cluster3.terminate("n2") == 0
         answer = waiting.result()
     assert (answer.status, answer.json()["outcome"]) in {(504, "unknown"), (503, "not-applied")}, answer
-    cluster3.cont("n3")
+    cluster3.resume("n3")
     cluster3.restart("n2")
     clients["n2"].close()
-    see_all(clients)
+    wait_all_alive(clients)

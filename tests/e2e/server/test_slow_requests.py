@@ -27,8 +27,8 @@ from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 from kvstore.tools.verify.faults.links import links_between
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.faulty_links import Links
-from tests.support.http_client import Client, led_by, see_all, until_ok
+from tests.support.faulty_links import ProxiedCluster
+from tests.support.http_client import Client, key_with_primary, until_ok, wait_all_alive
 from tests.support.retrying import until_it_passes
 
 FAULT_S = 0.4
@@ -47,11 +47,11 @@ class Collector(BaseHTTPRequestHandler):
 
 
 @pytest.fixture(scope="module")
-def cluster3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Links]:
+def cluster3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster]:
     """n3 sends spans."""
     with HTTPServer(("127.0.0.1", 0), Collector) as collector:
         threading.Thread(target=collector.serve_forever, args=(0.02,), daemon=True).start()
-        cluster = Links(tmp_path_factory.mktemp("slow"))
+        cluster = ProxiedCluster(tmp_path_factory.mktemp("slow"))
         cluster.node_environment["n3"] = {
             "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{collector.server_port}",
             "OTEL_EXPORTER_OTLP_HEADERS": "x-team=ours",
@@ -63,26 +63,26 @@ def cluster3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Links]:
 
 
 @contextmanager
-def held_disk(cluster: Links, name: str) -> Iterator[None]:
+def held_disk(cluster: ProxiedCluster, name: str) -> Iterator[None]:
     with closing(sqlite3.connect(cluster.data(name) / DATABASE_NAME, timeout=60)) as other_program:
         other_program.execute("BEGIN IMMEDIATE")
         yield
 
 
 @contextmanager
-def far(cluster: Links, name: str) -> Iterator[None]:
+def far(cluster: ProxiedCluster, name: str) -> Iterator[None]:
     cluster.change(links_between([name], cluster.others(name)), delay_s=FAULT_S / 2)
     yield
     cluster.heal()
 
 
 @contextmanager
-def paused(cluster: Links, name: str) -> Iterator[None]:
-    cluster.stop(name)
+def paused(cluster: ProxiedCluster, name: str) -> Iterator[None]:
+    cluster.pause(name)
     try:
         yield
     finally:
-        cluster.cont(name)
+        cluster.resume(name)
 
 
 def slow_lines(cluster: ClusterHarness, containing: str = "") -> list[dict[str, Any]]:
@@ -95,11 +95,15 @@ def slow_lines(cluster: ClusterHarness, containing: str = "") -> list[dict[str, 
     [(held_disk, "n3", "disk"), (far, "n3", "network"), (paused, "n2", "stall"), (paused, "n1", "door")],
 )
 def test_the_log_names_cause_and_node(
-    cluster3: Links, clients: Clients, fault: Callable[..., AbstractContextManager[None]], node: str, cause: str
+    cluster3: ProxiedCluster,
+    clients: Clients,
+    fault: Callable[..., AbstractContextManager[None]],
+    node: str,
+    cause: str,
 ) -> None:
     def hold_up_a_write() -> None:
-        see_all(clients)
-        key = led_by(clients["n1"], "n2", uuid4().hex)
+        wait_all_alive(clients)
+        key = key_with_primary(clients["n1"], "n2", uuid4().hex)
         with ThreadPoolExecutor() as beside, fault(cluster3, node):
             beside.submit(clients["n1"].put, key, b"a private value", w="all")
             time.sleep(FAULT_S)
@@ -110,11 +114,11 @@ def test_the_log_names_cause_and_node(
     assert "private" not in cluster3.log("n1")
 
 
-def test_trace_reads_unless_told_to_write(cluster3: Links, clients: Clients) -> None:
+def test_trace_reads_unless_told_to_write(cluster3: ProxiedCluster, clients: Clients) -> None:
     def trace_a_new_key() -> None:
-        see_all(clients)
+        wait_all_alive(clients)
         cli = Cli(cluster3.endpoints[:1])
-        key = led_by(clients["n1"], "n2", uuid4().hex)
+        key = key_with_primary(clients["n1"], "n2", uuid4().hex)
         absent = cli("trace", key, KVSTORE_WRITE="no")
         assert absent.code == 0, absent.err
         assert (absent.json()["status"], clients["n1"].get(key).status) == (404, 404)
@@ -131,11 +135,11 @@ def test_trace_reads_unless_told_to_write(cluster3: Links, clients: Clients) -> 
     until_it_passes(trace_a_new_key)
 
 
-def test_a_slow_replica_is_blamed_only_where_it_is_waited_for(cluster3: Links, clients: Clients) -> None:
+def test_a_slow_replica_is_blamed_only_where_it_is_waited_for(cluster3: ProxiedCluster, clients: Clients) -> None:
     def write_past_a_held_disk() -> None:
-        see_all(clients)
+        wait_all_alive(clients)
         cli = Cli(cluster3.endpoints[:1])
-        key = led_by(clients["n1"], "n1", uuid4().hex)
+        key = key_with_primary(clients["n1"], "n1", uuid4().hex)
         until_ok(lambda: clients["n1"].put(key, b"n3 takes writes", w="all"))
         with held_disk(cluster3, "n3"):
             failed = cli("trace", key, "--write", "v", "-w", "all", "--timeout", "500ms")
@@ -148,9 +152,9 @@ def test_a_slow_replica_is_blamed_only_where_it_is_waited_for(cluster3: Links, c
     until_it_passes(write_past_a_held_disk)
 
 
-def test_a_story_of_several_steps_has_no_rows_of_other_requests(cluster3: Links, clients: Clients) -> None:
-    see_all(clients)
-    key = led_by(clients["n1"], "n2", uuid4().hex)
+def test_a_story_of_several_steps_has_no_rows_of_other_requests(cluster3: ProxiedCluster, clients: Clients) -> None:
+    wait_all_alive(clients)
+    key = key_with_primary(clients["n1"], "n2", uuid4().hex)
     is_over = threading.Event()
 
     def read_beside() -> None:
@@ -175,8 +179,8 @@ def test_a_story_of_several_steps_has_no_rows_of_other_requests(cluster3: Links,
     assert "read from n1" not in rows
 
 
-def test_spans_join_the_trace_of_the_application(cluster3: Links, clients: Clients) -> None:
-    see_all(clients)
+def test_spans_join_the_trace_of_the_application(cluster3: ProxiedCluster, clients: Clients) -> None:
+    wait_all_alive(clients)
     tracer = TracerProvider().get_tracer("shop")
     with kvstore.connect(cluster3.url("n3"), timeout=60) as store:
         for _ in range(3):  # from the second on they take the quick lane

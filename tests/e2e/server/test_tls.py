@@ -31,10 +31,18 @@ from kvstore.cluster.link.handshake import (
 from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.tls_cluster import ask, dial, encrypt, flags_of, logged, request, trusting
+from tests.support.tls_cluster import (
+    client_context,
+    dial,
+    enable_tls,
+    encode_request,
+    exchange,
+    tls_flags,
+    wait_for_log,
+)
 
 CONNECTIONS_MAX = 16
-LIVE = request("GET /livez")
+LIVE = encode_request("GET /livez")
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +55,7 @@ def node(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iter
     flags = ["--tls-client-ca", str(authority.cert), "--connections-max", str(CONNECTIONS_MAX)]
     flags += ["--audit-log", str(authority.folder / "audit")]
     authority.node("n1", ["db.example.org"])
-    with encrypt(ClusterHarness(tmp_path_factory.mktemp("tls"), 1, flags=flags), authority) as cluster:
+    with enable_tls(ClusterHarness(tmp_path_factory.mktemp("tls"), 1, flags=flags), authority) as cluster:
         yield cluster
         assert "Traceback" not in cluster.logs()
 
@@ -58,7 +66,7 @@ def https(node: ClusterHarness) -> socket.socket:
 
 def metric(node: ClusterHarness, name: str) -> float:
     with https(node) as connection:
-        lines = ask(connection, request("GET /metrics"))[1].decode().splitlines()
+        lines = exchange(connection, encode_request("GET /metrics"))[1].decode().splitlines()
     return next((float(line.split()[-1]) for line in lines if line.startswith(f"kvstore_{name} ")), 0)
 
 
@@ -73,12 +81,12 @@ def greet(connection: socket.socket, greeting: HandshakeMessage) -> HandshakeMes
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_values_of_every_size_come_back(node: ClusterHarness, authority: Authority, version: ssl.TLSVersion) -> None:
-    tls = trusting(authority.cert, authority.client("app"))
+    tls = client_context(authority.cert, authority.client("app"))
     tls.maximum_version = version
     with dial(node.http_address("n1"), tls, "db.example.org") as connection:
         for value in map(os.urandom, (0, 1, 1, 16_384, 16_385, 1 << 20)):
-            assert ask(connection, request("PUT /v1/kv/k", value))[0] == 200
-            assert ask(connection, request("GET /v1/kv/k", host="db.example.org")) == (200, value)
+            assert exchange(connection, encode_request("PUT /v1/kv/k", value))[0] == 200
+            assert exchange(connection, encode_request("GET /v1/kv/k", host="db.example.org")) == (200, value)
         connection.unwrap()
     wait_until(lambda: '"certificate":"app"' in (authority.folder / "audit").read_text(), "the audit log to name it")
 
@@ -104,8 +112,11 @@ def test_a_bad_certificate_is_named_on_both_sides(
     address = node.http_address("n1") if port == "http" else node.peer_address("n1")
     before = len(node.log("n1"))
     for _ in range(5):
-        with dial(address, trusting(authority.cert, shown)) as connection, pytest.raises(ssl.SSLError, match=alert):
-            ask(connection, request("PUT /v1/kv/k", bytes(200_000)))
+        with (
+            dial(address, client_context(authority.cert, shown)) as connection,
+            pytest.raises(ssl.SSLError, match=alert),
+        ):
+            exchange(connection, encode_request("PUT /v1/kv/k", bytes(200_000)))
     assert metric(node, f'tls_handshakes_failed_total{{port="{port}",reason="{reason}"}}') == 5
     words = "Unknown CA" if reason == "unknown-authority" else reason.replace("-", " ")
     wait_until(lambda: 0 < node.log("n1")[before:].count(words) < 5, "a line, and not one for each")
@@ -113,11 +124,11 @@ def test_a_bad_certificate_is_named_on_both_sides(
 
 def test_the_node_hears_why_it_is_refused(node: ClusterHarness, tmp_path: Path) -> None:
     with pytest.raises(ssl.SSLCertVerificationError):
-        dial(node.http_address("n1"), trusting(Authority(tmp_path).cert))
-    logged(node, "n1", "this node's certificate is from an unknown CA")
+        dial(node.http_address("n1"), client_context(Authority(tmp_path).cert))
+    wait_for_log(node, "n1", "this node's certificate is from an unknown CA")
     with pytest.raises(ssl.SSLCertVerificationError):
         dial(node.http_address("n1"), node.tls, "other.example.org")
-    logged(node, "n1", "has the wrong name")
+    wait_for_log(node, "n1", "has the wrong name")
 
 
 @pytest.mark.parametrize("dialled", ["n1", ANY_NODE])
@@ -128,10 +139,10 @@ def test_who_calls_as_a_node_needs_that_nodes_certificate(
         (authority.node("n8"), "has the wrong name"),
         (authority.client("n9"), "is a client certificate"),
     ):
-        with dial(node.peer_address("n1"), trusting(authority.cert, shown)) as connection:
+        with dial(node.peer_address("n1"), client_context(authority.cert, shown)) as connection:
             assert words in greet(connection, hello("n9", dialled)).reason
             assert connection.recv(1) == b""
-        logged(node, "n1", words)
+        wait_for_log(node, "n1", words)
 
 
 def test_who_is_called_as_a_node_needs_that_nodes_certificate(tmp_path: Path) -> None:
@@ -139,22 +150,22 @@ def test_who_is_called_as_a_node_needs_that_nodes_certificate(tmp_path: Path) ->
     other = authority.node("n3")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(other.cert, other.key)
-    with closing(encrypt(ClusterHarness(tmp_path, 2), authority)) as cluster:
+    with closing(enable_tls(ClusterHarness(tmp_path, 2), authority)) as cluster:
         with socket.create_server(("127.0.0.1", int(cluster.peer_address("n2").split(":")[1]))) as server:
             cluster.spawn("n1")
             with tls.wrap_socket(server.accept()[0], server_side=True) as connection:
                 caller = decode_handshake(connection.recv(4096)[LENGTH_BYTES:]).identity
                 connection.sendall(add_length_prefix(encode_handshake(Welcome(replace(caller, name="n2"), b"", b""))))
                 assert b"must contain the node name n2, but contains n3" in connection.recv(4096)
-        logged(cluster, "n1", "must contain the node name n2, but contains n3")
+        wait_for_log(cluster, "n1", "must contain the node name n2, but contains n3")
 
 
 def test_another_server_of_the_authority_is_not_asked_who_the_members_are(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "certs")
-    web = trusting(authority.cert, authority.node("web"))
-    with closing(encrypt(ClusterHarness(tmp_path, 2), authority)) as cluster:
+    web = client_context(authority.cert, authority.node("web"))
+    with closing(enable_tls(ClusterHarness(tmp_path, 2), authority)) as cluster:
         cluster.spawn("n1")
-        logged(cluster, "n1", "HTTP server is listening")
+        wait_for_log(cluster, "n1", "HTTP server is listening")
         with dial(cluster.peer_address("n1"), web) as connection:
             n1 = greet(connection, hello("web", ANY_NODE)).identity
         with dial(cluster.peer_address("n1"), web) as connection, socket.create_server(("127.0.0.1", 0)) as own:
@@ -165,21 +176,21 @@ def test_another_server_of_the_authority_is_not_asked_who_the_members_are(tmp_pa
 
 
 def test_nodes_with_and_without_tls_both_say_so(tmp_path: Path) -> None:
-    with closing(encrypt(ClusterHarness(tmp_path, 2), Authority(tmp_path / "certs"), "n1")) as cluster:
+    with closing(enable_tls(ClusterHarness(tmp_path, 2), Authority(tmp_path / "certs"), "n1")) as cluster:
         for name in cluster.names:
             cluster.spawn(name)
-        logged(cluster, "n1", "the other side does not use TLS")
+        wait_for_log(cluster, "n1", "the other side does not use TLS")
         for words in ("accepts only TLS connections", "TLS mismatch: the caller uses TLS", "HTTP server is listening"):
-            logged(cluster, "n2", words)
+            wait_for_log(cluster, "n2", words)
         with pytest.raises(ssl.SSLError):
             dial(cluster.http_address("n2"), cluster.tls)
-        logged(cluster, "n2", "HTTPS")
+        wait_for_log(cluster, "n2", "HTTPS")
 
 
 def test_plain_http_is_told_to_write_https(node: ClusterHarness) -> None:
     for address in (node.http_address("n1"), node.peer_address("n1")):
         with dial(address, None) as connection:
-            status, body = ask(connection, request("PUT /v1/kv/plain", bytes(1 << 20)))
+            status, body = exchange(connection, encode_request("PUT /v1/kv/plain", bytes(1 << 20)))
         assert (status, json.loads(body)["outcome"]) == (421, "not-applied")
         assert b"https://" in body
 
@@ -197,16 +208,16 @@ def test_stalled_handshakes_make_room(node: ClusterHarness) -> None:
 
 def test_a_slow_reader_holds_one_answer_here_and_gets_all(node: ClusterHarness) -> None:
     with https(node) as connection:
-        assert ask(connection, request("PUT /v1/kv/large", bytes(1 << 20)))[0] == 200
-        connection.sendall(request("GET /v1/kv/large") * 30 + b"GET /livez HTTP/1.0\r\n\r\n")
+        assert exchange(connection, encode_request("PUT /v1/kv/large", bytes(1 << 20)))[0] == 200
+        connection.sendall(encode_request("GET /v1/kv/large") * 30 + b"GET /livez HTTP/1.0\r\n\r\n")
         wait_until(lambda: 0 < metric(node, "unread_answer_bytes") < 2 << 20, "the node to hold back")
         assert connection.makefile("rb").read().count(0) == 30 << 20
 
 
 def test_a_waiter_that_hangs_up_leaves_the_line(node: ClusterHarness) -> None:
     with https(node) as connection:
-        assert ask(connection, request("POST /v1/locks/one", b'{"owner": "a", "ttl": "600s"}'))[0] == 201
-        connection.sendall(request("POST /v1/locks/one", b'{"owner": "b", "ttl": "1s", "wait": "600s"}'))
+        assert exchange(connection, encode_request("POST /v1/locks/one", b'{"owner": "a", "ttl": "600s"}'))[0] == 201
+        connection.sendall(encode_request("POST /v1/locks/one", b'{"owner": "b", "ttl": "1s", "wait": "600s"}'))
         wait_until(lambda: metric(node, "lock_waiters") == 1, "it to wait")
     wait_until(lambda: metric(node, "lock_waiters") == 0, "it to be gone")
 
@@ -215,10 +226,10 @@ def test_a_connection_ends_with_its_certificate(node: ClusterHarness, authority:
     connections = []
 
     def is_let_in() -> bool:  # a busy machine may miss the certificate's short life
-        tls = trusting(authority.cert, authority.client("brief", days=1 / 86_400))
+        tls = client_context(authority.cert, authority.client("brief", days=1 / 86_400))
         with suppress(OSError):
             connections.append(dial(node.http_address("n1"), tls))
-            return ask(connections[-1], LIVE)[0] == 200
+            return exchange(connections[-1], LIVE)[0] == 200
         return False
 
     wait_until(is_let_in, "an answer")
@@ -231,21 +242,21 @@ def test_a_bad_replacement_is_logged_and_a_good_one_taken_up(node: ClusterHarnes
     before = metric(node, expiry)
     file = authority.folder / "n1.pem"
     file.write_bytes(file.read_bytes()[:300])
-    logged(node, "n1", "is truncated")
+    wait_for_log(node, "n1", "is truncated")
     assert metric(node, expiry) == before
     renewed = authority.node("n1", ["db.example.org", "*.new.example.org"], days=7)
     wait_until(lambda: metric(node, expiry) == int(renewed.expires.timestamp()), "the new certificate")
     with dial(node.http_address("n1"), node.tls, "a.new.example.org") as connection:
         for host, status in (("a.new.example.org", 200), ("b.a.new.example.org", 403)):
-            assert ask(connection, request("GET /livez", host=host))[0] == status
+            assert exchange(connection, encode_request("GET /livez", host=host))[0] == status
     assert node.log("n1").count("is truncated") <= 2  # once for each port
 
 
 def test_a_node_joins_by_the_https_address_of_a_member(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "certs")
-    with encrypt(ClusterHarness(tmp_path, 1), authority) as cluster:
-        cluster.add("n1", *flags_of(authority.node("n2"), authority.cert), "--join", cluster.http_address("n1"))
-        logged(cluster, "n2", "is waiting to be admitted")
+    with enable_tls(ClusterHarness(tmp_path, 1), authority) as cluster:
+        cluster.add("n1", *tls_flags(authority.node("n2"), authority.cert), "--join", cluster.http_address("n1"))
+        wait_for_log(cluster, "n2", "is waiting to be admitted")
         cli = Cli([cluster.url("n1")], {"KVSTORE_CA": str(authority.cert)})
         for command in (("join", "n2"), ("commit",)):
             assert (ended := cli("cluster", *command)).code == 0, ended.err

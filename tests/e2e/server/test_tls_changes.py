@@ -17,7 +17,15 @@ from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.steady_load import PAUSE_S, TIMEOUT_S
-from tests.support.tls_cluster import Overheard, ask, dial, encrypt, logged, request, trusting
+from tests.support.tls_cluster import (
+    RecordedCluster,
+    client_context,
+    dial,
+    enable_tls,
+    encode_request,
+    exchange,
+    wait_for_log,
+)
 
 KEY = "app/salaries"
 VALUE = b"nobody else's business"
@@ -57,19 +65,19 @@ def test_from_plain_and_open_to_tls_and_tokens(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "certs")
     root = tmp_path / "root"
     root.write_text("the-root-token-of-this-test")
-    with Overheard(tmp_path) as cluster:
+    with RecordedCluster(tmp_path) as cluster:
         made = Cli(cluster.endpoints)("token", "create", "app", "--allow", "read:app/", "--allow", "write:app/")
         seen = cluster.relay.seen
         with under_load(cluster):
             assert (KEY.encode() in seen, VALUE in seen) == (True, True)
-            roll(encrypt(cluster, authority), "--allow-plaintext")
+            roll(enable_tls(cluster, authority), "--allow-plaintext")
         seen.clear()
         with under_load(cluster, ca=authority.cert, token=made.out.decode().strip()):
             roll(cluster, "--root-token-file", str(root))
         assert seen
         assert (KEY.encode() in seen, VALUE in seen) == (False, False)
         with dial(cluster.http_address("n1"), cluster.tls) as connection:
-            assert ask(connection, request(f"GET /v1/kv/{KEY}"))[0] == 401
+            assert exchange(connection, encode_request(f"GET /v1/kv/{KEY}"))[0] == 401
 
 
 def test_from_one_authority_to_another_and_to_a_certificate_that_expires(tmp_path: Path) -> None:
@@ -81,7 +89,7 @@ def test_from_one_authority_to_another_and_to_a_certificate_that_expires(tmp_pat
     both.write_bytes(old.cert.read_bytes() + new.cert.read_bytes())
     trusted.write_bytes(old.cert.read_bytes())
     current.symlink_to(old.folder)
-    cluster = encrypt(ClusterHarness(tmp_path, 2, replicas=2), Authority(current))
+    cluster = enable_tls(ClusterHarness(tmp_path, 2, replicas=2), Authority(current))
     for name in cluster.names:
         cluster.node_flags[name] += ["--peer-tls-ca", str(trusted), "--tls-client-ca", str(trusted)]
         new.node(name)
@@ -91,23 +99,23 @@ def test_from_one_authority_to_another_and_to_a_certificate_that_expires(tmp_pat
     def all_have_it() -> None:
         step = next(steps)
         for name in cluster.names:
-            logged(cluster, name, "certificates were reloaded", 2 * step)
-            logged(cluster, name, "reconnected to peer", step)
+            wait_for_log(cluster, name, "certificates were reloaded", 2 * step)
+            wait_for_log(cluster, name, "reconnected to peer", step)
 
     with cluster, dial(cluster.http_address("n1"), cluster.tls) as of_old:
-        assert ask(of_old, request("GET /livez"))[0] == 200
+        assert exchange(of_old, encode_request("GET /livez"))[0] == 200
         trusted.write_bytes(both.read_bytes())
         all_have_it()
         with under_load(cluster, ca=both, cert=app.cert, key=app.key):
             (tmp_path / "next").symlink_to(new.folder)  # as Kubernetes does it
             (tmp_path / "next").replace(current)
             all_have_it()
-            assert ask(of_old, request("GET /livez"))[0] == 200
+            assert exchange(of_old, encode_request("GET /livez"))[0] == 200
             trusted.write_bytes(new.cert.read_bytes())
             all_have_it()
             with suppress(ssl.SSLEOFError):
                 assert of_old.recv(1) == b""
-        dial(cluster.http_address("n2"), trusting(new.cert, app)).close()
+        dial(cluster.http_address("n2"), client_context(new.cert, app)).close()
         let_expire(cluster, new)
 
 
@@ -128,4 +136,4 @@ def let_expire(cluster: ClusterHarness, authority: Authority) -> None:
         return expired in said
 
     wait_until(is_cut, "n1 to cut its links", 90)
-    logged(cluster, "n2", lost, before + 1)
+    wait_for_log(cluster, "n2", lost, before + 1)

@@ -16,7 +16,7 @@ from kvstore.tools.verify.plan import RunPlan
 from kvstore.tools.verify.runs import run_on_nodes
 from kvstore.tools.verify.workloads import watches
 from tests.e2e.verify.faulty_node import WrongNode
-from tests.support.cli_runner import Cli, Ended
+from tests.support.cli_runner import Cli, CommandResult
 from tests.support.cluster_harness import ClusterHarness
 
 pytestmark = pytest.mark.cluster
@@ -29,7 +29,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
         yield cluster
 
 
-def verify(url: str, folder: Path, workload: str, time: str = "4s", *more: str) -> Ended:
+def verify(url: str, folder: Path, workload: str, time: str = "4s", *more: str) -> CommandResult:
     """Runs the command against that one address."""
     return Cli([url])(
         *("verify", "--endpoints", url, "--workload", workload, "--time", time, "--seed", "7"),

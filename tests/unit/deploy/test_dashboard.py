@@ -16,7 +16,7 @@ from tests.support.cluster_harness import ClusterHarness
 from tests.support.deployment_files import DEPLOY, alert_queries, dashboard, dashboard_queries, load_yaml
 from tests.support.http_client import Client
 from tests.support.retrying import until_it_passes
-from tests.support.tls_cluster import flags_of
+from tests.support.tls_cluster import tls_flags
 
 FROM_PROMETHEUS = {"instance", "job"}
 """Labels that Prometheus itself adds."""
@@ -37,7 +37,7 @@ def assert_exports_all(client: Client) -> None:
 @pytest.mark.cluster
 def test_a_real_node_exports_every_metric_and_label_of_panels_and_alerts(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
-    flags = {name: flags_of(authority.node(name), authority.cert) for name in ("n1", "n2", "n3")}
+    flags = {name: tls_flags(authority.node(name), authority.cert) for name in ("n1", "n2", "n3")}
     with (
         ClusterHarness(tmp_path, flags=["--allow-plaintext"], node_flags=flags) as cluster,
         closing(Client(cluster.http_address("n1"))) as client,
