@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
+from typing import Self
 
 from kvstore.tools.local.readiness import unready_reason
 from tests.support.forked import ForkedProcess
@@ -95,7 +96,7 @@ class ClusterHarness:
         self._ports = PortBlock()
         self._processes: dict[str, ForkedProcess] = {}
 
-    def __enter__(self) -> ClusterHarness:
+    def __enter__(self) -> Self:
         self.start()
         return self
 
