@@ -1,4 +1,4 @@
-"""The code of docs/client.md and docs/edits.md is run as it stands, block after block, against real nodes."""
+"""Runs the Python examples of the guides in order against real nodes, and compares the guides with the client."""
 
 from __future__ import annotations
 
@@ -16,12 +16,19 @@ from tests.support.cluster_harness import ClusterHarness
 from tests.support.repository import ROOT
 
 PAGE = ROOT / "docs/guides/python-client.md"
-PAGES = (PAGE, PAGE.with_name("edits.md"))
+LOCKS_PAGE = PAGE.with_name("locks.md")
+PAGES = (
+    PAGE,
+    PAGE.with_name("transactions.md"),
+    LOCKS_PAGE,
+    PAGE.with_name("watch.md"),
+    ROOT / "docs/getting-started/consistency.md",
+)
 BLOCK = re.compile(r"^## (.*?)$|^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 PORTS = ("7001", "7002", "7003")
 
 
-def blocks(path: Path = PAGE) -> list[tuple[str, int, str]]:
+def blocks(path: Path) -> list[tuple[str, int, str]]:
     """Each block's heading, first line and code."""
     page = path.read_text("utf-8")
     heading = ""
@@ -48,10 +55,12 @@ def test_the_code_of_the_page_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 def test_every_topic_has_code() -> None:
-    topics = {heading for heading, _, _ in blocks()}
+    topics = {heading for path in PAGES for heading, _, _ in blocks(path)}
     assert topics == {
-        "First steps", "Levels and receipts", "Conditions and compare-and-set", "Errors", "Many keys", "Locks", "Votes",
-        "Elections", "One machine, one file",
+        "Read and write", "Use asyncio", "Conditional writes", "Work with many keys", "Handle errors",
+        "Use a local file", "Atomic operations", "Transactions", "Retry a write safely", "Sessions", "Locks",
+        "Losing a lock", "Semaphores", "Elections", "Votes", "Watch from Python", "Strong", "Weak", "Eventual",
+        "Require more replicas",
     }  # fmt: skip
 
 
@@ -64,9 +73,8 @@ def test_every_method_and_every_error_is_on_the_page() -> None:
 
 
 def test_times_are_those_of_the_code() -> None:
-    page = PAGE.read_text("utf-8")
-    assert f"timeout={store.TIMEOUT_S}" in page
-    assert f"waits up to {store.WAIT_S_MAX / 60:g} minutes" in page
+    assert f"timeout={store.TIMEOUT_S}" in PAGE.read_text("utf-8")
+    assert f"waits up to {store.WAIT_S_MAX / 60:g} minutes" in LOCKS_PAGE.read_text("utf-8")
     assert inspect.signature(lease_holder.AsyncLeaseHolder).parameters["permits"].default == 1
 
 

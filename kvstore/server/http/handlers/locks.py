@@ -1,7 +1,8 @@
-"""Handles locks, elections and votes: /v1/locks, /v1/elections and /v1/votes. See docs/locks.md for the guarantees.
+"""Handles locks, elections and votes: /v1/locks, /v1/elections and /v1/votes.
 
 An election is the lock of the same name, and its term is the lock's fencing token. So a leader can protect its writes
 with `KV-Fence: NAME=TERM`, and the store then rejects writes from the leader of an earlier term.
+docs/guides/locks.md states the guarantees.
 """
 
 from __future__ import annotations
