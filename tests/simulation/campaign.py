@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from multiprocessing import get_context
 from time import perf_counter
 
-from tests.simulation.journal import Violation
+from tests.simulation.history import Violation
 from tests.simulation.options import draw
 from tests.simulation.world import Report, run_seed
 

@@ -11,7 +11,7 @@ from kvstore.storage.fences import merge_fences
 from kvstore.tools.verify.checkers import registers
 from kvstore.tools.verify.verdict import Verdict
 from tests.simulation import weak_races
-from tests.simulation.journal import Operation, Violation, history_of, is_write
+from tests.simulation.history import Operation, Violation, history_of, is_write
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

@@ -42,7 +42,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.transactions.outcomes import TxnCompleted
 from kvstore.storage.request_log import RequestId
-from tests.simulation.journal import Operation, Violation
+from tests.simulation.history import Operation, Violation
 from tests.simulation.loop import WALL_START_MS
 from tests.simulation.machine import BROKEN, REFUSED, Broken, Refused
 

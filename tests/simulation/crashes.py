@@ -23,7 +23,7 @@ from kvstore.cluster.rebalancing.topology_register import VOTES, _decode_votes, 
 from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.storage.engine import StorageBatch
 from tests.simulation.campaign import VIOLATED
-from tests.simulation.journal import Violation
+from tests.simulation.history import Violation
 from tests.simulation.machine import Machine
 from tests.simulation.network import ADDRESS, FIRST_PORT, host_of
 from tests.simulation.operators import Operator

@@ -51,8 +51,8 @@ from kvstore.cluster.transactions.service import TXN_RECORD_PREFIX, TransactionS
 from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
-from tests.simulation import coordinators, scenes, weak_races
-from tests.simulation.journal import Violation
+from tests.simulation import coordinator_failures, scenarios, weak_races
+from tests.simulation.history import Violation
 from tests.simulation.loop import WALL_START_MS
 from tests.simulation.options import Options
 from tests.simulation.world import Script, run_seed
@@ -289,7 +289,7 @@ async def _drop_nothing(self: PartitionOperations, partition: int, limit: int) -
     return 0
 
 
-_MOVING = replace(scenes.ONE, spares=3, operators=1, changes_rate=2.0, clients=4, think_s=0.2, duration_s=8.0)
+_MOVING = replace(scenarios.ONE, spares=3, operators=1, changes_rate=2.0, clients=4, think_s=0.2, duration_s=8.0)
 _LOCKS = replace(ROUGH, clients=1, lockers=5, think_s=0.2, fenced=0.6, late_holders=0.6, duration_s=15.0, lost=0.0)
 _FLOORS = replace(
     ROUGH,
@@ -323,9 +323,9 @@ _AMNESIA = replace(
 
 # -- transactions ------------------------------------------------------------------------------------------------
 
-_DEALS = replace(coordinators.QUIET, transactors=5, keys=2, duration_s=2.0, think_s=0.1, delay_s=0.003)
+_DEALS = replace(coordinator_failures.QUIET, transactors=5, keys=2, duration_s=2.0, think_s=0.1, delay_s=0.003)
 _LOGGED = replace(ROUGH, logged=1.0)
-_RACES = replace(coordinators.QUIET, racers=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
+_RACES = replace(coordinator_failures.QUIET, racers=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
 
 
 class _DropsReadLocks(Transaction):
@@ -492,15 +492,15 @@ FAULTS = (
         "a weak write that a strong one pushes out is kept aside",
         "an acknowledged weak write is lost to an older value",
         lambda: [patch.object(Acceptor, "displaces", _displaces_nothing)],
-        scenes.UNCOMPARED,
-        scenes.push_out_the_only_copy,
+        scenarios.UNCOMPARED,
+        scenarios.push_out_the_only_copy,
     ),
     Fault(
         "touch-supersedes-weak-write",
         "a touch keeps the origin of the value that it renews",
         "a touch brings back a value that a weak write has replaced",
         lambda: [patch("kvstore.cluster.model.operations.is_touch_only", lambda _: False)],
-        scenes.UNCOMPARED,
+        scenarios.UNCOMPARED,
         weak_races.touch_while_the_only_copy_is_away,
     ),
     Fault(
@@ -608,8 +608,8 @@ FAULTS = (
         "while a partition moves, a vote has to be won among its new replicas, too",
         "a write that came behind the stream is lost",
         lambda: [patch.object(JointVotes, "__call__", _old_set_alone)],
-        scenes.ONE,
-        scenes.write_behind_the_stream,
+        scenarios.ONE,
+        scenarios.write_behind_the_stream,
     ),
     Fault(
         "vote-before-the-stream-is-whole",
@@ -626,16 +626,16 @@ FAULTS = (
             patch.object(Topology, "serves", lambda *_: True),
             patch("kvstore.cluster.link.local_node.allows_previous_epoch", lambda _: True),
         ],
-        scenes.THREE,
-        scenes.wake_up_the_replaced,
+        scenarios.THREE,
+        scenarios.wake_up_the_replaced,
     ),
     Fault(
         "two-commits-at-once",
         "a majority of the members decides which change begins",
         "two topologies have one epoch",
         lambda: [patch.object(TopologyRegister, "update", _commit_unasked)],
-        scenes.THREE,
-        scenes.commit_twice,
+        scenarios.THREE,
+        scenarios.commit_twice,
     ),
     Fault(
         "abort-after-the-last-step",
@@ -645,16 +645,16 @@ FAULTS = (
             patch.object(MembershipChange, "may_abort", property(_is_not_over)),
             patch("kvstore.cluster.membership.epochs.abort_change", _turned_back_from_anywhere),
         ],
-        scenes.ONE,
-        scenes.abort_after_the_last_step,
+        scenarios.ONE,
+        scenarios.abort_after_the_last_step,
     ),
     Fault(
         "abort-beside-the-last-step",
         "a topology that may have been chosen is not overwritten",
         "some nodes go on, and others go back",
         lambda: [patch.object(TopologyRegister, "apply_update", lambda _, cell, function: function(cell))],
-        scenes.THREE,
-        scenes.abort_beside_the_last_step,
+        scenarios.THREE,
+        scenarios.abort_beside_the_last_step,
     ),
     Fault(
         "moved-rows-kept",
@@ -682,24 +682,24 @@ FAULTS = (
         "the verdict of a coordinator that has crashed is found in its register",
         "half a transaction is applied",
         lambda: [patch("kvstore.cluster.transactions.transaction.resolve", _presume_abort)],
-        coordinators.QUIET,
-        partial(coordinators.block_nobody, fate="killed", steps=range(4, 7)),
+        coordinator_failures.QUIET,
+        partial(coordinator_failures.block_nobody, fate="killed", steps=range(4, 7)),
     ),
     Fault(
         "late-prepare",
         "a verdict commits the very intents that it names",
         "a lock that comes again, late, is applied a second time",
         lambda: [patch.object(ResolveIntent, "commits", lambda unlock, _: unlock.committed != NONE)],
-        coordinators.QUIET,
-        coordinators.lock_again,
+        coordinator_failures.QUIET,
+        coordinator_failures.lock_again,
     ),
     Fault(
         "commit-after-abort",
         "an attempt that somebody has aborted can't give the verdict",
         "a coordinator that was paused acknowledges what is not applied",
         lambda: [patch("kvstore.cluster.model.intents.txn_record_of", _forget_aborts)],
-        coordinators.QUIET,
-        partial(coordinators.block_nobody, fate="paused", steps=range(3, 4)),
+        coordinator_failures.QUIET,
+        partial(coordinator_failures.block_nobody, fate="paused", steps=range(3, 4)),
     ),
     Fault(
         "repetition-not-recognised",

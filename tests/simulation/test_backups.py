@@ -8,7 +8,7 @@ from kvstore.api.snapshot_pages import SnapshotIntentResolver
 from kvstore.cluster.model.intents import intent_of
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.snapshots.preimages import PreimageStore
-from tests.simulation.journal import Violation
+from tests.simulation.history import Violation
 from tests.simulation.options import Options
 from tests.simulation.world import run_seed
 

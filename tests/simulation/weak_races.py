@@ -16,7 +16,7 @@ from kvstore.cluster.model.operations import AppendAction, AtomicOperation, SetA
 from kvstore.cluster.model.requests import Condition, ConditionKind, WriteOk, WriteRequest
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from tests.simulation.clients import Client
-from tests.simulation.journal import Operation, Violation
+from tests.simulation.history import Operation, Violation
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

@@ -38,17 +38,17 @@ from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 from tests.simulation.checks import Locks, Votes, judge
 from tests.simulation.clients import Client, Holder, Voter
-from tests.simulation.epochs import Epochs
-from tests.simulation.journal import Journal, Violation
-from tests.simulation.ledger import Ledger
+from tests.simulation.epoch_history import Epochs
+from tests.simulation.fault_injector import Trouble
+from tests.simulation.history import Journal, Violation
 from tests.simulation.loop import SimulationLoop, own_life
 from tests.simulation.machine import CLUSTER_NAME, PLENTY_BYTES, Machine
 from tests.simulation.network import ADDRESS, FIRST_PORT, Network, Weather, host_of
 from tests.simulation.operators import Operator
 from tests.simulation.options import Options, draw
 from tests.simulation.trace import Trace
-from tests.simulation.transactors import TransactingHolder, Transactor
-from tests.simulation.trouble import Trouble
+from tests.simulation.transaction_checks import Ledger
+from tests.simulation.transaction_clients import TransactingHolder, Transactor
 from tests.simulation.weak_races import Race, Racer
 from tests.support.memory_engine import MemoryFolder
 

@@ -18,7 +18,7 @@ from kvstore.cluster.recovery.startup_check import UNVERIFIED_FROM, HistoryQuali
 from kvstore.cluster.recovery.state_loss import PERSIST_CHECK_S
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
-from tests.simulation.trouble import commits_heard
+from tests.simulation.fault_injector import commits_heard
 from tests.support.in_process_cluster import Cluster, Fate, Node, form_cluster, until
 from tests.support.memory_engine import MemoryFolder
 

@@ -9,12 +9,12 @@ import sys
 from functools import partial
 
 from tests.simulation.protocol import test_fast_path_schedules as straight
-from tests.simulation.protocol import test_random_schedules as plain
 from tests.simulation.protocol import test_rebalancing_schedules as moving
+from tests.simulation.protocol import test_register_schedules as plain
 from tests.simulation.protocol import test_request_log_schedules as logs
 from tests.simulation.protocol import test_state_loss_schedules as forgetful
-from tests.simulation.protocol import test_wrong_clocks as wrong_clocks
-from tests.simulation.protocol.world import Rules
+from tests.simulation.protocol import test_wrong_clock_schedules as wrong_clocks
+from tests.simulation.protocol.register_model import Rules
 
 
 def main(seeds: int = 20_000, first: int = 0) -> int:

@@ -15,8 +15,8 @@ from kvstore.cluster.protocol.proposer import Chosen, Proposer, Steps
 from kvstore.cluster.protocol.steps import SendRequest
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record
-from tests.simulation.protocol.test_random_schedules import PRESETS, holds
-from tests.simulation.protocol.world import Rules
+from tests.simulation.protocol.register_model import Rules
+from tests.simulation.protocol.test_register_schedules import PRESETS, holds
 
 SEEDS = 25
 """Per preset."""

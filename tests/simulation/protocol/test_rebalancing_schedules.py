@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvstore.cluster.membership.topology import ChangePhase
-from tests.simulation.protocol.linearizable import is_linearizable
-from tests.simulation.protocol.rebalancing import MovingWorld, Options, Rules
+from tests.simulation.protocol.linearizability import is_linearizable
+from tests.simulation.protocol.rebalancing_model import MovingWorld, Options, Rules
 
 PRESETS = {
     "moving": Options(),

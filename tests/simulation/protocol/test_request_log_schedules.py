@@ -15,7 +15,7 @@ from kvstore.cluster.protocol.proposer import Proposer
 from kvstore.storage import record
 from kvstore.storage.ballot import NONE
 from kvstore.storage.request_log import RequestLog, inherit_requests
-from tests.simulation.protocol.request_logs import Node, Options, Violation, World
+from tests.simulation.protocol.request_log_model import Node, Options, Violation, World
 
 PRESETS = {
     "request logs, all kinds of writes": Options(),

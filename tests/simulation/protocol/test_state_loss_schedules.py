@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.protocol.linearizable import is_linearizable
-from tests.simulation.protocol.state_loss import (
+from tests.simulation.protocol.linearizability import is_linearizable
+from tests.simulation.protocol.register_model import Options, Rules
+from tests.simulation.protocol.state_loss_model import (
     CopiesFromBoth,
     CopiesFromOne,
     CopiesWithoutFences,
@@ -17,7 +18,6 @@ from tests.simulation.protocol.state_loss import (
     Recovery,
     VotesAfterAmnesia,
 )
-from tests.simulation.protocol.world import Options, Rules
 
 PRESETS = {
     "forgetful": Options(),

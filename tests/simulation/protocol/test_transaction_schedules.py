@@ -9,7 +9,7 @@ from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent, TxnAttem
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.transactions import transaction, write_batcher
 from kvstore.cluster.transactions.transaction import Propose, Transaction
-from tests.simulation.protocol.transactions import World
+from tests.simulation.protocol.transaction_model import World
 
 _record = TxnRecord.record
 _decide = CommitOrAbort.apply

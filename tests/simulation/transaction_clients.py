@@ -43,9 +43,9 @@ from kvstore.cluster.transactions.outcomes import (
     TxnKeyReused,
 )
 from tests.simulation.clients import BURST_MAX, Client, Holder, text_of
-from tests.simulation.journal import Operation, Violation
-from tests.simulation.ledger import ACCOUNTS, LOGS, OVERDRAFT, SNAPSHOT, Deal, Saved
+from tests.simulation.history import Operation, Violation
 from tests.simulation.machine import BROKEN, Broken
+from tests.simulation.transaction_checks import ACCOUNTS, LOGS, OVERDRAFT, SNAPSHOT, Deal, Saved
 
 Edits = Sequence[tuple[bytes, AtomicOperation]]
 NOT_APPLIED = ReplicasUnavailable(0, 0, ())

@@ -20,8 +20,8 @@ from kvstore.cluster.protocol.steps import Replies
 from kvstore.cluster.protocol.weak_write import WeakWrite
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
-from tests.simulation.protocol.linearizable import is_linearizable
-from tests.simulation.protocol.world import MAJORITY, Options, Rules, World
+from tests.simulation.protocol.linearizability import is_linearizable
+from tests.simulation.protocol.register_model import MAJORITY, Options, Rules, World
 
 PRESETS = {
     "strong only": Options(),

@@ -12,9 +12,9 @@ from kvstore.cluster.model import intents
 from kvstore.cluster.model.operations import AddAction, AtomicOperation
 from kvstore.cluster.transactions import service
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
-from tests.simulation.coordinators import END_S, FATES, QUIET, STEPS, block_nobody, fail
-from tests.simulation.ledger import LOGS
-from tests.simulation.transactors import Transactor
+from tests.simulation.coordinator_failures import END_S, FATES, QUIET, STEPS, block_nobody, fail
+from tests.simulation.transaction_checks import LOGS
+from tests.simulation.transaction_clients import Transactor
 from tests.simulation.world import World, run_seed
 
 

@@ -24,8 +24,17 @@ from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.fences import fences_digest
 from kvstore.storage.record import Record, ReplicaState
-from tests.simulation.protocol.linearizable import Call
-from tests.simulation.protocol.world import KEY, MAJORITY, REPLICAS, Conversation, Options, Replica, Rules, World
+from tests.simulation.protocol.linearizability import Call
+from tests.simulation.protocol.register_model import (
+    KEY,
+    MAJORITY,
+    REPLICAS,
+    Conversation,
+    Options,
+    Replica,
+    Rules,
+    World,
+)
 
 Steps = Generator[SendRequest, Replies, tuple[str, Any]]
 

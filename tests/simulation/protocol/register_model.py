@@ -52,7 +52,7 @@ from kvstore.cluster.repair.tombstone_gc.safe_watermark import blocks_watermark
 from kvstore.cluster.replica.barriers import Barriers
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record, ReplicaState
-from tests.simulation.protocol.linearizable import EXPIRES, Call
+from tests.simulation.protocol.linearizability import EXPIRES, Call
 
 REPLICAS = 3
 MAJORITY = 2

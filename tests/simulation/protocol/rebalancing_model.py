@@ -35,7 +35,7 @@ from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record, ReplicaState
-from tests.simulation.protocol.linearizable import Call
+from tests.simulation.protocol.linearizability import Call
 
 NODES = 6
 ATTEMPTS = 4

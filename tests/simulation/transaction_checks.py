@@ -10,7 +10,7 @@ from itertools import pairwise
 
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, OperationFailed
-from tests.simulation.journal import Operation, Violation, is_write
+from tests.simulation.history import Operation, Violation, is_write
 
 ACCOUNTS = (b"account0", b"account1", b"account2")
 LOGS = (b"log0", b"log1")

@@ -8,11 +8,11 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.cluster.model.intents import TransactionStep, TxnApplied, WriteIntent
-from tests.simulation.journal import Violation
-from tests.simulation.ledger import SNAPSHOT
+from tests.simulation.history import Violation
 from tests.simulation.machine import Machine
 from tests.simulation.options import Options
-from tests.simulation.transactors import Transactor
+from tests.simulation.transaction_checks import SNAPSHOT
+from tests.simulation.transaction_clients import Transactor
 from tests.simulation.world import World
 
 QUIET = Options(clients=0, timeout_s=5.0, duration_s=600.0, sweep_every_s=2.0)

@@ -16,8 +16,8 @@ from kvstore.cluster.protocol.messages import PeerResult
 from kvstore.cluster.protocol.weak_write import RestartAbove, WeakWrite, WriteAcknowledged
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record
-from tests.simulation.protocol.linearizable import is_linearizable
-from tests.simulation.protocol.world import KEY, MAJORITY, REPLICAS, Options, Rules, World
+from tests.simulation.protocol.linearizability import is_linearizable
+from tests.simulation.protocol.register_model import KEY, MAJORITY, REPLICAS, Options, Rules, World
 
 FAR = 100_000
 ALLOWED = 200

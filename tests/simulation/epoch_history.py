@@ -9,7 +9,7 @@ from math import inf
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeProgress
 from kvstore.storage.keyspace import partition_of
-from tests.simulation.journal import Violation
+from tests.simulation.history import Violation
 
 
 class Epochs:
