@@ -1,4 +1,4 @@
-"""What must be true of a run, judged by what clients were told and by what is on the disks in the end."""
+"""The checks of a finished run, based on the clients' responses and on the final contents of the disks."""
 
 from __future__ import annotations
 
@@ -11,14 +11,18 @@ from kvstore.storage.fences import merge_fences
 from kvstore.tools.verify.checkers import registers
 from kvstore.tools.verify.verdict import Verdict
 from tests.simulation import weak_races
-from tests.simulation.history import Operation, Violation, history_of, is_write
+from tests.simulation.history import ClientOperation, Violation, is_write, to_verify_history
 
 if TYPE_CHECKING:
-    from tests.simulation.world import World
+    from tests.simulation.world import SimulatedWorld
 
 
-class Locks:
-    """Who holds which lock, by the strictest count: a lease from when it was asked for, or its renewal was sent."""
+class LockChecker:
+    """Checks mutual exclusion and fencing tokens.
+
+    A lease counts from the moment at which the client sent its acquire or renew request, which is all that the client
+    can rely on.
+    """
 
     def __init__(self) -> None:
         self._numbers = count(1)
@@ -26,175 +30,206 @@ class Locks:
         self._fences: defaultdict[str, list[tuple[int, float, float]]] = defaultdict(list)
         self.sections = 0
 
-    def granted(self, lock: str, fence: int, asked: float, told: float) -> None:
-        """A grant was told."""
-        self._fences[lock].append((fence, asked, told))
+    def note_grant(self, lock: str, fence: int, requested_at: float, granted_at: float) -> None:
+        """Record a grant that a client has received."""
+        self._fences[lock].append((fence, requested_at, granted_at))
 
     def hold(self, lock: str, name: str, until_s: float, now_s: float) -> int:
-        """From now on somebody counts on it. Raises Violation."""
+        """Record that a client starts to rely on the lock, and return an id. Raises Violation if the lock is held."""
         other = self._holds.get(lock)
         if other is not None and other[2] > now_s:
-            raise Violation(f"{name} and {other[1]} hold {lock} at once, the latter until {other[2]:.4f}")
+            raise Violation(f"{name} and {other[1]} both hold the lock {lock}, the latter until {other[2]:.4f}")
         self.sections += 1
         number = next(self._numbers)
         self._holds[lock] = number, name, until_s
         return number
 
-    def renewed(self, lock: str, number: int, until_s: float, now_s: float) -> None:
-        """It holds longer. Raises Violation."""
+    def note_renewal(self, lock: str, number: int, until_s: float, now_s: float) -> None:
+        """Extend a hold. Raises Violation if another client has acquired the lock in the meantime."""
         held = self._holds[lock]
         if held[0] != number:
-            raise Violation(f"{lock} was renewed though {held[1]} has it by now")
+            raise Violation(f"The lock {lock} was renewed although {held[1]} now holds it")
         self._holds[lock] = number, held[1], until_s
 
-    def released(self, lock: str, number: int) -> None:
-        """It counts on it no more."""
+    def note_release(self, lock: str, number: int) -> None:
+        """Record that the client no longer relies on the lock."""
         if self._holds[lock][0] == number:
             del self._holds[lock]
 
-    def judge(self) -> None:
-        """Raises Violation where fences are given twice, or do not grow."""
+    def check(self) -> None:
+        """Raise Violation if a fencing token was granted twice, or is not higher than all earlier ones."""
         for lock, fences in self._fences.items():
-            by_told = sorted(fences, key=lambda one: one[2])
+            by_grant_time = sorted(fences, key=lambda grant: grant[2])
             if len({fence for fence, _, _ in fences}) < len(fences):
-                raise Violation(f"a fence of {lock} was granted twice: {fences}")
-            for fence, asked, _ in fences:
-                before = [other for other, _, told in by_told if told < asked]
+                raise Violation(f"A fencing token of {lock} was granted twice: {fences}")
+            for fence, requested_at, _ in fences:
+                before = [other for other, _, granted_at in by_grant_time if granted_at < requested_at]
                 if before and max(before) >= fence:
-                    raise Violation(f"the fence {fence} of {lock} was granted after {max(before)}")
+                    raise Violation(f"The fencing token {fence} of {lock} was granted after {max(before)}")
 
 
-class Votes:
-    """Who won what."""
+class VoteChecker:
+    """Checks that each vote has one winner, which never changes."""
 
     def __init__(self) -> None:
         self.winners: dict[str, str] = {}
         self._deciders: dict[str, str] = {}
 
-    def voted(self, name: str, candidate: str, voted: VoteOutcome) -> None:
-        """A proposal was answered. Raises Violation."""
-        winner = voted.decision.winner.candidate
-        if voted.is_new:
+    def note_proposal(self, name: str, candidate: str, outcome: VoteOutcome) -> None:
+        """Record the response to a proposal. Raises Violation if it contradicts an earlier response."""
+        winner = outcome.decision.winner.candidate
+        if outcome.is_new:
             if winner != candidate:
-                raise Violation(f"{candidate} is said to have decided {name}, and {winner} won")
+                raise Violation(f"The proposal of {candidate} reportedly decided the vote {name}, but {winner} won")
             if name in self._deciders:
-                raise Violation(f"both {candidate} and {self._deciders[name]} are said to have decided {name}")
+                raise Violation(f"Both {candidate} and {self._deciders[name]} reportedly decided the vote {name}")
             self._deciders[name] = candidate
-        self.seen(name, winner, candidate, was_decided=False)
+        self.note_winner(name, winner, candidate, was_decided=False)
 
-    def seen(self, name: str, winner: str | None, who: str, *, was_decided: bool) -> None:
-        """Somebody looked. was_decided: it was known to be when it asked. Raises Violation."""
+    def note_winner(self, name: str, winner: str | None, client: str, *, was_decided: bool) -> None:
+        """Record the winner that a client saw. Raises Violation if it contradicts an earlier response.
+
+        `was_decided` is True if some client already knew the winner when the request was sent.
+        """
         if winner is None:
             if was_decided:
-                raise Violation(f"{who} is told that {name} is not decided, and {self.winners[name]} has won it")
+                raise Violation(f"{client} saw the vote {name} as undecided after {self.winners[name]} had won it")
         elif self.winners.setdefault(name, winner) != winner:
-            raise Violation(f"{winner} and {self.winners[name]} have both won {name}")
+            raise Violation(f"Both {winner} and {self.winners[name]} won the vote {name}")
 
 
-def judge(world: World) -> None:
-    """Raises Violation for the first thing that is not as it must be."""
-    world.locks.judge()
-    world.epochs.judge()
-    for key, operations in sorted(world.journal.by_key().items()):
-        _values_were_written(key, operations)
-        _versions_are_values(world, key, operations)
-        _nothing_acknowledged_is_lost(world, key, operations)
-        _fences_hold(world, key, operations)
+def check_run(world: SimulatedWorld) -> None:
+    """Run all checks on a finished run, and raise Violation for the first one that fails."""
+    world.locks.check()
+    world.epochs.check()
+    for key, operations in sorted(world.history.by_key().items()):
+        _check_values_were_written(key, operations)
+        _check_versions_identify_values(world, key, operations)
+        _check_no_acknowledged_write_is_lost(world, key, operations)
+        _check_fencing(world, key, operations)
     for race in world.races:
-        if not _was_forgotten_by_all(world, race.write.key, race.write):
+        if not _were_all_copies_lost(world, race.write.key, race.write):
             weak_races.check(world, race)
-    world.ledger.judge(world.journal.operations)
-    if world.journal.operations:
-        _is_linearizable(world)
+    world.transactions.check(world.history.operations)
+    if world.history.operations:
+        _check_linearizable(world)
 
 
-def _is_linearizable(world: World) -> None:
-    """Strong operations have an order that explains them, with weak writes as blind ones between them."""
-    judgement = registers.check(history_of(world.journal.operations))
-    if judgement.verdict is not Verdict.VALID:
-        finding = judgement.findings[0] if judgement.findings else None
-        key = finding.key if finding is not None else judgement.undecided[0]
-        told = "\n".join(
-            f"  {one.start:.4f}..{one.end or float('inf'):.4f} {one.process} {one.kind} {one.expected or ''} "
-            f"{one.value or ''} {one.outcome} {one.seen or ''}"
-            for one in world.journal.by_key()[key]
+def _check_linearizable(world: SimulatedWorld) -> None:
+    """Check that strong operations are linearizable. A weak write may take effect at any later time, or never."""
+    result = registers.check(to_verify_history(world.history.operations))
+    if result.verdict is not Verdict.VALID:
+        finding = result.findings[0] if result.findings else None
+        key = finding.key if finding is not None else result.undecided[0]
+        listing = "\n".join(
+            f"  {operation.start:.4f}..{operation.end or float('inf'):.4f} {operation.process} {operation.kind} "
+            f"{operation.expected or ''} "
+            f"{operation.value or ''} {operation.outcome} {operation.seen or ''}"
+            for operation in world.history.by_key()[key]
         )
-        raise Violation(f"{key} is not linearizable, {judgement.verdict}:\n{told}")
+        raise Violation(f"The history of {key} is not linearizable, {result.verdict}:\n{listing}")
 
 
-def _values_were_written(key: str, operations: list[Operation]) -> None:
-    """Every value that was read was written, by a write that was not reported as not applied.
+def _check_values_were_written(key: str, operations: list[ClientOperation]) -> None:
+    """Check that every value that was read comes from a write that was not reported as not applied.
 
     There is one exception. An attempt of a write with a request id can reach a minority, where a weak read finds it,
     and a later attempt can then find the condition false (docs/design/protocol.md, "Retry-safe writes").
     """
-    written = {one.value for one in operations if is_write(one) and one.outcome not in ("fail", "conflict")}
-    never_chosen = {one.value for one in operations if one.has_request_id and one.outcome == "conflict"}
-    for one in operations:
-        if one.kind == "weak-read" and one.seen in never_chosen:
+    written = {
+        operation.value
+        for operation in operations
+        if is_write(operation) and operation.outcome not in ("fail", "conflict")
+    }
+    never_chosen = {
+        operation.value for operation in operations if operation.has_request_id and operation.outcome == "conflict"
+    }
+    for operation in operations:
+        if operation.kind == "weak-read" and operation.seen in never_chosen:
             continue
-        if one.seen is not None and one.seen not in written:
+        if operation.seen is not None and operation.seen not in written:
             raise Violation(
-                f"{one.process} saw {one.seen} under {key}, which nobody wrote, or which surely was not applied"
+                f"{operation.process} read {operation.seen} from {key}, but that value was never written or was "
+                "reported as not applied"
             )
 
 
-def _versions_are_values(world: World, key: str, operations: list[Operation]) -> None:
-    """A version is one value's, for ever."""
-    for one in operations:
-        if one.outcome == "ok" and one.seen is not None and one.version:
-            value = world.journal.values.get((key, one.version))
-            if value is not None and value != one.seen:
+def _check_versions_identify_values(world: SimulatedWorld, key: str, operations: list[ClientOperation]) -> None:
+    """Check that a version of the key always identifies the same value."""
+    for operation in operations:
+        if operation.outcome == "ok" and operation.seen is not None and operation.version:
+            value = world.history.values.get((key, operation.version))
+            if value is not None and value != operation.seen:
                 raise Violation(
-                    f"{one.process} saw {one.seen} under the version {one.version} of {key}, which is {value}'s"
+                    f"{operation.process} read {operation.seen} as version {operation.version} of {key}, but "
+                    f"that version has the value {value}"
                 )
 
 
-def _nothing_acknowledged_is_lost(world: World, key: str, operations: list[Operation]) -> None:
-    """An origin only grows along the history of a key: none that was acknowledged is above the last one."""
-    final, floor = world.final(key)
-    last = max(final.version if final is not None else 0, floor)
-    for one in operations:
-        if not is_write(one) or one.kind == "expiry" or one.outcome != "ok" or one.version <= last:
+def _check_no_acknowledged_write_is_lost(world: SimulatedWorld, key: str, operations: list[ClientOperation]) -> None:
+    """Check that no acknowledged write has a higher version than the key's final one. Versions only grow."""
+    final, watermark = world.final_record(key)
+    last = max(final.version if final is not None else 0, watermark)
+    for operation in operations:
+        if (
+            not is_write(operation)
+            or operation.kind == "expiry"
+            or operation.outcome != "ok"
+            or operation.version <= last
+        ):
             continue
-        if not _was_forgotten_by_all(world, key, one):
+        if not _were_all_copies_lost(world, key, operation):
             raise Violation(
-                f"{one.process} wrote {one.value} under {key}, {one.kind}, version {one.version}, acknowledged by "
-                f"{', '.join(one.replicas)}; the last version is {last}: it is lost"
+                f"Lost write: {operation.process} wrote {operation.value} to {key} ({operation.kind}, version "
+                f"{operation.version}, acknowledged by {', '.join(operation.replicas)}), but the final version "
+                f"is {last}"
             )
 
 
-def _was_forgotten_by_all(world: World, key: str, one: Operation) -> bool:
-    """Whether all who acknowledged it have lost their disks since, or were given up for dead: then a weak write may be
-    lost, and no strong one. While its partition moves, a copy in each set is one copy, and one of the sets goes."""
-    if not one.kind.startswith("weak"):
+def _were_all_copies_lost(world: SimulatedWorld, key: str, operation: ClientOperation) -> bool:
+    """Return True if a weak write may be lost, because every node that acknowledged it lost state or was given up.
+
+    A strong write may never be lost. While a partition moves, a copy in the old replica set and a copy in the new one
+    count as one copy, because only one of the sets survives.
+    """
+    if not operation.kind.startswith("weak"):
         return False
-    assert one.end is not None
+    assert operation.end is not None
     lost = {
-        f"n{host}" for when_s, host, of_key in world.forgotten if when_s >= one.start and of_key in (None, key.encode())
+        f"n{host}"
+        for when_s, host, other_key in world.state_losses
+        if when_s >= operation.start and other_key in (None, key.encode())
     }
-    lost |= world.epochs.given_up_since(one.start)
-    counted = [set(one.replicas) & names for names in world.epochs.outlasting(key.encode(), one.start, one.end)]
-    return any(names and lost.issuperset(names) for names in (one.replicas, *counted))
+    lost |= world.epochs.given_up_since(operation.start)
+    counted = [
+        set(operation.replicas) & names
+        for names in world.epochs.surviving_replica_sets(key.encode(), operation.start, operation.end)
+    ]
+    return any(names and lost.issuperset(names) for names in (operation.replicas, *counted))
 
 
-def _fences_hold(world: World, key: str, operations: list[Operation]) -> None:
-    """No write is acknowledged under a lower fence than one that was acknowledged, or reported, before it began."""
-    known = [(one.fence, one.end) for one in operations if one.fence and one.outcome == "ok" and one.end is not None]
-    known += [(fence, when) for of_key, fence, when in world.fences_reported if of_key == key]
-    for one in operations:
-        if not one.fence or one.outcome != "ok":
+def _check_fencing(world: SimulatedWorld, key: str, operations: list[ClientOperation]) -> None:
+    """Check that no request succeeds with a lower fencing token than one acknowledged or reported before it began."""
+    known = [
+        (operation.fence, operation.end)
+        for operation in operations
+        if operation.fence and operation.outcome == "ok" and operation.end is not None
+    ]
+    known += [(fence, when) for other_key, fence, when in world.reported_fences if other_key == key]
+    for operation in operations:
+        if not operation.fence or operation.outcome != "ok":
             continue
-        higher = [fence for fence, when in known if when < one.start and fence > one.fence]
+        higher = [fence for fence, when in known if when < operation.start and fence > operation.fence]
         if higher:
             raise Violation(
-                f"{one.process} wrote {one.value} under the fence {one.fence} after {max(higher)} was there"
+                f"{operation.process} wrote {operation.value} with the fencing token {operation.fence} after the "
+                f"key had seen {max(higher)}"
             )
-    final, _ = world.final(key)
+    final, _ = world.final_record(key)
     if known and final is not None:
         lock = key.removeprefix("under-")
         highest = max(fence for fence, _ in known)
         if (merge_fences(final.fences, None) or {}).get(lock, 0) < highest:
-            raise Violation(f"{key} has forgotten the fence {highest} of {lock}: {final.fences}")
+            raise Violation(f"The key {key} has lost the fencing token {highest} of {lock}: {final.fences}")
     elif known:
-        raise Violation(f"{key} is gone, with the fence {max(known)[0]}")
+        raise Violation(f"The key {key} was purged together with its fencing token {max(known)[0]}")

@@ -1,6 +1,7 @@
-"""The load: clients that read and write few keys in many ways, holders of locks that write under their fence, voters.
+"""The simulated clients that read and write a few keys in many ways.
 
-Each tells the journal what it asked and what it was told, and no more is concluded than docs/design/protocol.md allows.
+Each client records its requests and their responses in the history, and concludes no more from a response than
+docs/design/protocol.md guarantees.
 """
 
 from __future__ import annotations
@@ -16,9 +17,6 @@ from kvstore.backends.cluster.pool.request_ids import RequestIdSeries
 from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.intents import TxnApplied
-from kvstore.cluster.model.locks.outcomes import LockGranted, LockNotHeld
-from kvstore.cluster.model.locks.state import LockRequest, token_digest
-from kvstore.cluster.model.locks.vote import Proposal, VoteDecision, VoteOutcome
 from kvstore.cluster.model.requests import (
     ALWAYS,
     Condition,
@@ -42,22 +40,22 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.transactions.outcomes import TxnCompleted
 from kvstore.storage.request_log import RequestId
-from tests.simulation.history import Operation, Violation
+from tests.simulation.history import ClientOperation, Violation
 from tests.simulation.loop import WALL_START_MS
-from tests.simulation.machine import BROKEN, REFUSED, Broken, Refused
+from tests.simulation.machine import CONNECTION_BROKEN, ConnectionBroken, ConnectionRefused
 
 if TYPE_CHECKING:
-    from tests.simulation.world import World
+    from tests.simulation.world import SimulatedWorld
 
-LATE_S = 4 * DEADLINE_CHECK_S
-"""By how much an answer may come after its deadline."""
-GIVE_UP_S = 1.0
-"""How long a client waits beyond that, for a node that is paused: then it hangs up."""
+DEADLINE_SLACK_S = 4 * DEADLINE_CHECK_S
+"""How long after its deadline a response may arrive."""
+HANG_UP_S = 1.0
+"""How much longer a client waits for a paused node before it closes the connection."""
 KINDS = ("read", "put", "delete", "cas", "weak", "eventual", "weak-read", "listing")
 
 
 BURST_MAX = 12
-"""Writes of one key at once."""
+"""The maximum number of concurrent writes to one key in a burst."""
 
 
 def _result_of(outcome: Any) -> object:
@@ -71,100 +69,92 @@ def _result_of(outcome: Any) -> object:
     return outcome.version if isinstance(outcome, WriteOk) else "no" if isinstance(outcome, Conflict) else None
 
 
-class Connection:
-    """A client's connection, as a node that keeps a lock for it sees it."""
+class SimulatedClient:
+    """A client of plain reads and writes. It has its own random generator, so other clients do not affect its draws."""
 
-    is_connected = True
-
-    def __init__(self) -> None:
-        self._callbacks: list[Callable[[], None]] = []
-
-    def on_disconnect(self, callback: Callable[[], None]) -> None:
-        """Calls back when it ends."""
-        if self.is_connected:
-            self._callbacks.append(callback)
-        else:
-            callback()
-
-    def end(self) -> None:
-        """The client is gone."""
-        self.is_connected = False
-        for callback in self._callbacks:
-            callback()
-
-
-class Client:
-    """One client. Draws from a generator of its own, so that what it asks does not depend on the others."""
-
-    def __init__(self, world: World, name: str, seed: int) -> None:
+    def __init__(self, world: SimulatedWorld, name: str, seed: int) -> None:
         self.world = world
         self.name = name
         self.random = Random(seed)
         self.options = world.options
-        self.journal = world.journal
+        self.history = world.history
         self.loop = world.loop
         self.known: dict[str, tuple[str | None, int]] = {}
-        """Key -> value and version as it last read them."""
+        """The value and version of each key at this client's last strong read."""
         self._series = RequestIdSeries()
         self._series.client = seed >> 4
-        self.turns: dict[str, int] = {}
-        """Key -> what it was told for its next try, where another wrote first."""
+        self.queue_tickets: dict[str, int] = {}
+        """The queue ticket from each key's last conflict, to be sent with the next compare-and-set."""
 
     @property
     def n(self) -> int:
-        """As the newest topology has it, which the node that is asked may not know yet."""
+        """The replication factor in the newest topology, which the node that gets a request may not know yet."""
         return self.world.topology.n
 
-    # -- asking ------------------------------------------------------------------------------------------------
+    # -- sending requests ------------------------------------------------------------------------------------------
 
-    async def ask(
+    async def call(
         self,
         host: int,
         work: Callable[[ClusterNode], Coroutine[Any, Any, Any]],
         timeout_s: float,
         *,
-        waits_s: float = 0.0,
+        extra_wait_s: float = 0.0,
     ) -> Any:
-        """What the node answers; BROKEN or REFUSED."""
+        """Run `work` on a node, and return its result, CONNECTION_BROKEN or CONNECTION_REFUSED.
+
+        Raises Violation if a node that was not paused misses the deadline. The deadline is not checked for requests
+        that may block, which pass `extra_wait_s`.
+        """
         machine = self.world.machines[host]
         process = machine.process
-        paused = process.life.times_paused if process is not None and not process.life.is_paused else -1
+        pauses_before = process.lifetime.times_paused if process is not None and not process.lifetime.is_paused else -1
         began_s = self.loop.time()
-        answered = machine.ask(work)
-        await asyncio.wait([answered], timeout=timeout_s + waits_s + LATE_S + GIVE_UP_S)
-        if not answered.done():
+        response = machine.call(work)
+        await asyncio.wait([response], timeout=timeout_s + extra_wait_s + DEADLINE_SLACK_S + HANG_UP_S)
+        if not response.done():
             assert process is not None
-            if process.life.is_alive and process.life.times_paused == paused and not waits_s:
-                raise Violation(f"{self.name} had no answer of n{host} by its deadline, {timeout_s:g} s")
-            answered.set_result(BROKEN)
+            if process.lifetime.is_alive and process.lifetime.times_paused == pauses_before and not extra_wait_s:
+                raise Violation(f"Missed deadline: {self.name} got no response from n{host} within {timeout_s:g} s")
+            response.set_result(CONNECTION_BROKEN)
         took_s = self.loop.time() - began_s
-        if took_s > timeout_s * 1.001 + LATE_S and not waits_s and not isinstance(answered.result(), Broken):
+        if (
+            took_s > timeout_s * 1.001 + DEADLINE_SLACK_S
+            and not extra_wait_s
+            and not isinstance(response.result(), ConnectionBroken)
+        ):
             assert process is not None
-            if process.life.times_paused == paused:
-                raise Violation(f"{self.name} was answered by n{host} after {took_s:g} s, asked for {timeout_s:g} s")
-        return answered.result()
+            if process.lifetime.times_paused == pauses_before:
+                raise Violation(
+                    f"Missed deadline: n{host} responded to {self.name} after {took_s:g} s, not {timeout_s:g} s"
+                )
+        return response.result()
 
     def node(self) -> int:
-        """Whom to ask: a member, or who still takes itself for one."""
+        """Return a random host that is a member, or still believes that it is one."""
         members = self.world.members
-        some = [one for one in self.world.machines if one in members or (one.process and one.process.is_member)]
-        return self.random.choice(some).host
+        candidates = [
+            machine
+            for machine in self.world.machines
+            if machine in members or (machine.process and machine.process.is_member)
+        ]
+        return self.random.choice(candidates).host
 
     def _new_value(self) -> str:
-        self.world.values += 1
-        return f"v{self.world.values}"
+        self.world.value_count += 1
+        return f"v{self.world.value_count}"
 
-    # -- keys --------------------------------------------------------------------------------------------------
+    # -- reads and writes ------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Asks until the load ends."""
+        """Send requests until the load ends."""
         options = self.options
         random = self.random
         weights = (
             options.reads,
             options.puts,
             options.deletes,
-            options.cases,
+            options.cas_writes,
             options.weak_writes,
             options.eventual_writes,
             options.weak_reads,
@@ -180,35 +170,36 @@ class Client:
                 continue
             count = 3 if random.random() < 0.1 else 1
             kinds = random.choices(KINDS, weights, k=count)
-            works = [
-                self.once(kind, f"{self.name}.{number}" if number else self.name) for number, kind in enumerate(kinds)
+            jobs = [
+                self.run_operation(kind, f"{self.name}.{number}" if number else self.name)
+                for number, kind in enumerate(kinds)
             ]
-            await asyncio.gather(*works)
+            await asyncio.gather(*jobs)
 
     async def burst(self) -> None:
-        """Plain writes of one key, more than its primary begins at once; now and then something else among them."""
+        """Send many concurrent writes to one key, so that its primary queues them. Mix in a few other operations."""
         random = self.random
         key = f"k{random.randrange(self.options.keys)}"
         hosts = [self.node() for _ in range(random.choice((1, 1, 3)))]
-        works: list[Coroutine[Any, Any, Any]] = []
+        jobs: list[Coroutine[Any, Any, Any]] = []
         for number in range(random.randint(3, BURST_MAX)):
             process = f"{self.name}.{number}"
             host = random.choice(hosts)
-            other = random.random()
-            if other < 0.05:
-                works.append(self.read(process, host, key))
-            elif other < 0.1:
-                works.append(self.cas(process, host, key))
+            roll = random.random()
+            if roll < 0.05:
+                jobs.append(self.read(process, host, key))
+            elif roll < 0.1:
+                jobs.append(self.cas(process, host, key))
             else:
-                works.append(self.write(process, host, key, None if other > 0.95 else self._new_value()))
-        await asyncio.gather(*works)
+                jobs.append(self.write(process, host, key, None if roll > 0.95 else self._new_value()))
+        await asyncio.gather(*jobs)
 
     async def batch(self) -> None:
-        """Writes of several keys through one node, that go together as far as one node is their primary."""
+        """Write several keys through one node, which sends the writes with the same primary together."""
         random = self.random
         options = self.options
         host = self.node()
-        written: list[tuple[Operation, WriteRequest]] = []
+        written: list[tuple[ClientOperation, WriteRequest]] = []
         for number, key in enumerate(random.sample(range(options.keys), random.randint(1, min(options.keys, 6)))):
             value, version = self.known.get(f"k{key}", (None, 0))
             condition = ALWAYS
@@ -221,13 +212,13 @@ class Client:
             )
         needed = max(request.needed for _, request in written)
         requests = [replace(request, needed=needed) for _, request in written]
-        told = await self.ask(host, lambda node: _written_together(node, requests), options.timeout_s)
+        result = await self.call(host, lambda node: _write_batch(node, requests), options.timeout_s)
         for number, (operation, request) in enumerate(written):
-            outcome = told[number] if isinstance(told, list) else told
-            self._written(operation, host, outcome, request.condition)
+            outcome = result[number] if isinstance(result, list) else result
+            self._finish_write(operation, host, outcome, request.condition)
 
-    async def once(self, kind: str, process: str) -> None:
-        """One operation."""
+    async def run_operation(self, kind: str, process: str) -> None:
+        """Run one operation of the given kind on a random key and node."""
         random = self.random
         key = f"k{random.randrange(self.options.keys)}"
         host = self.node()
@@ -253,15 +244,15 @@ class Client:
         level: Level = Level.STRONG,
         timeout_s: float = 0.0,
         fence: FencingToken | None = None,
-    ) -> Operation:
-        """A read of any level; what a strong one saw is remembered."""
+    ) -> ClientOperation:
+        """Read a key at any consistency level. The result of a strong read is remembered for compare-and-set."""
         timeout_s = timeout_s or self.options.timeout_s
         kind = "read" if level is Level.STRONG else "weak-read"
         needed = majority(self.n) if level is Level.STRONG else self.random.choice((1, 1, 2))
-        operation = self.journal.begin(self.loop.time(), process, kind, key)
+        operation = self.history.begin(self.loop.time(), process, kind, key)
         request = ReadRequest(key.encode(), level, needed, timeout_s, fence)
         operation.fence = fence.number if fence is not None else 0
-        outcome = await self.ask(host, lambda node: node.read(request), timeout_s)
+        outcome = await self.call(host, lambda node: node.read(request), timeout_s)
         if isinstance(outcome, ReadOk):
             record = outcome.record
             value = text_of(record.value) if record is not None else None
@@ -270,20 +261,20 @@ class Client:
             if level is Level.STRONG and record is not None:
                 self.known[key] = value, operation.version
         elif isinstance(outcome, InvalidFence):
-            raise Violation(f"{self.name}: the fence {operation.fence} was granted, and is called bad by n{host}")
+            raise Violation(f"n{host} rejected the granted fencing token {operation.fence} of {self.name} as invalid")
         else:
             self._end(operation, host, "fail", None, type(outcome).__name__)
             if isinstance(outcome, Conflict) and outcome.fence:
-                self.world.fences_reported.append((key, outcome.fence, operation.end or 0.0))
+                self.world.reported_fences.append((key, outcome.fence, operation.end or 0.0))
         return operation
 
     async def listing(self, process: str, host: int) -> None:
-        """A strong listing: a strong read of every key."""
+        """List all keys with strong consistency, and record the result as a strong read of each key."""
         options = self.options
         keys = [f"k{number}" for number in range(options.keys)]
-        operations = [self.journal.begin(self.loop.time(), f"{process}/{key}", "read", key) for key in keys]
+        operations = [self.history.begin(self.loop.time(), f"{process}/{key}", "read", key) for key in keys]
         request = ListRequest(b"k", None, 100, True, Level.STRONG, majority(self.n), options.timeout_s)
-        outcome = await self.ask(host, lambda node: node.page(request), options.timeout_s)
+        outcome = await self.call(host, lambda node: node.page(request), options.timeout_s)
         if not isinstance(outcome, ListOk):
             for operation in operations:
                 self._end(operation, host, "fail", None, type(outcome).__name__)
@@ -294,7 +285,7 @@ class Client:
             self._end(operation, host, "ok", text_of(record.value) if record is not None else None)
 
     async def cas(self, process: str, host: int, key: str) -> None:
-        """Over what was read, or where there is nothing."""
+        """Compare-and-set against the version that was last read, or create the key if it was absent."""
         random = self.random
         if key not in self.known or random.random() < 0.5:
             await self.read(process, self.node(), key)
@@ -316,20 +307,24 @@ class Client:
         condition: Condition = ALWAYS,
         expected: str | None = None,
         fence: FencingToken | None = None,
-    ) -> Operation:
-        """A write of any kind."""
+    ) -> ClientOperation:
+        """Send a put, a delete or a compare-and-set, and record its outcome."""
         operation, request = self._begin_write(
             process, key, value, level=level, condition=condition, expected=expected, fence=fence
         )
-        if level is Level.STRONG and self.options.logged and self.random.random() < self.options.logged:
+        if level is Level.STRONG and self.options.request_ids and self.random.random() < self.options.request_ids:
             operation.has_request_id = True
-            outcome = await self.retried(host, lambda node, id_: node.write(replace(request, request_id=id_)))
+            outcome = await self.call_with_retries(
+                host, lambda node, request_id: node.write(replace(request, request_id=request_id))
+            )
         else:
-            outcome = await self.ask(host, lambda node: node.write(request), self.options.timeout_s)
-        self._written(operation, host, outcome, condition)
+            outcome = await self.call(host, lambda node: node.write(request), self.options.timeout_s)
+        self._finish_write(operation, host, outcome, condition)
         return operation
 
-    async def retried(self, host: int, send: Callable[[ClusterNode, RequestId], Coroutine[Any, Any, Any]]) -> Any:
+    async def call_with_retries(
+        self, host: int, send: Callable[[ClusterNode, RequestId], Coroutine[Any, Any, Any]]
+    ) -> Any:
         """Send one write with a request id several times, as a client and a proxy would. Return its one outcome."""
         random = self.random
         series = self._series
@@ -339,21 +334,25 @@ class Client:
         series.created_ms = max(series.created_ms, WALL_START_MS + int(self.loop.time() * 1000))
         request = RequestId(series.client, number, series.created_ms, next(iter(series.unfinished)))
 
-        async def attempt(one: int, delay_s: float = 0.0) -> Any:
+        async def attempt(target: int, delay_s: float = 0.0) -> Any:
             await asyncio.sleep(delay_s)
-            return await self.ask(one, lambda node: send(node, request), self.options.timeout_s)
+            return await self.call(target, lambda node: send(node, request), self.options.timeout_s)
 
-        copies = [attempt(self.node(), random.random() / 10)] if random.random() < 0.3 else []
-        outcomes = await asyncio.gather(attempt(host), *copies)
+        duplicates = [attempt(self.node(), random.random() / 10)] if random.random() < 0.3 else []
+        outcomes = await asyncio.gather(attempt(host), *duplicates)
         while len(outcomes) < 4 and random.random() < (0.3 if any(map(_result_of, outcomes)) else 0.9):
             outcomes.append(await attempt(self.node(), random.random() / 3))
         del series.unfinished[number]
         results = [outcome for outcome in outcomes if _result_of(outcome)]
         if len(set(map(_result_of, results))) > 1:
-            raise Violation(f"the attempts of {request} have different results: {results}")
+            raise Violation(f"The attempts of {request} have different results: {results}")
         if results:
             return results[0]
-        return BROKEN if any(isinstance(one, Unknown | Broken) for one in outcomes) else outcomes[-1]
+        return (
+            CONNECTION_BROKEN
+            if any(isinstance(outcome, Unknown | ConnectionBroken) for outcome in outcomes)
+            else outcomes[-1]
+        )
 
     def _begin_write(
         self,
@@ -365,26 +364,28 @@ class Client:
         condition: Condition = ALWAYS,
         expected: str | None = None,
         fence: FencingToken | None = None,
-    ) -> tuple[Operation, WriteRequest]:
-        """What the journal is told of a write, and what is asked for it."""
+    ) -> tuple[ClientOperation, WriteRequest]:
+        """Record the start of a write in the history, and return the operation with its request."""
         options = self.options
         random = self.random
         is_strong = level is Level.STRONG
-        is_all = random.random() < options.w_all
+        needs_more_replicas = random.random() < options.w_all
         kind = "delete" if value is None else "put"
         if condition is not ALWAYS:
             kind = "cas"
         elif not is_strong:
             kind = f"weak-{kind}"
-        needed = (self.n if is_all else majority(self.n)) if is_strong else (2 if is_all else 1)
+        needed = (
+            (self.n if needs_more_replicas else majority(self.n)) if is_strong else (2 if needs_more_replicas else 1)
+        )
         ttl_ms = 0
         if value is not None and random.random() < options.expiring:
             ttl_ms = random.choice((300, 1_000, 4_000))
-        operation = self.journal.begin(self.loop.time(), process, kind, key, value, expected)
+        operation = self.history.begin(self.loop.time(), process, kind, key, value, expected)
         operation.fence = fence.number if fence is not None else 0
         if ttl_ms:
-            # Nobody's operation: the deletion of this value and of no other, at some moment or never.
-            self.journal.begin(self.loop.time(), "time", "expiry", key, None, value)
+            # Model the TTL as an operation that deletes only this value, at any time or never.
+            self.history.begin(self.loop.time(), "time", "expiry", key, None, value)
         padding = b" " * options.value_bytes
         request = WriteRequest(
             key.encode(),
@@ -396,194 +397,70 @@ class Client:
             condition,
             ttl_ms,
             fence,
-            self.turns.pop(key, 0) if condition is not ALWAYS else 0,
+            self.queue_tickets.pop(key, 0) if condition is not ALWAYS else 0,
         )
         return operation, request
 
-    def _written(self, operation: Operation, host: int, outcome: Any, condition: Condition) -> None:
+    def _finish_write(self, operation: ClientOperation, host: int, outcome: Any, condition: Condition) -> None:
         if isinstance(outcome, WriteOk):
-            self.journal.told(operation, outcome.version)
+            self.history.note_version(operation, outcome.version)
             operation.replicas = outcome.replicas
             if outcome.hinted:
                 operation.replicas = tuple(sorted({*outcome.replicas, f"n{host}"}))
             self._end(operation, host, "ok", None)
         elif isinstance(outcome, Conflict):
             if outcome.version is not None and outcome.version == condition.version:
-                raise Violation(f"{self.name}: {operation.key} conflicts with the very version it was to replace")
+                raise Violation(f"{self.name} got a conflict on {operation.key} with the very version that it expected")
             if outcome.version is None:
                 seen = None
             else:
-                seen = self.journal.values.get((operation.key, outcome.version), f"?{outcome.version}")
-            self.turns[operation.key] = outcome.queue_ticket
+                seen = self.history.values.get((operation.key, outcome.version), f"?{outcome.version}")
+            self.queue_tickets[operation.key] = outcome.queue_ticket
             self._end(operation, host, "conflict", seen, f"fence {outcome.fence}" if outcome.fence else "")
             if outcome.fence:
-                self.world.fences_reported.append((operation.key, outcome.fence, operation.end or 0.0))
+                self.world.reported_fences.append((operation.key, outcome.fence, operation.end or 0.0))
         elif isinstance(outcome, InvalidFence):
-            raise Violation(f"{self.name}: the fence {operation.fence} was granted, and is called bad by n{host}")
-        elif isinstance(outcome, Unknown | Broken):
+            raise Violation(f"n{host} rejected the granted fencing token {operation.fence} of {self.name} as invalid")
+        elif isinstance(outcome, Unknown | ConnectionBroken):
             if isinstance(outcome, Unknown) and outcome.version:
-                self.journal.told(operation, outcome.version)
-            self._tell(operation, host, "unknown")
+                self.history.note_version(operation, outcome.version)
+            self._trace(operation, host, "unknown")
         else:
-            assert isinstance(outcome, ReplicasUnavailable | NodeOverloaded | NoDiskSpace | Refused), outcome
+            assert isinstance(outcome, ReplicasUnavailable | NodeOverloaded | NoDiskSpace | ConnectionRefused), outcome
             self._end(operation, host, "fail", None, type(outcome).__name__)
 
-    def _end(self, operation: Operation, host: int, outcome: str, seen: str | None, why: str = "") -> None:
-        self.journal.end(self.loop.time(), operation, outcome, seen)
-        self._tell(operation, host, f"{outcome} {seen if operation.kind.endswith('read') or seen else ''} {why}")
+    def _end(self, operation: ClientOperation, host: int, outcome: str, seen: str | None, reason: str = "") -> None:
+        self.history.end(self.loop.time(), operation, outcome, seen)
+        self._trace(operation, host, f"{outcome} {seen if operation.kind.endswith('read') or seen else ''} {reason}")
 
-    def _tell(self, operation: Operation, host: int, said: str) -> None:
-        one = operation
-        what = f"{one.kind} {one.key}" + (
-            f" {one.expected}->{one.value}" if one.kind == "cas" else f" {one.value or ''}"
-        )
-        fence = f" fence {one.fence}" if one.fence else ""
+    def _trace(self, operation: ClientOperation, host: int, summary: str) -> None:
+        values = f"{operation.expected}->{operation.value}" if operation.kind == "cas" else operation.value or ""
+        fence = f" fence {operation.fence}" if operation.fence else ""
         self.world.trace.note(
-            self.loop.time(), f"{one.process} at n{host} since {one.start:.4f}: {what}{fence}: {said} ({one.version})"
+            self.loop.time(),
+            f"{operation.process} at n{host} since {operation.start:.4f}: "
+            f"{operation.kind} {operation.key} {values}{fence}: {summary} ({operation.version})",
         )
 
 
-class Holder(Client):
-    """Takes locks, works under them, and lets go, or does not."""
-
-    async def run(self) -> None:
-        while self.loop.time() < self.world.load_ends_s:
-            await asyncio.sleep(self.random.expovariate(1 / self.options.think_s))
-            await self.once_locked()
-
-    async def once_locked(self) -> None:
-        """One lock, from asking to letting go."""
-        world = self.world
-        random = self.random
-        options = self.options
-        loop = self.loop
-        lock = f"l{random.randrange(2)}"
-        host = self.node()
-        ttl_s = random.choice((1.0, 2.0, 5.0))
-        world.values += 1
-        token = token_digest(f"{self.name}/{world.values}")
-        wish = LockRequest(self.name, token, int(ttl_s * 1000))
-        wait_s = random.choice((0.0, 0.0, 2.0, 8.0))
-        connection = Connection()
-        began_s = loop.time()
-        asked = world.journal.moment(began_s)
-        outcome = await self.ask(
-            host,
-            lambda node: node.locks.acquire(lock, wish, wait_s, options.timeout_s, connection),
-            options.timeout_s,
-            waits_s=wait_s + 3 * options.timeout_s + 1.0,  # it may be renewed, and looked at, before it is told
-        )
-        world.trace.note(loop.time(), f"{self.name} at n{host}: acquires {lock}: {outcome!r}")
-        if not isinstance(outcome, LockGranted):
-            connection.is_connected = False  # its node may be gone, or paused: nobody calls back into it from here
-            return
-        world.locks.granted(lock, outcome.fence, asked, world.journal.moment(loop.time()))
-        if wait_s:
-            began_s = loop.time()
-            renewed = await self._renew(lock, token)
-            if not isinstance(renewed, LockGranted):
-                return
-        until_s = began_s + ttl_s
-        if loop.time() >= until_s:
-            return
-        hold = world.locks.hold(lock, self.name, until_s, loop.time())
-        fence = FencingToken(lock, outcome.fence)
-        dies = random.random() < 0.2
-        ends_s = loop.time() + random.random() * random.choice((0.5, 2 * ttl_s))
-        while loop.time() < min(ends_s, until_s) and not dies:
-            await asyncio.sleep(max(0.0, min(ttl_s / 3, ends_s - loop.time(), until_s - loop.time())))
-            if random.random() < options.fenced:
-                await self._write_under(fence)
-            if loop.time() >= min(ends_s, until_s):
-                break
-            sent_s = loop.time()
-            renewed = await self._renew(lock, token)
-            if isinstance(renewed, LockGranted) and loop.time() < sent_s + ttl_s:
-                until_s = sent_s + ttl_s
-                world.locks.renewed(lock, hold, until_s, loop.time())
-            elif isinstance(renewed, LockNotHeld) and loop.time() < until_s:
-                raise Violation(f"{self.name} lost {lock} before its lease was over")
-        if not dies and loop.time() < until_s:
-            world.locks.released(lock, hold)
-            await self.ask(
-                self.node(),
-                lambda node: node.locks.release(lock, token, options.timeout_s),
-                options.timeout_s,
-                waits_s=1.0,
-            )
-        if random.random() < options.late_holders:
-            await asyncio.sleep(random.random() * 2 * ttl_s)
-            await self._write_under(fence)
-
-    async def _write_under(self, fence: FencingToken) -> None:
-        key = f"under-{fence.lock}"
-        if self.random.random() < 0.3:
-            await self.read(self.name, self.node(), key, fence=fence)
-        value = None if self.random.random() < 0.15 else self._new_value()
-        await self.write(self.name, self.node(), key, value, fence=fence)
-        if self.random.random() < 0.15 * (self.options.weak_writes > 0):
-            await self.write(self.name, self.node(), key, self._new_value(), level=Level.WEAK)
-
-    async def _renew(self, lock: str, token: bytes) -> Any:
-        timeout_s = self.options.timeout_s
-        host = self.node()
-        renewed = await self.ask(host, lambda node: node.locks.renew(lock, token, timeout_s), timeout_s, waits_s=1.0)
-        self.world.trace.note(self.loop.time(), f"{self.name} at n{host}: renews {lock}: {renewed!r}")
-        return renewed
-
-
-class Voter(Client):
-    """Proposes itself again and again, each time in one of a few votes, and looks what was decided."""
-
-    async def run(self) -> None:
-        while self.loop.time() < self.world.load_ends_s:
-            await asyncio.sleep(self.random.expovariate(1 / self.options.think_s))
-            await self.once_voted()
-
-    async def once_voted(self) -> None:
-        """One proposal, or one look."""
-        world = self.world
-        random = self.random
-        timeout_s = self.options.timeout_s
-        world.values += 1
-        name = f"q{world.values // 8}"
-        host = self.node()
-        if random.random() < 0.3:
-            name = f"q{random.randrange(world.values // 8 + 1)}"
-            was_decided = name in world.votes.winners
-            told = await self.ask(host, lambda node: node.locks.decision(name, timeout_s), timeout_s, waits_s=1.0)
-            if told is None or isinstance(told, VoteDecision):
-                winner = told.winner.candidate if told is not None else None
-                world.votes.seen(name, winner, self.name, was_decided=was_decided)
-            return
-        proposal = Proposal(f"{self.name}/{world.values}", b"1")
-        voted = await self.ask(host, lambda node: node.locks.propose(name, proposal, timeout_s), timeout_s, waits_s=1.0)
-        world.trace.note(self.loop.time(), f"{self.name} at n{host}: votes in {name}: {voted!r}")
-        if isinstance(voted, VoteOutcome):
-            world.votes.voted(name, proposal.candidate, voted)
-
-
-async def _written_together(node: ClusterNode, requests: Sequence[WriteRequest]) -> list[WriteOutcome]:
-    """What becomes of each of them."""
+async def _write_batch(node: ClusterNode, requests: Sequence[WriteRequest]) -> list[WriteOutcome]:
+    """Send the writes as one batch, and return the outcome of each."""
     outcomes: dict[int, WriteOutcome] = {}
     ended = asyncio.get_running_loop().create_future()
 
-    def on_outcomes(told: WriteOutcomes) -> None:
-        for place, outcome in told:
-            if place in outcomes:
-                raise Violation(f"one write of a batch was told two outcomes: {outcomes[place]!r}, {outcome!r}")
-            outcomes[place] = outcome
+    def on_outcomes(reported: WriteOutcomes) -> None:
+        for index, outcome in reported:
+            if index in outcomes:
+                raise Violation(f"One write of a batch got two outcomes: {outcomes[index]!r}, {outcome!r}")
+            outcomes[index] = outcome
         if len(outcomes) == len(requests):
             ended.set_result(None)
 
     node.begin_writes(requests, requests[0].timeout_s, on_outcomes)
     await ended
-    return [outcomes[place] for place in range(len(requests))]
+    return [outcomes[index] for index in range(len(requests))]
 
 
 def text_of(value: bytes | None) -> str | None:
-    """A value as the journal has it."""
+    """Return a value without its padding, as the history records it."""
     return None if value is None else value.decode().rstrip()
-
-
-__all__ = ["BROKEN", "REFUSED", "Client", "Holder", "Voter"]

@@ -1,4 +1,4 @@
-"""Scenes in which the coordinator of a transaction fails. Each is a script of a world that is QUIET."""
+"""Scenarios in which the coordinator of a transaction fails. Each is a script for a run with the QUIET options."""
 
 from __future__ import annotations
 
@@ -10,69 +10,77 @@ from unittest.mock import patch
 from kvstore.cluster.model.intents import TransactionStep, TxnApplied, WriteIntent
 from tests.simulation.history import Violation
 from tests.simulation.machine import Machine
-from tests.simulation.options import Options
+from tests.simulation.options import SimulationOptions
 from tests.simulation.transaction_checks import SNAPSHOT
-from tests.simulation.transaction_clients import Transactor
-from tests.simulation.world import World
+from tests.simulation.transaction_clients import TransactionClient
+from tests.simulation.world import SimulatedWorld
 
-QUIET = Options(clients=0, timeout_s=5.0, duration_s=600.0, sweep_every_s=2.0)
-FATES = ("killed", "power-cut", "paused", "restarted")
+QUIET = SimulationOptions(clients=0, timeout_s=5.0, duration_s=600.0, sweep_every_s=2.0)
+"""Options without random clients or faults."""
+FAILURE_KINDS = ("killed", "power-cut", "paused", "restarted")
 STEPS = 8
-"""The proposals of a transfer: three keys are locked, it is decided, they are unlocked, and the decision is closed."""
+"""The number of proposals in a transfer: lock three keys, commit, unlock three keys, and close the record."""
 BLOCKED_S_MAX = 2.0
-MOMENT_S = 0.02
+"""The longest time for which a failed coordinator may block other clients."""
+STEP_DELAY_S = 0.02
 END_S = 60.0
 
 
-async def fail(world: World, machine: Machine, fate: str, step: int, transfers: int = 1) -> asyncio.Future[Any]:
-    """So many steps of the transfers are done when it meets its fate. Gives what waits for their answers."""
-    await world.until(lambda: not world.what_members_do(), END_S, "all are fit")
+async def fail_coordinator(
+    world: SimulatedWorld, machine: Machine, failure: str, step: int, transfers: int = 1
+) -> asyncio.Future[Any]:
+    """Start transfers on the machine, and make it fail after `step` proposals. Return a future of the responses."""
+    await world.wait_until(lambda: not world.member_activity(), END_S, "all members are healthy and idle")
     context = machine.process.node.context
     steps = count()
     reached = asyncio.Event()
     submit = context.submit
-    client = Transactor(world, "doomed", step)
+    client = TransactionClient(world, "doomed", step)
 
-    def submit_or_hesitate(key: bytes, change: Any, *more: Any) -> None:
+    def submit_or_delay(key: bytes, change: Any, *arguments: Any) -> None:
         if isinstance(change, TransactionStep) and next(steps) >= step:
             reached.set()
-            world.loop.call_later(2 * MOMENT_S, submit, key, change, *more)
+            world.loop.call_later(2 * STEP_DELAY_S, submit, key, change, *arguments)
         else:
-            submit(key, change, *more)
+            submit(key, change, *arguments)
 
-    context.submit = submit_or_hesitate
-    answers = asyncio.gather(*(client.carry_out(machine.host, client.transfer_of(1)) for _ in range(transfers)))
+    context.submit = submit_or_delay
+    responses = asyncio.gather(*(client.execute(machine.host, client.new_transfer(1)) for _ in range(transfers)))
     await reached.wait()
-    await asyncio.sleep(MOMENT_S)
+    await asyncio.sleep(STEP_DELAY_S)
     context.submit = submit
-    if fate == "paused":
-        machine.process.life.pause()
+    if failure == "paused":
+        machine.process.lifetime.pause()
     else:
-        machine.kill(fate, is_told=fate != "power-cut")
-    if fate == "restarted":
+        machine.kill(failure, notifies_peers=failure != "power-cut")
+    if failure == "restarted":
         machine.start()
-    return answers
+    return responses
 
 
-async def block_nobody(world: World, fate: str, steps: range = range(1, STEPS), transfers: int = 1) -> None:
-    """After each failure another client needs all keys."""
-    other = Transactor(world, "other", 0)
+async def check_failures_do_not_block(
+    world: SimulatedWorld, failure: str, steps: range = range(1, STEPS), transfers: int = 1
+) -> None:
+    """Fail a coordinator at each step, and check that another client can read all its keys soon afterwards."""
+    other = TransactionClient(world, "other", 0)
     for step in steps:
-        answers = await fail(world, world.machines[step % 3], fate, step, transfers)
+        responses = await fail_coordinator(world, world.machines[step % 3], failure, step, transfers)
         began_s = world.loop.time()
-        told = await other.carry_out((step + 1) % 3, SNAPSHOT)
-        if (took_s := world.loop.time() - began_s) > BLOCKED_S_MAX or not isinstance(told, TxnApplied):
-            raise Violation(f"{fate} after {step} steps, a coordinator blocks others for {took_s:.2f} s: {told}")
+        result = await other.execute((step + 1) % 3, SNAPSHOT)
+        if (took_s := world.loop.time() - began_s) > BLOCKED_S_MAX or not isinstance(result, TxnApplied):
+            raise Violation(
+                f"A coordinator ({failure} after {step} steps) blocked another client for {took_s:.2f} s: {result}"
+            )
         world.heal()
-        await answers
+        await responses
 
 
-async def lock_again(world: World) -> None:
-    """One lock of a transfer comes once more when all is over, as from a primary that was taken for dead."""
-    client = Transactor(world, "client", 0)
+async def resend_intent(world: SimulatedWorld) -> None:
+    """Deliver one intent of a finished transfer again, as a primary that was presumed dead could."""
+    client = TransactionClient(world, "client", 0)
     machine = world.machines[0]
     context = machine.process.node.context
     with patch.object(context, "submit", wraps=context.submit) as submit:
-        await client.carry_out(0, client.transfer_of(1))
+        await client.execute(0, client.new_transfer(1))
     late = next(call.args for call in submit.call_args_list if isinstance(call.args[1], WriteIntent))
-    world.loop.call_soon(context.submit, *late, context=machine.process.life.context)
+    world.loop.call_soon(context.submit, *late, context=machine.process.lifetime.context)

@@ -1,8 +1,8 @@
-"""Each party of a change of members is killed at each of its steps, under load: enumerated, and not drawn.
+"""Kills each participant of a membership change at each step of the change, under load.
 
-Started again, it lets the change end by itself as it was meant. Where it stays dead, the change ends without it, or
-goes back by an abort. Then the run is judged as any other. `python -m tests.simulation.crashes` runs all cases; with
-the name of one behind it, that one, with all that happens in it.
+The cases are enumerated, not random. If the killed node restarts, the change must end as intended without help. If the
+node stays dead, the change must end without it or be aborted. The run is then checked like any other. `python -m
+tests.simulation.crashes` runs all cases. With the name of a case, it runs that case and prints every event.
 """
 
 from __future__ import annotations
@@ -22,103 +22,113 @@ from kvstore.cluster.rebalancing.stream import STREAMED
 from kvstore.cluster.rebalancing.topology_register import VOTES, _decode_votes, _value_of
 from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.storage.engine import StorageBatch
-from tests.simulation.campaign import VIOLATED
+from tests.simulation.campaign import VIOLATION_EXIT_CODE
 from tests.simulation.history import Violation
 from tests.simulation.machine import Machine
 from tests.simulation.network import ADDRESS, FIRST_PORT, host_of
 from tests.simulation.operators import Operator
-from tests.simulation.options import Options
-from tests.simulation.world import World, run_seed
+from tests.simulation.options import SimulationOptions
+from tests.simulation.runner import run_seed
+from tests.simulation.world import SimulatedWorld
 
-LOAD = Options(
+LOAD = SimulationOptions(
     clients=2, keys=12, think_s=0.2, timeout_s=1.0, eventual_writes=2.0, duration_s=90.0, move_bytes_per_s=200
 )
 DOWN_S = 0.5
-PATIENCE_S = 4.0
-END_S = 30.0
-"""Until who was killed is started again; until a change that waits for the dead is aborted; until it has to end."""
-PARTIES = ("driver", "gainer", "loser", "stayer", "all")
+"""How long a killed node stays down before it restarts."""
+DEAD_NODE_WAIT_S = 4.0
+"""How long a change may wait for a dead node before the operator aborts it."""
+CHANGE_TIMEOUT_S = 30.0
+"""The time within which a change must reach the crash point, and then its end."""
+ROLES = ("driver", "gainer", "loser", "stayer", "all")
+"""Who is killed: the node that drives the change, one that gains partitions, loses some, or is unaffected, or all."""
 STAGES = ("proposed", "chosen", "entered")
-"""Of an epoch: one vote for it is on a disk; its proposer alone knows that it has won; the party has it on its disk."""
+"""The stages of an epoch: one vote is on disk; only the proposer knows that it won; the victim has stored it."""
 
 
 @dataclass(frozen=True)
-class Change:
-    """What is to be done to a cluster of so many nodes."""
+class ChangeScenario:
+    """A membership change, and the size of the cluster in which it starts."""
 
     nodes: int
     steps: tuple[MembershipStep, ...]
     is_aborted: bool = False
-    """In the middle of its stream."""
+    """Whether the change is aborted in the middle of streaming."""
     dead: str = ""
-    """Who is, all along."""
-    parties: tuple[str, ...] = PARTIES
+    """The name of a node that is dead during the whole change."""
+    roles: tuple[str, ...] = ROLES
 
     @property
     def phases(self) -> tuple[ChangePhase, ...]:
-        """Those that are its own."""
-        back = (ChangePhase.RETURNING, ChangePhase.ABORTED)
-        return back if self.is_aborted else tuple(phase for phase in ChangePhase if phase not in back)
+        """The phases in which this scenario kills a node."""
+        rollback_phases = (ChangePhase.RETURNING, ChangePhase.ABORTED)
+        return (
+            rollback_phases
+            if self.is_aborted
+            else tuple(phase for phase in ChangePhase if phase not in rollback_phases)
+        )
 
     @property
-    def moments(self) -> list[str]:
-        """At which a party is killed."""
-        of_epochs = [f"{phase}-{stage}" for phase in self.phases for stage in STAGES]
-        return [*of_epochs, "mid-stream", *(["mid-drop"] if "loser" in self.parties else [])]
+    def crash_points(self) -> list[str]:
+        """The points of the change at which a node is killed."""
+        epoch_points = [f"{phase}-{stage}" for phase in self.phases for stage in STAGES]
+        return [*epoch_points, "mid-stream", *(["mid-drop"] if "loser" in self.roles else [])]
 
 
 CHANGES = {
-    "join": Change(3, (Join("n3"),)),
-    "leave": Change(4, (Leave("n3"),)),
-    "replace": Change(3, (Replace("n2", "n3"),)),
-    "abort": Change(3, (Replace("n2", "n3"),), is_aborted=True),
-    "replace-the-driver": Change(3, (Replace("n0", "n3"),), parties=PARTIES[1:]),
-    "replace-the-dead": Change(3, (Replace("n2", "n3"),), dead="n2", parties=("driver", "gainer", "stayer", "all")),
-    "grow-from-one": Change(1, (Join("n1"), Join("n2")), parties=("driver", "gainer", "all")),
+    "join": ChangeScenario(3, (Join("n3"),)),
+    "leave": ChangeScenario(4, (Leave("n3"),)),
+    "replace": ChangeScenario(3, (Replace("n2", "n3"),)),
+    "abort": ChangeScenario(3, (Replace("n2", "n3"),), is_aborted=True),
+    "replace-the-driver": ChangeScenario(3, (Replace("n0", "n3"),), roles=ROLES[1:]),
+    "replace-the-dead": ChangeScenario(
+        3, (Replace("n2", "n3"),), dead="n2", roles=("driver", "gainer", "stayer", "all")
+    ),
+    "grow-from-one": ChangeScenario(1, (Join("n1"), Join("n2")), roles=("driver", "gainer", "all")),
 }
 CASES = [
-    f"{name}/{party}/{moment}/{fate}"
+    f"{name}/{role}/{crash_point}/{fate}"
     for name, change in CHANGES.items()
-    for party in change.parties
+    for role in change.roles
     for fate in ("restarts", "stays-dead")
-    if fate == "restarts" or party == "gainer" or (party != "all" and change.nodes > 1 and not change.dead)
-    for moment in change.moments
+    if fate == "restarts" or role == "gainer" or (role != "all" and change.nodes > 1 and not change.dead)
+    for crash_point in change.crash_points
 ] + [
-    f"{name}/majority/{moment}/stays-dead"
+    f"{name}/majority/{crash_point}/stays-dead"
     for name in ("join", "leave", "replace", "abort")
-    for moment in CHANGES[name].moments
+    for crash_point in CHANGES[name].crash_points
 ]
-"""A lost majority is given up by `recover`; without load, so that what is left has all that was written."""
+"""The names of all cases. The majority cases use `recover`, and have no load so that the survivors hold all writes."""
 
 
-class Crash:
-    """The script of one case."""
+class CrashScript:
+    """The script that runs one case."""
 
-    def __init__(self, world: World, case: str) -> None:
-        name, party, self._moment, fate = case.split("/")
+    def __init__(self, world: SimulatedWorld, case: str) -> None:
+        name, role, self._crash_point, fate = case.split("/")
         self._world = world
         self._change = CHANGES[name]
         self._stays_dead = fate == "stays-dead"
         self._operator = Operator(world, "operator", 0)
-        self._victims = {"all": world.machines, "majority": world.machines[:2]}.get(party) or [self._machine_of(party)]
-        self._loses_majority = party == "majority"
+        self._victims = {"all": world.machines, "majority": world.machines[:2]}.get(role) or [self._machine_of(role)]
+        self._loses_majority = role == "majority"
         self._seen: set[str] = set()
 
-    def _machine_of(self, party: str) -> Machine:
+    def _machine_of(self, role: str) -> Machine:
         machines = self._world.machines
         waiting = [Member(machine.name, -1, ADDRESS, FIRST_PORT + machine.host) for machine in machines]
-        first = begin_change(self._world.topology, self._change.steps, waiting, ())
-        pairs = [(set(old), set(new)) for old, new in zip(first.owners, first.change.placement, strict=True)]
+        topology = begin_change(self._world.topology, self._change.steps, waiting, ())
+        pairs = [(set(old), set(new)) for old, new in zip(topology.owners, topology.change.placement, strict=True)]
         node_ids = {
-            "driver": first.voters[0],
+            "driver": topology.voters[0],
             "gainer": max(node_id for old, new in pairs for node_id in new - old),
             "loser": max((node_id for old, new in pairs for node_id in old - new), default=None),
         }
-        node_ids["stayer"] = max(first.by_node_id.keys() - node_ids.values())
-        return machines[host_of(first.name_of(node_ids[party]))]
+        node_ids["stayer"] = max(topology.by_node_id.keys() - node_ids.values())
+        return machines[host_of(topology.name_of(node_ids[role]))]
 
     async def run(self) -> None:
-        """Raises Violation."""
+        """Run the change and the crash. Raises Violation if the change does not end as intended."""
         world = self._world
         change = self._change
         operator = self._operator
@@ -126,66 +136,77 @@ class Crash:
             await operator.write(operator.name, 0, f"k{key}", f"first{key}")
         if change.dead:
             world.machines[host_of(change.dead)].stays_dead = True
-            world.machines[host_of(change.dead)].kill("for good")
-        world.watch = self._watch
-        while not (world.topology.is_changed or self._is_lost):
-            if not await operator.commit(self._somebody(), change.steps):
+            world.machines[host_of(change.dead)].kill("permanently")
+        world.observer = self._observe
+        while not (world.topology.is_changed or self._is_majority_lost):
+            if not await operator.commit(self._serving_host(), change.steps):
                 await asyncio.sleep(DOWN_S)
         if change.is_aborted:
-            await poll_until(lambda: "mid-stream" in self._seen, END_S, 0.005)
+            await poll_until(lambda: "mid-stream" in self._seen, CHANGE_TIMEOUT_S, 0.005)
             await self._abort()
-        await world.until(lambda: self._moment in self._seen, END_S, f"the change comes to {self._moment}")
-        if self._is_lost:
+        await world.wait_until(
+            lambda: self._crash_point in self._seen, CHANGE_TIMEOUT_S, f"the change reaches {self._crash_point}"
+        )
+        if self._is_majority_lost:
             await self._recover()
         elif self._stays_dead:
-            await poll_until(lambda: world.topology.change is None, PATIENCE_S, 0.1)
+            await poll_until(lambda: world.topology.change is None, DEAD_NODE_WAIT_S, 0.1)
             await self._abort()
-        await world.until(lambda: world.topology.change is None, END_S, "the change ends")
+        await world.wait_until(lambda: world.topology.change is None, CHANGE_TIMEOUT_S, "the change ends")
         if not self._stays_dead and world.topology.last_change.phase is not change.phases[-1]:
-            raise Violation(f"the change is {world.topology.last_change.phase}, and was not meant to be")
+            raise Violation(f"The change ended in the wrong phase: {world.topology.last_change.phase}")
 
     @property
-    def _is_lost(self) -> bool:
-        return self._loses_majority and self._moment in self._seen
+    def _is_majority_lost(self) -> bool:
+        return self._loses_majority and self._crash_point in self._seen
 
     async def _recover(self) -> None:
-        await asyncio.sleep(PATIENCE_S)
-        if not await self._operator.recover(self._somebody()):
-            raise Violation("the majority is lost, and can't be given up")
+        await asyncio.sleep(DEAD_NODE_WAIT_S)
+        if not await self._operator.recover(self._serving_host()):
+            raise Violation("The cluster did not recover from the loss of its majority")
 
     async def _abort(self) -> None:
-        while self._world.topology.last_change.may_abort and not self._is_lost:
-            await self._operator.abort(self._somebody())
+        while self._world.topology.last_change.may_abort and not self._is_majority_lost:
+            await self._operator.abort(self._serving_host())
             await asyncio.sleep(0.01)
 
-    def _somebody(self) -> int:
-        return next((one.host for one in self._world.members if one.process and not one.process.is_outside), 0)
-
-    def _watch(self, machine: Machine, what: StorageBatch | Topology) -> None:
-        moments = (
-            self._moments(machine, what) if isinstance(what, StorageBatch) else {f"{what.last_change.phase}-chosen"}
+    def _serving_host(self) -> int:
+        return next(
+            (
+                machine.host
+                for machine in self._world.members
+                if machine.process and not machine.process.rejects_clients
+            ),
+            0,
         )
-        if self._moment in moments - self._seen:  # before it can tell anybody
-            self._world.loop.call_soon(self._kill, context=machine.outside)
-        self._seen |= moments
 
-    def _moments(self, machine: Machine, batch: StorageBatch) -> set[str]:
-        facts = batch.metadata
-        moments = set()
-        if VOTES in facts and (following := _value_of(_decode_votes(facts[VOTES])[1].record).following):
-            moments.add(f"{following.last_change.phase}-proposed")
-        if TOPOLOGY in facts and machine in self._victims:
-            moments.add(f"{decode_topology(facts[TOPOLOGY]).last_change.phase}-entered")
-        if STREAMED in facts:
-            moments.add("mid-stream")
+    def _observe(self, machine: Machine, event: StorageBatch | Topology) -> None:
+        crash_points = (
+            self._crash_points_in(machine, event)
+            if isinstance(event, StorageBatch)
+            else {f"{event.last_change.phase}-chosen"}
+        )
+        if self._crash_point in crash_points - self._seen:  # Kill before any peer hears of it.
+            self._world.loop.call_soon(self._kill, context=machine.external_context)
+        self._seen |= crash_points
+
+    def _crash_points_in(self, machine: Machine, batch: StorageBatch) -> set[str]:
+        metadata = batch.metadata
+        crash_points = set()
+        if VOTES in metadata and (following := _value_of(_decode_votes(metadata[VOTES])[1].record).following):
+            crash_points.add(f"{following.last_change.phase}-proposed")
+        if TOPOLOGY in metadata and machine in self._victims:
+            crash_points.add(f"{decode_topology(metadata[TOPOLOGY]).last_change.phase}-entered")
+        if STREAMED in metadata:
+            crash_points.add("mid-stream")
         if batch.drop:
-            moments.add("mid-drop")
-        return moments
+            crash_points.add("mid-drop")
+        return crash_points
 
     def _kill(self) -> None:
         for machine in self._victims:
             machine.stays_dead |= self._stays_dead
-            machine.kill(f"at {self._moment}")
+            machine.kill(f"at {self._crash_point}")
         self._world.loop.call_later(DOWN_S, self._start)
 
     def _start(self) -> None:
@@ -194,19 +215,19 @@ class Crash:
                 machine.start()
 
 
-def run_case(case: str, *, tells: bool = False) -> None:
-    """Raises Violation."""
+def run_case(case: str, *, verbose: bool = False) -> None:
+    """Run one case. Raises Violation, with the command that replays the case."""
     change = CHANGES[case.partition("/")[0]]
     options = replace(LOAD, nodes=change.nodes, spares=sum(isinstance(step, Join | Replace) for step in change.steps))
     if "/majority/" in case:
         options = replace(options, clients=0)
     try:
-        run_seed(crc32(case.encode()), options, tells=tells, script=lambda world: Crash(world, case).run())
+        run_seed(crc32(case.encode()), options, verbose=verbose, script=lambda world: CrashScript(world, case).run())
     except Violation as violation:
-        raise Violation(f"{violation}\nagain: python -m tests.simulation.crashes {case}") from None
+        raise Violation(f"{violation}\nto replay: python -m tests.simulation.crashes {case}") from None
 
 
-def _broken(case: str) -> str:
+def _failure_of(case: str) -> str:
     try:
         run_case(case)
     except Violation as violation:
@@ -215,21 +236,23 @@ def _broken(case: str) -> str:
 
 
 def main() -> int:
-    """The command."""
+    """Run the cases, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.crashes", description=__doc__)
     parser.add_argument("case", nargs="?", choices=CASES, metavar="CASE", help=f"such as {CASES[0]}")
-    parser.add_argument("--jobs", type=int, default=1, help="processes at a time (1)")
+    parser.add_argument(
+        "number of parallel processes (default: 1)", type=int, default=1, help="processes at a time (1)"
+    )
     arguments = parser.parse_args()
     violated = 0
     if arguments.case:
-        run_case(arguments.case, tells=True)
+        run_case(arguments.case, verbose=True)
         return 0
     with get_context("spawn").Pool(arguments.jobs, maxtasksperchild=200) as pool:
-        for broken in filter(None, pool.imap(_broken, CASES)):
+        for failure in filter(None, pool.imap(_failure_of, CASES)):
             violated += 1
-            print(broken, flush=True)
-    print(f"{len(CASES)} crashes in changes of members, {violated} violated")
-    return VIOLATED if violated else 0
+            print(failure, flush=True)
+    print(f"{len(CASES)} crashes during membership changes, {violated} violated")
+    return VIOLATION_EXIT_CODE if violated else 0
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The epochs of a run as all nodes together have seen them, and what operators were told of them."""
+"""The history of all topology epochs in a run, checked against the responses that operators received."""
 
 from __future__ import annotations
 
@@ -12,76 +12,85 @@ from kvstore.storage.keyspace import partition_of
 from tests.simulation.history import Violation
 
 
-class Epochs:
-    """Of one cluster."""
+class EpochHistory:
+    """Records the epochs that the nodes enter, and checks that each epoch has exactly one topology."""
 
-    def __init__(self, first: Topology) -> None:
-        self.newest = first
-        self._topologies = {first.epoch: first}
-        self._began_s = {first.epoch: 0.0}
+    def __init__(self, first_topology: Topology) -> None:
+        self.newest = first_topology
+        self._topologies = {first_topology.epoch: first_topology}
+        self._began_s = {first_topology.epoch: 0.0}
         self._entered_s: dict[tuple[str, int], float] = {}
-        """By name and epoch."""
-        self._broken: list[str] = []
+        """The time at which a node entered an epoch, by node name and epoch."""
+        self._violations: list[str] = []
 
-    def entered(self, name: str, topology: Topology, now_s: float) -> None:
-        """That node acts under it from now on."""
+    def note_entered(self, name: str, topology: Topology, now_s: float) -> None:
+        """Record that the named node has entered the topology."""
         known = self._topologies.setdefault(topology.epoch, topology)
         self._began_s.setdefault(topology.epoch, now_s)
         self._entered_s[name, topology.epoch] = now_s
         if known != topology:
-            self._broken.append(f"two topologies have the epoch {known.epoch}: {known} and, at {name}, {topology}")
+            self._violations.append(f"Two topologies have the epoch {known.epoch}: {known} and, at {name}, {topology}")
         if topology.epoch > self.newest.epoch:
             self.newest = topology
 
-    def committed(self, plan: ChangePlan) -> None:
-        """An operator was told that it has begun."""
+    def note_committed(self, plan: ChangePlan) -> None:
+        """Check that a membership change which was reported as committed has really begun."""
         if not any(
-            (move.number, move.steps) == (plan.epoch + 1, plan.steps) for move in self._moves(ChangePhase.ADMITTING)
+            (change.number, change.steps) == (plan.epoch + 1, plan.steps)
+            for change in self._changes(ChangePhase.ADMITTING)
         ):
-            self._broken.append(f"{plan.steps} is said to be committed in epoch {plan.epoch}, and is not")
+            self._violations.append(f"{plan.steps} was reported as committed in epoch {plan.epoch}, but never began")
 
-    def aborted(self, progress: ChangeProgress) -> None:
-        """An operator was told this of an abort."""
-        is_turned = any(move.number == progress.change for move in self._moves(ChangePhase.RETURNING))
-        if progress.state in ("returning", "aborted") and not is_turned:
-            self._broken.append(f"{progress.steps} is said to be aborted, and is not")
+    def note_aborted(self, progress: ChangeProgress) -> None:
+        """Check that a membership change which was reported as aborted is really being rolled back."""
+        is_returning = any(change.number == progress.change for change in self._changes(ChangePhase.RETURNING))
+        if progress.state in ("returning", "aborted") and not is_returning:
+            self._violations.append(f"{progress.steps} was reported as aborted, but was not rolled back")
 
-    def judge(self) -> None:
-        """Raises Violation where one of these was not as it must be."""
-        if self._broken:
-            raise Violation(self._broken[0])
+    def check(self) -> None:
+        """Raise Violation for the first inconsistency that was recorded."""
+        if self._violations:
+            raise Violation(self._violations[0])
 
-    def _moves(self, phase: ChangePhase) -> list[MembershipChange]:
+    def _changes(self, phase: ChangePhase) -> list[MembershipChange]:
         return [
-            one.last_change for one in self._topologies.values() if one.last_change and one.last_change.phase is phase
+            topology.last_change
+            for topology in self._topologies.values()
+            if topology.last_change and topology.last_change.phase is phase
         ]
 
     def given_up_since(self, since_s: float) -> set[str]:
-        """Who was given up for dead, and did not know at that moment that it was removed."""
+        """Return the nodes that were given up as dead, and had not learned of their removal before `since_s`."""
         names = set()
         for done in self._topologies.values():
             if done.last_change is not None and done.last_change.phase is ChangePhase.DONE:
                 for name in done.names(done.last_change.given_up):
-                    told_s = [s for (who, epoch), s in self._entered_s.items() if who == name and epoch >= done.epoch]
-                    if min(told_s, default=inf) >= since_s:
+                    learned_s = [
+                        time_s
+                        for (node, epoch), time_s in self._entered_s.items()
+                        if node == name and epoch >= done.epoch
+                    ]
+                    if min(learned_s, default=inf) >= since_s:
                         names.add(name)
         return names
 
-    def outlasting(self, key: bytes, since_s: float, until_s: float) -> Iterator[set[str]]:
-        """Who held the key after each change that a node may have been in between these moments."""
+    def surviving_replica_sets(self, key: bytes, since_s: float, until_s: float) -> Iterator[set[str]]:
+        """Yield the key's replicas after each membership change that may have been in progress in this interval."""
         for ended in self._topologies.values():
             if ended.is_ending and self._began_s[ended.change.number] <= until_s:
-                heard_s = [s for (_, epoch), s in self._entered_s.items() if epoch in (ended.epoch, ended.epoch + 1)]
+                heard_s = [
+                    time_s for (_, epoch), time_s in self._entered_s.items() if epoch in (ended.epoch, ended.epoch + 1)
+                ]
                 if since_s <= max(heard_s):
                     yield set(ended.names(ended.owners[partition_of(key, ended.partitions)]))
 
     @property
-    def happened(self) -> dict[str, int]:
-        """How often what was done."""
-        done = self._moves(ChangePhase.DONE)
-        counts = Counter(f"members changed: {step.split()[0]}" for move in done for step in move.steps)
-        counts["given up for dead"] = sum(len(move.given_up) for move in done)
-        counts["a change aborted"] = len(self._moves(ChangePhase.ABORTED))
-        names = [one.name for one in (*self.newest.members, *self.newest.removed)]
-        counts["admitted once more"] = len(names) - len(set(names))
+    def event_counts(self) -> dict[str, int]:
+        """How often each kind of membership event occurred."""
+        done = self._changes(ChangePhase.DONE)
+        counts = Counter(f"members changed: {step.split()[0]}" for change in done for step in change.steps)
+        counts["node given up as dead"] = sum(len(change.given_up) for change in done)
+        counts["membership change aborted"] = len(self._changes(ChangePhase.ABORTED))
+        names = [member.name for member in (*self.newest.members, *self.newest.removed)]
+        counts["removed node joined again"] = len(names) - len(set(names))
         return dict(+counts)

@@ -1,14 +1,14 @@
-"""Proof that the simulator can fail: one rule of the code left out at a time, each of which must be noticed.
+"""Mutation tests that prove that the simulator can find bugs.
 
-Each fault is a small patch of the real code and the options under which it shows soonest; the seeds are tried one
-after the other until one is violated. `python -m tests.simulation.faults` does that for all; with names behind it, for
-those alone.
+Each mutant removes one rule from the product with a small patch, and has the options under which the resulting bug
+shows soonest. Seeds are tried in order until one reports a violation. `python -m tests.simulation.faults` runs all
+mutants, or only those named as arguments. The replacement functions are in mutant_patches.py.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Generator, Iterable
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,29 +16,21 @@ from time import process_time
 from typing import Any
 from unittest.mock import patch
 
-from msgspec import structs
-
 from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.reading.key_reader import _ReadRun
-from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
-from kvstore.cluster.membership.epochs import abort_change
-from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
+from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.changes import Merge, PutChange
-from kvstore.cluster.model.intents import ResolveIntent, TxnAttempt, TxnRecord, WriteIntent, txn_record_of
-from kvstore.cluster.model.locks.state import LockState, after_acquire, after_release
-from kvstore.cluster.model.requests import ReplicasUnavailable
+from kvstore.cluster.model.intents import ResolveIntent
 from kvstore.cluster.protocol import retries
-from kvstore.cluster.protocol.acceptor import Acceptor, newest
-from kvstore.cluster.protocol.messages import Accept, Accepted, NoReply, PeerResult
-from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots, prepared_from
+from kvstore.cluster.protocol.acceptor import Acceptor
+from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Proposer
 from kvstore.cluster.protocol.quorum import JointVotes
-from kvstore.cluster.protocol.reader import Agreed, StrongRead
-from kvstore.cluster.protocol.steps import Replies
-from kvstore.cluster.rebalancing.topology_register import RegisterValue, TopologyRegister
+from kvstore.cluster.protocol.reader import StrongRead
+from kvstore.cluster.rebalancing.topology_register import TopologyRegister
 from kvstore.cluster.recovery.startup_check import StartupCheck
 from kvstore.cluster.recovery.state_loss import StateLossDetector
 from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
@@ -46,35 +38,33 @@ from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime.ballot_clock import BallotClock
-from kvstore.cluster.transactions.outcomes import TransactionRequest
-from kvstore.cluster.transactions.service import TXN_RECORD_PREFIX, TransactionService
-from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
+from kvstore.cluster.transactions.service import TransactionService
 from kvstore.storage.ballot import NONE
-from kvstore.storage.record import Record, ReplicaState
-from tests.simulation import coordinator_failures, scenarios, weak_races
+from tests.simulation import coordinator_failures, mutant_patches, scenarios, weak_races
 from tests.simulation.history import Violation
-from tests.simulation.loop import WALL_START_MS
-from tests.simulation.options import Options
-from tests.simulation.world import Script, run_seed
+from tests.simulation.options import SimulationOptions
+from tests.simulation.runner import run_seed
+from tests.simulation.world import Script
 
 SEEDS_MAX = 150
-"""Within so many seeds each must be caught."""
+"""Each mutant must be caught within this many seeds."""
 
 
 @dataclass(frozen=True)
-class Fault:
-    """One rule left out."""
+class Mutant:
+    """The product with one rule removed, and the simulation that should expose the bug."""
 
     name: str
-    leaves_out: str
-    then: str
-    """What becomes of it."""
+    rule: str
+    """The rule that the patches remove."""
+    consequence: str
+    """What goes wrong without the rule."""
     patches: Callable[[], list[Any]]
-    options: Options
+    options: SimulationOptions
     script: Script | None = None
 
 
-ROUGH = Options(
+ROUGH = SimulationOptions(
     clients=6,
     keys=1,
     duration_s=8.0,
@@ -83,447 +73,232 @@ ROUGH = Options(
     reads=4.0,
     puts=3.0,
     deletes=0.0,
-    cases=3.0,
+    cas_writes=3.0,
     delay_s=0.003,
     tail=0.15,
     tail_s=0.2,
-    lost=0.02,
-    overtaking=True,
+    loss=0.02,
+    reordering=True,
 )
-"""Few keys, many at once, and a network that loses and delays."""
-PARTED = replace(ROUGH, partitions_rate=0.8, parted_s=1.0)
-DUELS = replace(
+"""Many concurrent clients on one key, and a network that loses and delays frames."""
+PARTITIONED = replace(ROUGH, network_splits_rate=0.8, network_fault_s=1.0)
+DUELING_PROPOSERS = replace(
     ROUGH,
-    partitions_rate=3.0,
-    parted_s=0.6,
-    lost=0.1,
-    broken=0.03,
+    network_splits_rate=3.0,
+    network_fault_s=0.6,
+    loss=0.1,
+    disconnects=0.03,
     timeout_s=0.6,
     think_s=0.05,
     reads=6.0,
     puts=1.0,
-    cases=6.0,
+    cas_writes=6.0,
 )
-"""Accepts that reach a minority, and proposers that don't see one another."""
+"""Accepts reach only a minority, and proposers cannot see each other."""
 KILLED = replace(ROUGH, kills_rate=0.8, kill_all=0.5, down_s=0.3, commit_s=0.01)
 
 
-# -- the acceptor ------------------------------------------------------------------------------------------------
-
-
-def _accept_ignores_promise(self: Acceptor, state: ReplicaState, message: Accept) -> bool:
-    return message.record.ballot > state.ballot
-
-
-def _relay_ignores_promise(self: Acceptor, state: ReplicaState, message: Accept) -> bool:
-    ballot = message.record.ballot
-    is_relay = message.next_ballot == NONE and not message.yielding
-    return ballot > state.ballot and (is_relay or (ballot >= state.promised and not message.yielding))
-
-
-def _displaces_nothing(self: Acceptor, held: Record | None, record: Record) -> bool:
-    return False
-
-
-def _reply_at_once(self: Replica, ticket: int, respond: Callable[..., None], token: int, reply: Any) -> None:
-    respond(token, reply)
-
-
-# -- the proposer ------------------------------------------------------------------------------------------------
-
-
-def _write_back_nothing(self: StrongRead, held: dict[int, Record | None]) -> Generator[Any, Any, Agreed]:
-    return Agreed(newest(list(held.values())), tuple(held))
-    yield
-
-
-def _nothing_is_own(self: Proposer, base: Record | None) -> bool:
-    return False
-
-
-def _all_nack_means_no(self: Proposer, answers: Replies) -> None:
-    self._note_higher_ballots(answers)
-    if all(type(answer) is not Accepted for _, answer in answers):
-        self.sent = None
-
-
-def _start_at_once(self: Primary, batch: ChangeBatch, places: Iterable[int] = (0,)) -> None:
-    for place in places:
-        self.queues.setdefault(batch.changes[place][0])
-        self._tick_batch.add(batch.pending(place))
-
-
-def _release_nothing(self: Primary, key: bytes) -> None:
-    return None
-
-
-def _is_put(change: Any) -> bool:
-    return type(change) is PutChange and change.condition.holds(None) and change.fence is None
-
-
-def _take_and_leave(self: PreparedBallots, key: bytes, expired_up_to: int = 0) -> PreparedBallot | None:
-    found = self._ballots.get(key)
-    state = self.own_state(key)
-    return PreparedBallot(found[0], state.record) if found and state and state.record else None
-
-
-# -- time and memory ---------------------------------------------------------------------------------------------
-
-_begin_clock = BallotClock.__init__
-
-
-def _begin_without_ceiling(
-    self: BallotClock, clock: Any, node_id: int, ceiling_ms: int, reserve: Callable[..., None]
-) -> None:
-    _begin_clock(self, clock, node_id, 0, reserve)
-
-
-def _all_is_durable(self: BallotClock) -> bool:
-    return True
-
-
-def _time_stands_still(self: BallotClock) -> int:
-    """A clock that only counts, so that the fault does not hide behind the time that a restart takes."""
-    return WALL_START_MS
-
-
-async def _find_nothing(self: KeyFilter, engine: Any) -> None:
-    self.is_complete = True
-
-
-def _nothing_contradicts(self: StartupCheck, node_id: int, remembered: Any) -> None:
-    return None
-
-
-async def _compare_nothing(self: TombstoneCollector, node_id: int, partition: int, floor: int) -> None:
-    return None
-
-
-def _never_doubtful(context: Any, record: Record | None) -> bool:
-    return False
-
-
-def _settled_by_nobody(self: _ReadRun, end: Any) -> None:
-    """As the code has it, but an expired value is merely not shown."""
-    if isinstance(end, Agreed):
-        end = Agreed(self._reader.visible_record(self._request.key, end.record), end.node_ids)
-    _reading_ended(self, end)
-
-
-_reading_ended = _ReadRun._on_result
-
-
-def _always_may_be_sent(self: HintedHandoff, number: int) -> None:
-    kept = self._entries.get(number)
-    if kept is not None:
-        self._remove(number)
-
-
-# -- forwarding --------------------------------------------------------------------------------------------------
-
-
-def _offer_again(self: ForwardedWrites, node_id: int, answer: PeerResult) -> None:
-    _answered(self, node_id, NoReply(sent=False) if isinstance(answer, NoReply) else answer)
-
-
-_answered = ForwardedWrites._on_reply
-
-
-def _silence_is_no(self: ForwardedWrites, places: list[int]) -> None:
-    for place in places:
-        self._batch.pending(place).report(ReplicasUnavailable(self._batch.needed, 0, ()))
-
-
-# -- locks -------------------------------------------------------------------------------------------------------
-
-
-def _released_with_its_fence(state: LockState, token: bytes, only: Any = None) -> LockState | None:
-    after = after_release(state, token, only)
-    return None if after is None else LockState(0, after.permits, after.grants, after.recent)
-
-
-def _acquired_by_counting(state: LockState, wish: Any, over: Any, now_ms: int) -> LockState | None:
-    return after_acquire(state, wish, over, 0)
-
-
-def _ends_early(since_s: float, grant: Any) -> float:
-    return float(since_s + grant.ttl_ms / 1000 * 0.4)
-
-
-def _sees_no_higher_fence(base: Record | None, fence: Any) -> int:
-    return 0
-
-
-# -- members -----------------------------------------------------------------------------------------------------
-
-
-def _old_set_alone(self: JointVotes, node_ids: Collection[int]) -> int:
-    return len(self.sets[0].intersection(node_ids))
-
-
-async def _commit_unasked(
-    self: TopologyRegister, topology: Topology, function: Any = lambda cell: cell
-) -> RegisterValue:
-    if topology.change is None and (following := function(await _change(self, topology)).following):
-        self._adopt_topology(following)
-    return await _change(self, topology, function)
-
-
-_change = TopologyRegister.update
-
-
-def _is_not_over(self: MembershipChange) -> bool:
-    return self.phase not in (ChangePhase.DONE, ChangePhase.RETURNING, ChangePhase.ABORTED)
-
-
-def _turned_back_from_anywhere(topology: Topology) -> Topology:
-    move = topology.change
-    if move.phase is ChangePhase.SWITCHED:
-        electorate = tuple(node_id for node_id in topology.by_node_id if node_id not in move.joining)
-        before = structs.replace(move, placement=topology.owners, voters=electorate)
-        topology = structs.replace(topology, placement=move.placement, last_change=before)
-    return abort_change(topology)
-
-
-async def _drop_nothing(self: PartitionOperations, partition: int, limit: int) -> int:
-    return 0
-
-
-_MOVING = replace(scenarios.ONE, spares=3, operators=1, changes_rate=2.0, clients=4, think_s=0.2, duration_s=8.0)
-_LOCKS = replace(ROUGH, clients=1, lockers=5, think_s=0.2, fenced=0.6, late_holders=0.6, duration_s=15.0, lost=0.0)
-_FLOORS = replace(
+_REBALANCING = replace(
+    scenarios.ONE_NODE, spares=3, operators=1, changes_rate=2.0, clients=4, think_s=0.2, duration_s=8.0
+)
+_LOCKS = replace(ROUGH, clients=1, lock_clients=5, think_s=0.2, fenced=0.6, late_holders=0.6, duration_s=15.0, loss=0.0)
+_TOMBSTONE_GC = replace(
     ROUGH,
     clients=4,
     keys=30,
     reads=3.0,
     puts=4.0,
-    cases=0.0,
+    cas_writes=0.0,
     deletes=5.0,
     duration_s=15.0,
     think_s=0.1,
-    lost=0.12,
+    loss=0.12,
     tail=0.0,
-    hasty_floors=True,
+    aggressive_gc=True,
     purge_after_s=0.3,
     clock_offset_max_s=1.0,
     anti_entropy_interval_s=10.0,
 )
-"""Deletions that one replica misses, and keys that are left alone for long enough that this shows."""
-_AMNESIA = replace(
+"""One replica misses deletes, and keys stay untouched for long enough that the miss shows."""
+_STATE_LOSS = replace(
     ROUGH,
     duration_s=15.0,
     kills_rate=1.0,
     wipes=6.0,
     down_s=0.1,
-    partitions_rate=0.8,
-    parted_s=1.0,
-    lost=0.05,
+    network_splits_rate=0.8,
+    network_fault_s=1.0,
+    loss=0.05,
     clock_offset_max_s=1.0,
 )
 
-# -- transactions ------------------------------------------------------------------------------------------------
-
-_DEALS = replace(coordinator_failures.QUIET, transactors=5, keys=2, duration_s=2.0, think_s=0.1, delay_s=0.003)
-_LOGGED = replace(ROUGH, logged=1.0)
-_RACES = replace(coordinator_failures.QUIET, racers=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
-
-
-class _DropsReadLocks(Transaction):
-    def __init__(self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check) -> None:
-        written = {key for key, edit in request.operations if edit.writes}
-
-        async def propose_and_drop(steps: Any) -> Any:
-            outcomes = await propose(steps)
-            await propose(
-                [
-                    (key, ResolveIntent(attempt))
-                    for key, step in steps
-                    if type(step) is WriteIntent and key not in written
-                ]
-            )
-            return outcomes
-
-        super().__init__(request, attempt, propose_and_drop, check)
-
-    async def confirm(self) -> None:
-        """It would notice."""
+_TRANSACTIONS = replace(
+    coordinator_failures.QUIET, transaction_clients=5, keys=2, duration_s=2.0, think_s=0.1, delay_s=0.003
+)
+_REQUEST_IDS = replace(ROUGH, request_ids=1.0)
+_RACES = replace(coordinator_failures.QUIET, race_clients=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
 
 
-async def _presume_abort(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
-    await propose([(key, ResolveIntent(attempt))])
-    return True
-
-
-def _prepared_from_own_record(ballot: int, own: ReplicaState | None, _: object) -> PreparedBallot | None:
-    return prepared_from(ballot, own, [])
-
-
-def _forget_aborts(record: Record | None) -> TxnRecord:
-    return structs.replace(txn_record_of(record), aborted=())
-
-
-def _register_by_chance(self: TransactionService, request: TransactionRequest) -> bytes:
-    return TXN_RECORD_PREFIX + self._context.random.randbytes(16).hex().encode()
-
-
-FAULTS = (
-    Fault(
+MUTANTS = (
+    Mutant(
         "accept-below-the-promise",
-        "a replica accepts nothing below what it has promised",
-        "two conditional writes both win, and one is lost",
-        lambda: [patch.object(Acceptor, "may_accept", _accept_ignores_promise)],
-        DUELS,
+        "A replica accepts no ballot below its promise.",
+        "Two conditional writes both succeed, and one is lost.",
+        lambda: [patch.object(Acceptor, "may_accept", mutant_patches.accept_ignoring_promise)],
+        DUELING_PROPOSERS,
     ),
-    Fault(
+    Mutant(
         "relay-past-a-promise",
-        "copies between replicas obey the same rule as writes",
-        "a value that lost comes up after the winner",
-        lambda: [patch.object(Acceptor, "may_accept", _relay_ignores_promise)],
-        DUELS,
+        "A record that is copied between replicas must respect promises like any accept.",
+        "A value that was not chosen appears after the chosen one.",
+        lambda: [patch.object(Acceptor, "may_accept", mutant_patches.relay_ignoring_promise)],
+        DUELING_PROPOSERS,
     ),
-    Fault(
+    Mutant(
         "ack-before-commit",
-        "an answer waits for the commit of what it shows",
-        "what was acknowledged is gone when the power is",
-        lambda: [patch.object(Replica, "_reply", _reply_at_once)],
+        "A replica replies only after the state in its reply is committed.",
+        "An acknowledged write is lost in a power cut.",
+        lambda: [patch.object(Replica, "_reply", mutant_patches.reply_before_commit)],
         replace(KILLED, commit_s=0.1, keys=4, kill_all=1.0, weak_writes=3.0),
     ),
-    Fault(
+    Mutant(
         "keys-on-disk-taken-for-new",
-        "only what was never held is not looked for on disk",
-        "what was acknowledged is gone after a restart",
-        lambda: [patch.object(KeyFilter, "fill", _find_nothing)],
+        "The disk lookup is skipped only for keys that were never stored.",
+        "An acknowledged write is lost after a restart.",
+        lambda: [patch.object(KeyFilter, "fill", mutant_patches.skip_filling_filter)],
         KILLED,
     ),
-    Fault(
+    Mutant(
         "ballot-reused-after-restart",
-        "a ceiling above every ballot is on disk before the ballot leaves",
-        "one ballot bears two values",
+        "A ceiling above a ballot is on disk before the ballot leaves the node.",
+        "One ballot is used for two values.",
         lambda: [
-            patch.object(BallotClock, "__init__", _begin_without_ceiling),
-            patch.object(BallotClock, "check_durable", _all_is_durable),
-            patch.object(BallotClock, "now_ms", _time_stands_still),
+            patch.object(BallotClock, "__init__", mutant_patches.init_without_ceiling),
+            patch.object(BallotClock, "check_durable", mutant_patches.always_durable),
+            patch.object(BallotClock, "now_ms", mutant_patches.frozen_time),
         ],
-        replace(DUELS, kills_rate=3.0, down_s=0.1, weak_writes=3.0, commit_s=0.002),
+        replace(DUELING_PROPOSERS, kills_rate=3.0, down_s=0.1, weak_writes=3.0, commit_s=0.002),
     ),
-    Fault(
+    Mutant(
         "read-without-write-back",
-        "a reader that finds the newest value on a minority brings it to a majority first",
-        "a value is seen, and then the one before it",
-        lambda: [patch.object(StrongRead, "write_back", _write_back_nothing)],
-        DUELS,
+        "A strong read that finds the newest value on a minority first writes it to a majority.",
+        "A read returns a value, and a later read returns the previous one.",
+        lambda: [patch.object(StrongRead, "write_back", mutant_patches.skip_write_back)],
+        DUELING_PROPOSERS,
     ),
-    Fault(
+    Mutant(
         "own-value-reported-as-conflict",
-        "a retry that meets its own value knows it",
-        "a write that was applied is called refused",
+        "A proposer that retries recognizes its own value.",
+        "An applied write is reported as a conflict.",
         lambda: [
-            patch.object(Proposer, "is_own", _nothing_is_own),
-            patch.object(Proposer, "is_uncertain", _nothing_is_own),
+            patch.object(Proposer, "is_own", mutant_patches.never_own_value),
+            patch.object(Proposer, "is_uncertain", mutant_patches.never_own_value),
         ],
-        DUELS,
+        DUELING_PROPOSERS,
     ),
-    Fault(
+    Mutant(
         "refusals-taken-for-a-no",
-        "once an accept was sent, refusals prove nothing",
-        "a write is done twice, or called failed and seen",
-        lambda: [patch.object(Proposer, "note_failed_accept", _all_nack_means_no)],
-        DUELS,
+        "Once an accept was sent, refusals do not prove that the write was not applied.",
+        "A write is applied twice, or is reported as failed and then read.",
+        lambda: [patch.object(Proposer, "note_failed_accept", mutant_patches.treat_refusals_as_not_applied)],
+        DUELING_PROPOSERS,
     ),
-    Fault(
+    Mutant(
         "cached-ballot-shared",
-        "one attempt at a time per key, and a prepared ballot is gone once it is taken",
-        "one ballot bears two values",
+        "A key has one proposal at a time, and a prepared ballot is used only once.",
+        "One ballot is used for two values.",
         lambda: [
-            patch.object(Primary, "submit", _start_at_once),
-            patch.object(Primary, "release", _release_nothing),
-            patch.object(PreparedBallots, "take", _take_and_leave),
+            patch.object(Primary, "submit", mutant_patches.submit_without_queueing),
+            patch.object(Primary, "release", mutant_patches.skip_release),
+            patch.object(PreparedBallots, "take", mutant_patches.take_without_removing),
         ],
         ROUGH,
     ),
-    Fault(
+    Mutant(
         "conditions-go-blind",
-        "who does not ask what is there has no condition to hold against it",
-        "two conditional writes both win, and one is lost",
+        "Only an unconditional put may be proposed without reading the current value.",
+        "Two conditional writes both succeed, and one is lost.",
         lambda: [
-            patch("kvstore.cluster.coordination.writing.primary.is_plain_put", _is_put),
+            patch(
+                "kvstore.cluster.coordination.writing.primary.is_plain_put", mutant_patches.is_put_ignoring_condition
+            ),
             patch.object(PreparedBallots, "take", lambda *_: None),
         ],
         replace(
             ROUGH,
             keys=20,
-            lost=0.0,
+            loss=0.0,
             tail=0.0,
             think_s=0.1,
-            cases=9.0,
+            cas_writes=9.0,
             duration_s=20.0,
         ),
     ),
-    Fault(
+    Mutant(
         "second-proposer-after-silence",
-        "a write that was handed to a primary is handed to nobody else",
-        "it is applied twice",
-        lambda: [patch.object(ForwardedWrites, "_on_reply", _offer_again)],
-        replace(PARTED, lost=0.05, broken=0.02),
+        "A write that may have reached a primary is not forwarded to another node.",
+        "A write is applied twice.",
+        lambda: [patch.object(ForwardedWrites, "_on_reply", mutant_patches.treat_lost_reply_as_not_sent)],
+        replace(PARTITIONED, loss=0.05, disconnects=0.02),
     ),
-    Fault(
+    Mutant(
         "silence-taken-for-a-no",
-        "a primary that does not answer may have applied the write",
-        "a write is called not applied, and seen",
-        lambda: [patch.object(ForwardedWrites, "_report_unknown", _silence_is_no)],
-        PARTED,
+        "A primary that does not reply may have applied the write.",
+        "A write is reported as not applied, and then read.",
+        lambda: [patch.object(ForwardedWrites, "_report_unknown", mutant_patches.report_unknown_as_not_applied)],
+        PARTITIONED,
     ),
-    Fault(
+    Mutant(
         "batch-handed-over-twice",
-        "puts of a batch that were handed to a primary are handed to nobody else",
-        "they are applied twice",
-        lambda: [patch.object(ForwardedWrites, "_on_reply", _offer_again)],
-        replace(PARTED, lost=0.05, broken=0.02, batches=0.5),
+        "The puts of a batch that may have reached a primary are not forwarded to another node.",
+        "The puts are applied twice.",
+        lambda: [patch.object(ForwardedWrites, "_on_reply", mutant_patches.treat_lost_reply_as_not_sent)],
+        replace(PARTITIONED, loss=0.05, disconnects=0.02, batches=0.5),
     ),
-    Fault(
+    Mutant(
         "silence-taken-for-a-no-to-a-batch",
-        "a primary that does not answer may have applied the puts of a batch",
-        "a write is called not applied, and seen",
-        lambda: [patch.object(ForwardedWrites, "_report_unknown", _silence_is_no)],
-        replace(PARTED, batches=0.5),
+        "A primary that does not reply may have applied the puts of a batch.",
+        "A write is reported as not applied, and then read.",
+        lambda: [patch.object(ForwardedWrites, "_report_unknown", mutant_patches.report_unknown_as_not_applied)],
+        replace(PARTITIONED, batches=0.5),
     ),
-    Fault(
+    Mutant(
         "displaced-write-forgotten",
-        "a weak write that a strong one pushes out is kept aside",
-        "an acknowledged weak write is lost to an older value",
-        lambda: [patch.object(Acceptor, "displaces", _displaces_nothing)],
-        scenarios.UNCOMPARED,
-        scenarios.push_out_the_only_copy,
+        "A replica keeps a weak write that a strong write displaces.",
+        "An older value replaces an acknowledged weak write.",
+        lambda: [patch.object(Acceptor, "displaces", mutant_patches.never_displace)],
+        scenarios.SLOW_ANTI_ENTROPY,
+        scenarios.displace_the_only_copy,
     ),
-    Fault(
+    Mutant(
         "touch-supersedes-weak-write",
-        "a touch keeps the origin of the value that it renews",
-        "a touch brings back a value that a weak write has replaced",
+        "A touch keeps the version of the value whose TTL it renews.",
+        "A touch brings back a value that a weak write has replaced.",
         lambda: [patch("kvstore.cluster.model.operations.is_touch_only", lambda _: False)],
-        scenarios.UNCOMPARED,
+        scenarios.SLOW_ANTI_ENTROPY,
         weak_races.touch_while_the_only_copy_is_away,
     ),
-    Fault(
+    Mutant(
         "edit-supersedes-pending-weak-write",
-        "a weak write whose client still waits is applied on top of the edits that did not see it",
-        "a weak write that a majority acknowledged is lost",
+        "A weak write whose client is still waiting is applied on top of atomic operations that missed it.",
+        "A weak write that a majority acknowledged is lost.",
         lambda: [
             patch.object(Merge, "is_superseded_by", lambda merge, base: base.value_version >= merge.record.version)
         ],
         _RACES,
     ),
-    Fault(
+    Mutant(
         "weak-write-merged-twice",
-        "a later write supersedes a weak write",
-        "a weak write is applied again after it was replaced",
+        "A later write supersedes a weak write.",
+        "A weak write is applied again after it was replaced.",
         lambda: [patch.object(Merge, "is_superseded_by", lambda merge, base: base.version == merge.record.version)],
-        replace(PARTED, weak_writes=4.0),
+        replace(PARTITIONED, weak_writes=4.0),
     ),
-    Fault(
+    Mutant(
         "hint-dropped",
-        "a hint stays until its replica has it",
-        "an eventual write that only a hint holds is lost",
-        lambda: [patch.object(HintedHandoff, "_enqueue", _always_may_be_sent)],
+        "A hint is kept until its replica has the write.",
+        "An eventual write that exists only as a hint is lost.",
+        lambda: [patch.object(HintedHandoff, "_enqueue", mutant_patches.drop_hint)],
         replace(
             ROUGH,
             nodes=5,
@@ -533,271 +308,283 @@ FAULTS = (
             think_s=0.2,
             reads=1.0,
             puts=0.0,
-            cases=0.0,
+            cas_writes=0.0,
             eventual_writes=8.0,
-            partitions_rate=1.0,
-            parted_s=12.0,
-            lost=0.0,
+            network_splits_rate=1.0,
+            network_fault_s=12.0,
+            loss=0.0,
             tail=0.0,
         ),
     ),
-    Fault(
+    Mutant(
         "purge-before-all-hold-it",
-        "all replicas are compared before a tombstone goes",
-        "a value comes back that one of them had kept, or an acknowledged one counts as deleted",
-        lambda: [patch.object(TombstoneCollector, "_compare", _compare_nothing)],
-        _FLOORS,
+        "All replicas are compared before a tombstone is purged.",
+        "A deleted value comes back, or an acknowledged value counts as deleted.",
+        lambda: [patch.object(TombstoneCollector, "_compare", mutant_patches.skip_comparison)],
+        _TOMBSTONE_GC,
     ),
-    Fault(
+    Mutant(
         "vote-after-amnesia",
-        "a replica that has lost its memory does not vote",
-        "an acknowledged write is lost",
-        lambda: [patch.object(StartupCheck, "_loss_reason", _nothing_contradicts)],
-        _AMNESIA,
+        "A replica that has lost state does not vote.",
+        "An acknowledged write is lost.",
+        lambda: [patch.object(StartupCheck, "_loss_reason", mutant_patches.never_detect_loss)],
+        _STATE_LOSS,
     ),
-    Fault(
+    Mutant(
         "old-folder-asks-only-a-majority",
-        "a folder that was copied hears one of every majority that it was part of",
-        "what it forgot while one node was down is lost once only that one is up",
+        "A node on a copied data directory must hear from one peer of every majority that it was part of.",
+        "Writes are lost when the only peer that is up has missed them too.",
         lambda: [patch.object(StateLossDetector, "_replica_sets_if_copied", lambda *_: None)],
-        replace(ROUGH, travels_rate=2.0, down_s=0.7, duration_s=12.0, lost=0.0, tail=0.0, clock_offset_max_s=1.0),
+        replace(
+            ROUGH, hidden_rollbacks_rate=2.0, down_s=0.7, duration_s=12.0, loss=0.0, tail=0.0, clock_offset_max_s=1.0
+        ),
     ),
-    Fault(
+    Mutant(
         "copy-taken-for-its-node",
-        "a member is who answers at the member's address",
-        "nodes that lost nothing recover for ever, and what was written to a copy is read",
+        "Only the process that responds at a member's address counts as that member.",
+        "Intact nodes recover forever, and clients read values that were written to a clone.",
         lambda: [patch("kvstore.cluster.link.handshake.check_caller_identity", lambda *_: None)],
-        replace(ROUGH, copies_rate=1.0, duration_s=12.0, clock_offset_max_s=1.0),
+        replace(ROUGH, clones_rate=1.0, duration_s=12.0, clock_offset_max_s=1.0),
     ),
-    Fault(
+    Mutant(
         "expiry-not-settled",
-        "a strong read settles what it finds expired",
-        "a value is gone, and then there again, by a clock that is behind",
+        "A strong read commits the deletion of a value that it finds expired.",
+        "An expired value reappears on a node whose clock is behind.",
         lambda: [
-            patch("kvstore.cluster.coordination.reading.key_reader.needs_read_back", _never_doubtful),
-            patch.object(_ReadRun, "_on_result", _settled_by_nobody),
+            patch("kvstore.cluster.coordination.reading.key_reader.needs_read_back", mutant_patches.never_read_back),
+            patch.object(_ReadRun, "_on_result", mutant_patches.hide_expired_value),
         ],
         replace(ROUGH, expiring=0.7, skew_s=2.0, deletes=0.0, duration_s=15.0, keys=3),
     ),
-    Fault(
+    Mutant(
         "fence-reset-on-release",
-        "a lock's fence outlives its release, and grows with time",
-        "a later holder has a lower fence",
+        "A lock keeps its fencing token after a release, and the token grows with time.",
+        "A later holder gets a lower fencing token.",
         lambda: [
-            patch("kvstore.cluster.model.locks.lock.after_release", _released_with_its_fence),
-            patch("kvstore.cluster.model.locks.lock.after_acquire", _acquired_by_counting),
+            patch("kvstore.cluster.model.locks.lock.after_release", mutant_patches.release_and_reset_fence),
+            patch("kvstore.cluster.model.locks.lock.after_acquire", mutant_patches.acquire_without_clock),
         ],
         _LOCKS,
     ),
-    Fault(
+    Mutant(
         "lease-broken-early",
-        "a grant is watched for its whole lease before it is taken over",
-        "two hold one lock",
-        lambda: [patch("kvstore.cluster.model.locks.lease_tracker._expiry_s", _ends_early)],
+        "A grant is observed for its whole lease before another client may take the lock.",
+        "Two clients hold one lock.",
+        lambda: [patch("kvstore.cluster.model.locks.lease_tracker._expiry_s", mutant_patches.early_expiry)],
         _LOCKS,
     ),
-    Fault(
+    Mutant(
         "fence-not-looked-at",
-        "a key refuses what comes under a lower fence than it has seen",
-        "a late holder writes over the work of the next one",
-        lambda: [patch("kvstore.cluster.model.changes.highest_fence_seen", _sees_no_higher_fence)],
+        "A key rejects a request with a lower fencing token than it has seen.",
+        "A former holder overwrites the work of the next one.",
+        lambda: [patch("kvstore.cluster.model.changes.highest_fence_seen", mutant_patches.ignore_seen_fences)],
         _LOCKS,
     ),
-    Fault(
+    Mutant(
         "finish-without-both-majorities",
-        "while a partition moves, a vote has to be won among its new replicas, too",
-        "a write that came behind the stream is lost",
-        lambda: [patch.object(JointVotes, "__call__", _old_set_alone)],
-        scenarios.ONE,
+        "While a partition moves, a quorum also needs a majority of the new replicas.",
+        "A write to a key that was already streamed is lost.",
+        lambda: [patch.object(JointVotes, "__call__", mutant_patches.count_only_old_replicas)],
+        scenarios.ONE_NODE,
         scenarios.write_behind_the_stream,
     ),
-    Fault(
+    Mutant(
         "vote-before-the-stream-is-whole",
-        "the new replicas alone count only once they have all",
-        "keys are gone",
+        "The new replicas take over only after streaming has finished.",
+        "Keys are lost.",
         lambda: [patch("kvstore.cluster.rebalancing.readiness.is_streamed", lambda *_: True)],
-        _MOVING,
+        _REBALANCING,
     ),
-    Fault(
+    Mutant(
         "late-accept-of-a-removed-node",
-        "what comes under an epoch before the last is refused",
-        "a node that was given up wakes up, and its vote makes a majority that is none any more",
+        "A node rejects requests from outdated epochs.",
+        "A node that was given up as dead comes back, and its vote completes an outdated majority.",
         lambda: [
             patch.object(Topology, "serves", lambda *_: True),
             patch("kvstore.cluster.link.local_node.allows_previous_epoch", lambda _: True),
         ],
-        scenarios.THREE,
-        scenarios.wake_up_the_replaced,
+        scenarios.THREE_NODES,
+        scenarios.reconnect_the_replaced_node,
     ),
-    Fault(
+    Mutant(
         "two-commits-at-once",
-        "a majority of the members decides which change begins",
-        "two topologies have one epoch",
-        lambda: [patch.object(TopologyRegister, "update", _commit_unasked)],
-        scenarios.THREE,
+        "A majority of the members decides which membership change begins.",
+        "Two topologies have the same epoch.",
+        lambda: [patch.object(TopologyRegister, "update", mutant_patches.adopt_topology_without_vote)],
+        scenarios.THREE_NODES,
         scenarios.commit_twice,
     ),
-    Fault(
+    Mutant(
         "abort-after-the-last-step",
-        "once the new replicas alone have counted, there is no way back",
-        "what they alone have taken is lost",
+        "A membership change cannot be aborted after the switch to the new replicas.",
+        "Writes that only the new replicas accepted are lost.",
         lambda: [
-            patch.object(MembershipChange, "may_abort", property(_is_not_over)),
-            patch("kvstore.cluster.membership.epochs.abort_change", _turned_back_from_anywhere),
+            patch.object(MembershipChange, "may_abort", property(mutant_patches.may_abort_until_done)),
+            patch("kvstore.cluster.membership.epochs.abort_change", mutant_patches.abort_even_after_switch),
         ],
-        scenarios.ONE,
+        scenarios.ONE_NODE,
         scenarios.abort_after_the_last_step,
     ),
-    Fault(
+    Mutant(
         "abort-beside-the-last-step",
-        "a topology that may have been chosen is not overwritten",
-        "some nodes go on, and others go back",
-        lambda: [patch.object(TopologyRegister, "apply_update", lambda _, cell, function: function(cell))],
-        scenarios.THREE,
+        "A topology that may have been chosen is never overwritten.",
+        "Some nodes finish a membership change, and others roll it back.",
+        lambda: [patch.object(TopologyRegister, "apply_update", lambda _, current, function: function(current))],
+        scenarios.THREE_NODES,
         scenarios.abort_beside_the_last_step,
     ),
-    Fault(
+    Mutant(
         "moved-rows-kept",
-        "a replica drops the partitions that it holds no longer",
-        "their room is never given back",
-        lambda: [patch.object(PartitionOperations, "drop", _drop_nothing)],
-        _MOVING,
+        "A replica deletes the partitions that it no longer holds.",
+        "The disk space of moved partitions is never freed.",
+        lambda: [patch.object(PartitionOperations, "drop", mutant_patches.skip_drop)],
+        _REBALANCING,
     ),
-    Fault(
+    Mutant(
         "read-lock-dropped-early",
-        "a key that is only read stays locked until all others are",
-        "write skew, and snapshots of half a transfer",
-        lambda: [patch("kvstore.cluster.transactions.transaction.Transaction", _DropsReadLocks)],
-        _DEALS,
+        "A key that a transaction only reads stays locked until all other keys are locked.",
+        "Write skew occurs, and snapshots show half of a transfer.",
+        lambda: [
+            patch("kvstore.cluster.transactions.transaction.Transaction", mutant_patches.TransactionThatDropsReadLocks)
+        ],
+        _TRANSACTIONS,
     ),
-    Fault(
+    Mutant(
         "summaries-not-compared",
-        "a shared prepare counts only if the replicas that promised hold the primary's record",
-        "a primary that missed a write applies a change to the value before it",
-        lambda: [patch("kvstore.cluster.coordination.writing.strong_rounds.prepared_from", _prepared_from_own_record)],
+        "A shared prepare counts only if the replicas that promised hold the primary's record.",
+        "A primary that missed a write applies a change to the value before it.",
+        lambda: [
+            patch(
+                "kvstore.cluster.coordination.writing.strong_rounds.prepared_from",
+                mutant_patches.prepared_ignoring_summaries,
+            )
+        ],
         ROUGH,
     ),
-    Fault(
+    Mutant(
         "decision-forgotten",
-        "the verdict of a coordinator that has crashed is found in its register",
-        "half a transaction is applied",
-        lambda: [patch("kvstore.cluster.transactions.transaction.resolve", _presume_abort)],
+        "The outcome of a transaction whose coordinator crashed is read from its transaction record.",
+        "Half of a transaction is applied.",
+        lambda: [patch("kvstore.cluster.transactions.transaction.resolve", mutant_patches.presume_abort)],
         coordinator_failures.QUIET,
-        partial(coordinator_failures.block_nobody, fate="killed", steps=range(4, 7)),
+        partial(coordinator_failures.check_failures_do_not_block, failure="killed", steps=range(4, 7)),
     ),
-    Fault(
+    Mutant(
         "late-prepare",
-        "a verdict commits the very intents that it names",
-        "a lock that comes again, late, is applied a second time",
-        lambda: [patch.object(ResolveIntent, "commits", lambda unlock, _: unlock.committed != NONE)],
+        "A transaction's outcome commits only the exact intents that it names.",
+        "An intent that arrives again late is applied a second time.",
+        lambda: [patch.object(ResolveIntent, "commits", lambda resolve, _: resolve.committed != NONE)],
         coordinator_failures.QUIET,
-        coordinator_failures.lock_again,
+        coordinator_failures.resend_intent,
     ),
-    Fault(
+    Mutant(
         "commit-after-abort",
-        "an attempt that somebody has aborted can't give the verdict",
-        "a coordinator that was paused acknowledges what is not applied",
-        lambda: [patch("kvstore.cluster.model.intents.txn_record_of", _forget_aborts)],
+        "An attempt that another node has aborted cannot commit.",
+        "A coordinator that was paused acknowledges a transaction that is not applied.",
+        lambda: [patch("kvstore.cluster.model.intents.txn_record_of", mutant_patches.txn_record_without_aborts)],
         coordinator_failures.QUIET,
-        partial(coordinator_failures.block_nobody, fate="paused", steps=range(3, 4)),
+        partial(coordinator_failures.check_failures_do_not_block, failure="paused", steps=range(3, 4)),
     ),
-    Fault(
+    Mutant(
         "repetition-not-recognised",
-        "all attempts of a request with a name have one register",
-        "it is applied twice",
-        lambda: [patch.object(TransactionService, "_record_key_of", _register_by_chance)],
-        replace(_DEALS, repeated=1.0),
+        "All attempts with the same idempotency key share one transaction record.",
+        "A transaction is applied twice.",
+        lambda: [patch.object(TransactionService, "_record_key_of", mutant_patches.random_record_key)],
+        replace(_TRANSACTIONS, idempotency_keys=1.0),
     ),
-    Fault(
+    Mutant(
         "request-log-not-read",
-        "an attempt looks for its request id in the key's log",
-        "a retry is applied a second time",
+        "An attempt looks for its request id in the key's request log.",
+        "A retry is applied a second time.",
         lambda: [patch.object(retries, "look_up", lambda *_: retries.RequestStatus.NEW)],
-        _LOGGED,
+        _REQUEST_IDS,
     ),
-    Fault(
+    Mutant(
         "refusal-not-logged",
-        "the refusal of a conditional write is logged",
-        "a write is applied after its client was told that it failed",
+        "The refusal of a conditional write is logged.",
+        "A write is applied after it was reported as failed.",
         lambda: [patch.object(retries, "with_logged_refusal", lambda _, base: base)],
-        replace(_LOGGED, deletes=4.0),
+        replace(_REQUEST_IDS, deletes=4.0),
     ),
-    Fault(
+    Mutant(
         "request-log-not-inherited",
-        "a record that skipped the prepare inherits the requests of the one that it replaces",
-        "a retry after a weak write is applied a second time",
+        "A record that skipped the prepare inherits the request log of the record that it replaces.",
+        "A retry after a weak write is applied a second time.",
         lambda: [patch.object(Acceptor, "with_requests_of", lambda _, record, earlier: record)],
-        replace(_LOGGED, weak_writes=8.0),
+        replace(_REQUEST_IDS, weak_writes=8.0),
     ),
-    Fault(
+    Mutant(
         "dropped-requests-not-remembered",
-        "a request that may have been dropped from the log has an unknown outcome",
-        "a retry on a busy key is applied a second time",
+        "A request that may have been dropped from the request log has an unknown outcome.",
+        "A retry on a busy key is applied a second time.",
         lambda: [patch.object(retries, "ENTRIES_MAX", 2), patch.object(retries, "is_forgotten", lambda *_: False)],
-        _LOGGED,
+        _REQUEST_IDS,
     ),
-    Fault(
+    Mutant(
         "retry-skips-the-prepare",
-        "only a fresh first attempt at the owner skips the prepare",
-        "a retry is applied a second time",
+        "Only a fresh first attempt at the key's owner skips the prepare.",
+        "A retry is applied a second time.",
         lambda: [patch.object(UnpreparedPuts, "may_skip_prepare", lambda *_: True)],
-        replace(_LOGGED, lost=0.0, tail=0.0),
+        replace(_REQUEST_IDS, loss=0.0, tail=0.0),
     ),
-    Fault(
+    Mutant(
         "edit-handed-over-twice",
-        "an edit that may have reached its primary goes to no other",
-        "it is applied twice",
+        "An atomic operation that may have reached its primary is not forwarded to another node.",
+        "An atomic operation is applied twice.",
         lambda: [patch("kvstore.cluster.coordination.writing.forwarding.AtomicOperation", PutChange)],
-        replace(_DEALS, broken=0.02),
+        replace(_TRANSACTIONS, disconnects=0.02),
     ),
-    Fault(
+    Mutant(
         "at-least-not-looked-at",
-        "a read waits for the version that its session has seen",
-        "a client does not see its own write",
+        "A read waits for the version that its session has seen.",
+        "A client does not see its own write.",
         lambda: [patch("kvstore.cluster.node.read_at_least", lambda _, reader, request: reader.read(request))],
-        replace(_DEALS, partitions_rate=1.0),
+        replace(_TRANSACTIONS, network_splits_rate=1.0),
     ),
 )
-BY_NAME = {fault.name: fault for fault in FAULTS}
+BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 
 
 @dataclass(frozen=True)
 class Caught:
-    """What gave a fault away."""
+    """How the simulator caught a mutant."""
 
     seeds: int
-    """How many it took."""
+    """The number of seeds that were tried."""
     seconds: float
-    what: str
+    violation: str
+    """The first line of the violation's message."""
 
 
-def catch(fault: Fault, seeds_max: int = SEEDS_MAX) -> Caught | None:
-    """Tries seed after seed; None when none of them notices.
+def catch(mutant: Mutant, seeds_max: int = SEEDS_MAX) -> Caught | None:
+    """Run seeds with the mutant until one reports a violation. Return None if no seed does.
 
-    A patch that the code can't run with is no proof: TypeError says that it has to follow the code.
+    Raises TypeError if the patched product raised an error that indicates an outdated patch. Such a failure proves
+    nothing about the mutant's rule.
     """
     began_s = process_time()
     with ExitStack() as stack:
-        for one in fault.patches():
-            stack.enter_context(one)
+        for mutation in mutant.patches():
+            stack.enter_context(mutation)
         for seed in range(seeds_max):
             try:
-                run_seed(seed, fault.options, script=fault.script)
+                run_seed(seed, mutant.options, script=mutant.script)
             except Violation as violation:
-                if "TypeError" in str(violation) or "AttributeError" in str(violation):
-                    raise TypeError(f"{fault.name} does not fit the code any more: {violation}") from violation
+                details = "\n".join([str(violation), *violation.__notes__])
+                if any(error in details for error in ("TypeError", "AttributeError", "NameError")):
+                    raise TypeError(f"The mutant {mutant.name} no longer fits the product: {details}") from violation
                 return Caught(seed + 1, process_time() - began_s, str(violation).splitlines()[0])
     return None
 
 
 def main(names: list[str]) -> int:
-    """The command."""
-    caught: dict[str, Caught | None] = {}
-    for fault in [BY_NAME[name] for name in names] or FAULTS:
-        found = caught[fault.name] = catch(fault)
-        said = f"seed {found.seeds - 1}, {found.seconds:.1f} s: {found.what[:150]}" if found else "NOT CAUGHT"
-        print(f"{fault.name:32} {said}", flush=True)
-    return 0 if all(caught.values()) else 1
+    """Run the named mutants, or all if `names` is empty. Return 1 if any was not caught."""
+    results: dict[str, Caught | None] = {}
+    for mutant in [BY_NAME[name] for name in names] or MUTANTS:
+        found = results[mutant.name] = catch(mutant)
+        summary = f"seed {found.seeds - 1}, {found.seconds:.1f} s: {found.violation[:150]}" if found else "NOT CAUGHT"
+        print(f"{mutant.name:32} {summary}", flush=True)
+    return 0 if all(results.values()) else 1
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What clients asked and were told, and what can be said of it in the end."""
+"""The history of single-key operations: what each client requested, and what the response was."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from kvstore.tools.verify import history as verify
 from kvstore.tools.verify.history import History
 
 STEP_S = 1e-9
-"""Two events at one moment of the simulation still have an order."""
+"""The gap that orders two events with the same simulated time."""
 
 
 class Violation(AssertionError):
-    """Something was seen that must not be."""
+    """The simulator has observed something that the store guarantees never to happen."""
 
 
 @dataclass
-class Operation:
-    """One operation on one key."""
+class ClientOperation:
+    """One client operation on one key."""
 
     process: str
     kind: str
-    """read, put, delete, cas, weak-put, weak-delete, weak-read, expiry (nobody's: the value may expire)."""
+    """One of read, put, delete, cas, weak-put, weak-delete, weak-read, or expiry (a TTL that may delete the value)."""
     key: str
     value: str | None
     expected: str | None
     start: float
     end: float | None = None
     outcome: str = "unknown"
-    """ok; conflict, with what was seen; fail, surely not applied; unknown, perhaps for ever."""
+    """One of ok, conflict (`seen` has the value found), fail (certainly not applied), or unknown (possibly forever)."""
     seen: str | None = None
     version: int = 0
     replicas: tuple[str, ...] = ()
@@ -41,86 +41,91 @@ class Operation:
 
 
 @dataclass
-class Journal:
-    """All operations of a run."""
+class OperationHistory:
+    """All single-key operations of a run."""
 
     now_s: float = 0.0
-    operations: list[Operation] = field(default_factory=list)
+    operations: list[ClientOperation] = field(default_factory=list)
     values: dict[tuple[str, int], str] = field(default_factory=dict)
-    """(key, origin) -> the value written under it, from what replicas were asked to take or have committed."""
-    writes: dict[tuple[str, int], Operation] = field(default_factory=dict)
-    """(key, version) -> the one write that was told it."""
+    """The value of each (key, version), taken from accepts and commits."""
+    writes: dict[tuple[str, int], ClientOperation] = field(default_factory=dict)
+    """The write that was given each (key, version) in its response."""
 
-    def moment(self, now_s: float) -> float:
-        """Now, and later than every moment before."""
+    def timestamp(self, now_s: float) -> float:
+        """Return the current time, increased if necessary so that it is later than every earlier timestamp."""
         self.now_s = max(now_s, self.now_s + STEP_S)
         return self.now_s
 
     def begin(
         self, now_s: float, process: str, kind: str, key: str, value: str | None = None, expected: str | None = None
-    ) -> Operation:
-        """An operation begins."""
-        operation = Operation(process, kind, key, value, expected, self.moment(now_s))
+    ) -> ClientOperation:
+        """Record the start of an operation, and return the operation."""
+        operation = ClientOperation(process, kind, key, value, expected, self.timestamp(now_s))
         self.operations.append(operation)
         return operation
 
-    def end(self, now_s: float, operation: Operation, outcome: str, seen: str | None = None) -> None:
-        """It ends."""
-        operation.end = self.moment(now_s)
+    def end(self, now_s: float, operation: ClientOperation, outcome: str, seen: str | None = None) -> None:
+        """Record the end of an operation and its outcome."""
+        operation.end = self.timestamp(now_s)
         operation.outcome = outcome
         operation.seen = seen
 
-    def told(self, operation: Operation, version: int) -> None:
-        """Its client was told the version that the write has. Raises Violation if another's was told it."""
+    def note_version(self, operation: ClientOperation, version: int) -> None:
+        """Record the version in a write's response. Raises Violation if another write got the same version."""
         operation.version = version
         other = self.writes.setdefault((operation.key, version), operation)
         if other is not operation:
             raise Violation(
-                f"two writes of {operation.key} have the version {version}: {other.kind} {other.value} of "
+                f"Two writes of {operation.key} have the version {version}: {other.kind} {other.value} of "
                 f"{other.process}, and {operation.kind} {operation.value} of {operation.process}"
             )
 
-    def by_key(self) -> dict[str, list[Operation]]:
-        """The operations of each key, in the order of their beginning."""
-        keys: defaultdict[str, list[Operation]] = defaultdict(list)
+    def by_key(self) -> dict[str, list[ClientOperation]]:
+        """Return the operations of each key, ordered by their start."""
+        keys: defaultdict[str, list[ClientOperation]] = defaultdict(list)
         for operation in self.operations:
             keys[operation.key].append(operation)
         return dict(keys)
 
 
-def is_write(operation: Operation) -> bool:
-    """Whether it writes."""
+def is_write(operation: ClientOperation) -> bool:
     return operation.kind not in ("read", "weak-read")
 
 
-def is_optional(one: Operation) -> bool:
-    """Whether it may never have taken effect, as far as strong readers are concerned."""
-    return is_write(one) and one.outcome != "conflict" and (one.kind.startswith("weak") or one.outcome == "unknown")
+def to_verify_history(operations: Iterable[ClientOperation]) -> History:
+    """Convert the operations for the checkers in kvstore/tools/verify.
 
-
-def history_of(operations: Iterable[Operation]) -> History:
-    """The same for the checkers of kvstore/verify. That a value may expire is a compare-and-set of unknown outcome:
-    it deletes this value and no other, at some moment or never."""
+    An expiry becomes a compare-and-set with an unknown outcome: it deletes only its own value, at any time or never.
+    """
     operations = list(operations)
-    moments = sorted({moment for one in operations for moment in (one.start, one.end) if moment is not None})
-    order = {moment: number for number, moment in enumerate(moments)}
-    return History(_told(one, order) for one in operations)
+    timestamps = sorted(
+        {
+            timestamp
+            for operation in operations
+            for timestamp in (operation.start, operation.end)
+            if timestamp is not None
+        }
+    )
+    order = {timestamp: number for number, timestamp in enumerate(timestamps)}
+    return History(_to_verify_operation(operation, order) for operation in operations)
 
 
-def _told(one: Operation, order: dict[float, int]) -> verify.Operation:
-    is_open = one.end is None or one.outcome == "unknown"
-    kind = "cas" if one.kind == "expiry" else one.kind
+def _to_verify_operation(operation: ClientOperation, order: dict[float, int]) -> verify.Operation:
+    is_open = operation.end is None or operation.outcome == "unknown"
+    kind = "cas" if operation.kind == "expiry" else operation.kind
     return verify.Operation(
-        process=one.process,
+        process=operation.process,
         kind=kind,
-        key=one.key,
-        argument=one.value if is_write(one) else None,
-        expected=one.expected if kind == "cas" else UNSET,
-        start=one.start,
-        end=None if is_open else one.end,
-        outcome=verify.Outcome(one.outcome),
-        result=one.seen if one.outcome == "conflict" or (one.outcome == "ok" and not is_write(one)) else UNSET,
-        invoked=order[one.start],
-        completed=None if is_open or one.end is None else order[one.end],
-        extra={"fence": one.fence} if one.fence else {},
+        key=operation.key,
+        argument=operation.value if is_write(operation) else None,
+        expected=operation.expected if kind == "cas" else UNSET,
+        start=operation.start,
+        end=None if is_open else operation.end,
+        outcome=verify.Outcome(operation.outcome),
+        result=operation.seen
+        if operation.outcome == "conflict" or (operation.outcome == "ok" and not is_write(operation))
+        else UNSET,
+        invoked=order[operation.start],
+        completed=None if is_open or operation.end is None else order[operation.end],
+        extra={"fence": operation.fence} if operation.fence else {},
     )

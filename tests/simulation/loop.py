@@ -1,11 +1,14 @@
-"""An event loop for a whole cluster in one thread: time passes only when nobody has anything to do, and each piece of
-work belongs to a process, which can be stopped for a while or killed between any two of them.
+"""A deterministic event loop with virtual time, on which a whole cluster runs in one thread.
 
-Whose work something is, its context says (contextvars): what a process does is done in contexts that bear its Life,
-and whatever it schedules inherits them, timers and tasks alike. Killed means that nothing of it runs any more, no
-`finally` either; paused, that all of it waits. So one loop does as many processes would, and in an order that depends
-on nothing but what was scheduled: tasks and futures hash by the number of their creation, for asyncio keeps them in
-sets.
+Time advances only when no callback is ready. Each callback belongs to a simulated process, which can be paused or
+killed between any two callbacks.
+
+A context variable identifies the process. A process runs in contexts that hold its Lifetime, and every timer and task
+that it schedules inherits the context. A killed process runs nothing more, not even `finally` blocks. The callbacks of
+a paused process wait until it is resumed.
+
+The order of callbacks depends only on what was scheduled. Because asyncio keeps tasks and futures in sets, they hash by
+their creation number instead of their address.
 """
 
 from __future__ import annotations
@@ -19,15 +22,15 @@ from itertools import count
 from typing import Any
 
 WALL_START_MS = 1_790_000_000_000
-"""Unix time at which every simulation begins."""
-SPIN_MAX = 1_000_000
-"""Pieces of work at one moment; so many are an endless loop."""
+"""The Unix time at which every simulation starts."""
+CALLBACKS_PER_INSTANT_MAX = 1_000_000
+"""More callbacks than this without time advancing are treated as an endless loop."""
 
 
-class Life:
-    """One run of one process."""
+class Lifetime:
+    """One run of a simulated process, from its start until it is killed."""
 
-    __slots__ = ("context", "held", "is_alive", "is_paused", "loop", "name", "times_paused")
+    __slots__ = ("context", "deferred", "is_alive", "is_paused", "loop", "name", "times_paused")
 
     def __init__(self, name: str, loop: SimulationLoop) -> None:
         self.name = name
@@ -35,92 +38,90 @@ class Life:
         self.is_alive = True
         self.is_paused = False
         self.times_paused = 0
-        self.held: list[Handle] = []
+        self.deferred: list[Handle] = []
         self.context = Context()
-        self.context.run(_LIFE.set, self)
+        self.context.run(_LIFETIME.set, self)
 
     def pause(self) -> None:
-        """As SIGSTOP: what is due waits."""
+        """Hold back the process's callbacks, as SIGSTOP would."""
         self.is_paused = True
         self.times_paused += 1
 
     def resume(self) -> None:
-        """As SIGCONT: all that became due meanwhile is done now."""
+        """Run the callbacks that became due during the pause, as SIGCONT would."""
         self.is_paused = False
-        self.loop.take_back(self.held)
-        self.held = []
+        self.loop.reschedule(self.deferred)
+        self.deferred = []
 
     def kill(self) -> None:
-        """As SIGKILL: nothing of it runs any more."""
+        """Never run another callback of the process, as SIGKILL would."""
         self.is_alive = False
-        self.loop.graveyard += self.held
-        self.held = []
+        self.loop.killed_handles += self.deferred
+        self.deferred = []
 
 
-_LIFE: ContextVar[Life | None] = ContextVar("life", default=None)
+_LIFETIME: ContextVar[Lifetime | None] = ContextVar("lifetime", default=None)
 
 
 class Handle:
-    """Something that is to be done."""
+    """A scheduled callback, with the process that it belongs to."""
 
-    __slots__ = ("__weakref__", "arguments", "callback", "context", "is_cancelled", "life", "when_s")
+    __slots__ = ("__weakref__", "arguments", "callback", "context", "is_cancelled", "lifetime", "when_s")
 
     def __init__(self, callback: Callable[..., object], arguments: tuple[Any, ...], context: Context | None) -> None:
         self.callback = callback
         self.arguments = arguments
         self.context = context if context is not None else copy_context()
-        self.life = self.context.get(_LIFE)
+        self.lifetime = self.context.get(_LIFETIME)
         self.is_cancelled = False
         self.when_s = 0.0
 
     def cancel(self) -> None:
-        """It is not to be done."""
         self.is_cancelled = True
 
     def cancelled(self) -> bool:
-        """Whether it was cancelled."""
         return self.is_cancelled
 
     def when(self) -> float:
-        """The moment of a timer."""
+        """Return the time at which the timer is due."""
         return self.when_s
 
 
-class CountedFuture(asyncio.Future[Any]):
-    """Hashes by the number of its creation."""
+class DeterministicFuture(asyncio.Future[Any]):
+    """A future that hashes by its creation number, so that sets of futures have a reproducible order."""
 
     def __init__(self, *, loop: SimulationLoop) -> None:
-        self._number = next(loop.numbers)
+        self._number = next(loop.ids)
         super().__init__(loop=loop)
 
     def __hash__(self) -> int:
         return self._number
 
 
-class CountedTask(asyncio.Task[Any]):
-    """Hashes by the number of its creation."""
+class DeterministicTask(asyncio.Task[Any]):
+    """A task that hashes by its creation number, so that sets of tasks have a reproducible order."""
 
-    def __init__(self, work: Coroutine[Any, Any, Any], *, loop: SimulationLoop, **more: Any) -> None:
-        self._number = next(loop.numbers)
-        super().__init__(work, loop=loop, **more)
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], *, loop: SimulationLoop, **kwargs: Any) -> None:
+        self._number = next(loop.ids)
+        super().__init__(coroutine, loop=loop, **kwargs)
 
     def __hash__(self) -> int:
         return self._number
 
 
 class SimulationLoop(asyncio.AbstractEventLoop):
-    """See above. Nothing real may be waited for on it: no socket, no thread."""
+    """An event loop with virtual time. Code that runs on this loop must not wait for real sockets or threads."""
 
     def __init__(self) -> None:
-        self.numbers = count(1)
+        self.ids = count(1)
         self._order = count()
         self._now_s = 0.0
         self._ready: deque[Handle] = deque()
         self._timers: list[tuple[float, int, Handle]] = []
-        self.graveyard: list[Handle] = []
-        """What killed processes had still to do: kept, so that nothing of it is torn down at a moment of its own."""
-        self.caught: list[str] = []
-        """What callbacks raised that nobody caught."""
+        self.killed_handles: list[Handle] = []
+        """The callbacks of killed processes, kept so that their coroutines are not finalized during the run."""
+        self.errors: list[str] = []
+        """Descriptions of the unhandled exceptions of callbacks and tasks."""
         self.steps = 0
 
     def time(self) -> float:
@@ -135,11 +136,11 @@ class SimulationLoop(asyncio.AbstractEventLoop):
     def is_closed(self) -> bool:
         return False
 
-    def create_future(self) -> CountedFuture:
-        return CountedFuture(loop=self)
+    def create_future(self) -> DeterministicFuture:
+        return DeterministicFuture(loop=self)
 
-    def create_task(self, work: Any, *, name: Any = None, context: Context | None = None) -> CountedTask:
-        return CountedTask(work, loop=self, name=name, context=context)
+    def create_task(self, coroutine: Any, *, name: Any = None, context: Context | None = None) -> DeterministicTask:
+        return DeterministicTask(coroutine, loop=self, name=name, context=context)
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
         handle = Handle(callback, args, context)
@@ -157,80 +158,82 @@ class SimulationLoop(asyncio.AbstractEventLoop):
         heappush(self._timers, (when, next(self._order), handle))
         return handle
 
-    def take_back(self, handles: list[Handle]) -> None:
-        """What was held up is due now."""
+    def reschedule(self, handles: list[Handle]) -> None:
+        """Make the deferred callbacks of a resumed process ready to run."""
         self._ready.extend(handles)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if not context["message"].startswith("Task was destroyed"):
-            self.caught.append(f"{context['message']}: {context.get('exception')!r}")
+            self.errors.append(f"{context['message']}: {context.get('exception')!r}")
 
-    def run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        """Runs it to its end; gives or raises what it does."""
+    def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run the coroutine to completion, and return its result or raise its exception."""
         asyncio._set_running_loop(self)
         try:
-            main = self.create_task(work)
+            main = self.create_task(coroutine)
             self._run_until(main)
             return main.result()
         finally:
-            self._end()
+            self._shut_down()
             asyncio._set_running_loop(None)
 
     def _run_until(self, main: asyncio.Task[Any]) -> None:
         ready = self._ready
         timers = self._timers
         while not main.done():
-            spins = 0
+            callbacks = 0
             while ready:
-                self._do(ready.popleft())
-                spins += 1
-                if spins > SPIN_MAX:
-                    raise RuntimeError(f"{SPIN_MAX} things were done at one moment, and there is no end")
-            self.steps += spins
+                self._run_handle(ready.popleft())
+                callbacks += 1
+                if callbacks > CALLBACKS_PER_INSTANT_MAX:
+                    raise RuntimeError(
+                        f"Endless loop: {CALLBACKS_PER_INSTANT_MAX} callbacks ran without time advancing"
+                    )
+            self.steps += callbacks
             if main.done():
                 return
             if not timers:
-                raise RuntimeError("everybody waits and no timer is set: this would hang for ever")
+                raise RuntimeError("Deadlock: every task is waiting and no timer is set")
             self._now_s = max(self._now_s, timers[0][0])
             while timers and timers[0][0] <= self._now_s:
                 ready.append(heappop(timers)[2])
 
-    def _do(self, handle: Handle) -> None:
+    def _run_handle(self, handle: Handle) -> None:
         if handle.is_cancelled:
             return
-        life = handle.life
-        if life is not None:
-            if not life.is_alive:
-                self.graveyard.append(handle)
+        lifetime = handle.lifetime
+        if lifetime is not None:
+            if not lifetime.is_alive:
+                self.killed_handles.append(handle)
                 return
-            if life.is_paused:
-                life.held.append(handle)
+            if lifetime.is_paused:
+                lifetime.deferred.append(handle)
                 return
         try:
             handle.context.run(handle.callback, *handle.arguments)
         except (KeyboardInterrupt, SystemExit):
             raise
         except BaseException as error:
-            self.caught.append(f"{handle.callback!r} raised {error!r}")
+            self.errors.append(f"{handle.callback!r} raised {error!r}")
 
-    def _end(self) -> None:
-        """Takes down what is left, of the dead too."""
-        for handle in self.graveyard:
-            handle.life = None
-        self._ready.extend(self.graveyard)
-        self.graveyard = []
+    def _shut_down(self) -> None:
+        """Cancel and unwind all remaining tasks, including the tasks of killed processes."""
+        for handle in self.killed_handles:
+            handle.lifetime = None
+        self._ready.extend(self.killed_handles)
+        self.killed_handles = []
         for task in asyncio.all_tasks(self):
             task.cancel()
         for _ in range(20):
             for _ in range(len(self._ready)):
                 handle = self._ready.popleft()
-                handle.life = None
+                handle.lifetime = None
                 if isinstance(getattr(handle.callback, "__self__", None), asyncio.Task):
-                    self._do(handle)
+                    self._run_handle(handle)
         self._ready.clear()
         self._timers.clear()
 
 
-def own_life() -> Life | None:
-    """The process whose work is being done; None for the world's own."""
-    return _LIFE.get()
+def current_lifetime() -> Lifetime | None:
+    """Return the process that is running the current callback, or None for the simulator's own code."""
+    return _LIFETIME.get()

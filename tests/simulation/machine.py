@@ -1,7 +1,8 @@
-"""A machine: a disk that outlives what runs on it, two clocks that need not be right, and one process at a time.
+"""A simulated machine: a disk that outlives processes, clocks that may be wrong, and one node process at a time.
 
-The process is the real Standing, ClusterNode and GroupCommit over the engine's crashable twin. Killed at any moment, it
-loses what was not committed; started again, it has what its folder has: its own, a new one, or an older copy of it.
+The process runs the product's MembershipState, ClusterNode and GroupCommit on an in-memory storage engine that can
+crash. A killed process loses everything that was not committed. The next process starts from the machine's data
+directory, which may be intact, empty or an older copy.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from kvstore.server.config.node_config import NodeConfig, load_config
 from kvstore.server.node.membership_state import MembershipState
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageBatch
 from kvstore.storage.group_commit import GroupCommit
-from tests.simulation.loop import WALL_START_MS, Life, SimulationLoop
-from tests.simulation.network import ADDRESS, FIRST_PORT, Network, SimulatedTransport
-from tests.simulation.options import Options
+from tests.simulation.loop import WALL_START_MS, Lifetime, SimulationLoop
+from tests.simulation.network import ADDRESS, FIRST_PORT, SimulatedNetwork, SimulatedTransport
+from tests.simulation.options import SimulationOptions
 from tests.support.memory_engine import MemoryEngine, MemoryFolder
 
 Result = TypeVar("Result")
@@ -33,29 +34,29 @@ RESERVE_BYTES = 1 << 20
 PLENTY_BYTES = 1 << 40
 
 
-class Broken:
-    """The connection to the node ended before an answer: nobody knows."""
+class ConnectionBroken:
+    """The result of a client request whose connection closed before the response. The outcome is unknown."""
 
     def __repr__(self) -> str:
         return "the connection broke"
 
 
-class Refused:
-    """Nobody listens at that address: nothing was sent."""
+class ConnectionRefused:
+    """The result of a client request whose connection was refused. Nothing was sent."""
 
     def __repr__(self) -> str:
         return "the connection was refused"
 
 
-BROKEN = Broken()
-REFUSED = Refused()
+CONNECTION_BROKEN = ConnectionBroken()
+CONNECTION_REFUSED = ConnectionRefused()
 
 
 class SimulatedClock:
-    """A machine's clocks: the one that can be set, and the one that can't."""
+    """A machine's wall clock, which can jump, and its monotonic clock, which cannot."""
 
     def __init__(self, loop: SimulationLoop, skew_ms: float, drift: float, began_s: float) -> None:
-        """drift: by how much both run too fast. began_s: what the monotonic one showed at first."""
+        """Set up the clocks. Both run too fast by the fraction `drift`, and the monotonic one starts at `began_s`."""
         self._loop = loop
         self.skew_ms = skew_ms
         self._rate = 1.0 + drift
@@ -68,73 +69,72 @@ class SimulatedClock:
         return self._began_s + self._loop.time() * self._rate
 
 
-class Disk(MemoryEngine):
-    """The engine, with the trace told of each commit."""
+class SimulatedDisk(MemoryEngine):
+    """An in-memory storage engine that reports each commit to its machine."""
 
     machine: Machine | None = None
-    """None for a copy's: what is written there is of no concern to the cluster."""
+    """None for the disk of a clone, whose writes do not concern the cluster."""
 
     async def _commit(self, batch: StorageBatch, previous: asyncio.Task[None] | None) -> None:
         await super()._commit(batch, previous)
         if self.machine is not None:
-            self.machine.committed(batch)
+            self.machine.note_commit(batch)
 
 
-class OwnTasks(Tasks):
-    """The tasks of a process; those that fail are a fault of the code, unless its disk has gone."""
+class NodeProcess:
+    """One run of a node, from its start until it stops or is killed."""
 
-
-class Process:
-    """One run of a node."""
-
-    def __init__(self, machine: Machine, engine: Disk, random: Random, *, is_copy: bool = False) -> None:
-        """is_copy: it works on a copy of the machine's folder, elsewhere: nobody reaches it at the node's address."""
-        self.is_copy = is_copy
+    def __init__(self, machine: Machine, engine: SimulatedDisk, random: Random, *, is_clone: bool = False) -> None:
+        """Create the process. A clone runs elsewhere on a copy of the data directory, so no peer can dial it."""
+        self.is_clone = is_clone
         self.machine = machine
         self.host = machine.host
         self.engine = engine
-        self.life = Life(machine.name, machine.network.loop)
+        self.lifetime = Lifetime(machine.name, machine.network.loop)
         self.clock = machine.clock
-        self.tasks = OwnTasks()
+        self.tasks = Tasks()
         self.transport = SimulatedTransport(machine.network, machine.host, machine.clock, random)
         self.transport.process = self
-        run = f"{engine.incarnation}.{random.getrandbits(64):x}"
+        run_id = f"{engine.incarnation}.{random.getrandbits(64):x}"
         self.node_id = -1
-        self.topology = machine.first
-        self.identity = NodeIdentity(PROTOCOL_VERSION, self.topology.cluster_id, machine.name, run, "", "")
-        self.calls: dict[int, asyncio.Future[Any]] = {}
+        self.topology = machine.first_topology
+        self.identity = NodeIdentity(PROTOCOL_VERSION, self.topology.cluster_id, machine.name, run_id, "", "")
+        self.pending_calls: dict[int, asyncio.Future[Any]] = {}
         self.random = random
         self.is_serving = False
-        self._commits = GroupCommit(engine, self._commit_failed)
-        self._standing = MembershipState(machine.config(), engine, self._commits, self.tasks)
+        self._commits = GroupCommit(engine, self._on_commit_failed)
+        self._membership = MembershipState(machine.config(), engine, self._commits, self.tasks)
         self.node: ClusterNode
 
     @property
     def is_member(self) -> bool:
-        """Whether it takes itself for one."""
+        """Whether the node believes that it is a member of the cluster."""
         return self.node_id in self.topology.by_node_id
 
     @property
-    def is_outside(self) -> bool:
-        """Whether it turns applications away, for it is no member, or about to be none."""
-        return not self._standing.is_serving
+    def rejects_clients(self) -> bool:
+        """Whether the node rejects client requests, because it is not a member or is about to be removed."""
+        return not self._membership.is_serving
 
     async def run(self, admitted_to: Topology | None) -> None:
-        """Starts the node, as kvstore/server/node/node.py does, and stops it once it is admitted. In its own life."""
-        standing = self._standing
-        place = f"{self.machine.place}{'-copied' if self.is_copy else ''}"
+        """Start the node as kvstore/server/node/node.py does, and restart it when it is admitted to the cluster.
+
+        This coroutine must run in the context of the process.
+        """
+        membership = self._membership
+        directory_identity = f"{self.machine.directory_generation}{'-copied' if self.is_clone else ''}"
         await self.engine.open()
         try:
-            await standing.load(place, self.clock.wall_ms(), admitted_to)
+            await membership.load(directory_identity, self.clock.wall_ms(), admitted_to)
         except (CommitFailed, OutOfDiskSpace) as error:
-            self._commit_failed(error)
+            self._on_commit_failed(error)
             return
-        if not standing.is_joining:
-            self.node_id, self.topology = standing.node_id, standing.topology()
-            await self._serve(place)
-        await self.stop(await standing.admission)
+        if not membership.is_joining:
+            self.node_id, self.topology = membership.node_id, membership.topology()
+            await self._serve(directory_identity)
+        await self.stop(await membership.admission)
 
-    async def _serve(self, place: str) -> None:
+    async def _serve(self, directory_identity: str) -> None:
         options = self.machine.options
         commits = self._commits
         self.node = ClusterNode(
@@ -146,16 +146,16 @@ class Process:
             clock=self.clock,
             random=self.random,
             tasks=self.tasks,
-            directory_identity=place,
+            directory_identity=directory_identity,
             cache_bytes_max=options.cache_bytes_max,
             clock_offset_max_s=options.clock_offset_max_s,
             disk_reserve_bytes=RESERVE_BYTES,
             anti_entropy_interval_s=options.anti_entropy_interval_s,
             purge_after_s=options.purge_after_s,
             move_bytes_per_s=options.move_bytes_per_s,
-            switch_topology=self._enter,
+            switch_topology=self._enter_topology,
         )
-        self.home = LocalNode(
+        self.local_node = LocalNode(
             identity=lambda: self.identity,
             secret=b"",
             clock=self.clock,
@@ -163,183 +163,187 @@ class Process:
             topology=lambda: self.topology,
             check_peer=lambda name, zone: None,
             on_request=self.node.on_request,
-            rejection_reason=self._why_refuse,
+            rejection_reason=self._rejection_reason,
             commit_position=self.node.state_loss.commit_position,
             on_replies=self.node.state_loss.peers.note_commit_sequence,
             on_topology=self.node.adopt_topology,
-            on_discovery=self._on_knock,
+            on_discovery=self._on_discovery,
         )
         commits.start()
         await self.node.load()
-        if not self.is_copy:
+        if not self.is_clone:
             self.machine.network.processes[self.host] = self
         self.transport.start()
         await self.node.start()
         self.is_serving = True
 
     async def stop(self, admitted_to: Topology | None = None) -> None:
-        """Ends in good order, and the next process takes its place. In its own life."""
+        """Shut down gracefully, and let the machine start the next process. Must run in this process's context."""
         was_serving = self.is_serving
         self.is_serving = False
         if was_serving:
             await self.node.drain(self.machine.options.timeout_s)
-            with suppress(CommitFailed):  # then it is killed
+            with suppress(CommitFailed):  # A failed commit kills the process.
                 await self._commits.wait(self._commits.ticket)
-        self.machine.network.loop.call_soon(self.machine.succeed, self, admitted_to, context=self.machine.outside)
+        self.machine.network.loop.call_soon(
+            self.machine.restart_after_stop, self, admitted_to, context=self.machine.external_context
+        )
 
-    def _enter(self, topology: Topology) -> None:
-        self.transport.meet(topology)
+    def _enter_topology(self, topology: Topology) -> None:
+        self.transport.update_peers(topology)
         self.topology = topology
-        self._standing.enter(topology)
-        if (reason := self._standing.not_serving_reason()) is not None:
+        self._membership.enter(topology)
+        if (reason := self._membership.not_serving_reason()) is not None:
             self.node.locks.proxy.stop_waiting(reason)
-        if not self.is_copy:
-            self.machine.entered(self.machine, topology)
+        if not self.is_clone:
+            self.machine.on_epoch(self.machine, topology)
 
-    def _on_knock(self, cluster: str, candidate: Member | None) -> HandshakeRejected | None:
-        reason = self._standing.check_discovery(cluster)
+    def _on_discovery(self, cluster: str, candidate: Member | None) -> HandshakeRejected | None:
+        reason = self._membership.check_discovery(cluster)
         if reason is None and candidate is not None:
             self.node.admin.note_candidate(candidate)
         return reason
 
-    def _why_refuse(self, name: str) -> str | None:
+    def _rejection_reason(self, name: str) -> str | None:
         member = self.topology.by_name.get(name)
         return None if member is None else self.node.rejection_reason(member.node_id)
 
-    def _commit_failed(self, error: BaseException) -> None:
-        # Not here: the process is killed from outside of it.
+    def _on_commit_failed(self, error: BaseException) -> None:
+        # The kill is deferred, because it must run outside the process's own context.
         loop = self.machine.network.loop
-        loop.call_soon(self.machine.kill, f"a commit failed: {error}", context=self.machine.outside)
+        loop.call_soon(self.machine.kill, f"a commit failed: {error}", context=self.machine.external_context)
 
 
 class Machine:
-    """One machine of the cluster."""
+    """A host of the cluster, with its clocks, its data directory and its current process."""
 
-    def __init__(self, network: Network, host: int, first: Topology, options: Options, random: Random) -> None:
-        """first: the topology that the cluster began with."""
+    def __init__(
+        self, network: SimulatedNetwork, host: int, first_topology: Topology, options: SimulationOptions, random: Random
+    ) -> None:
+        """Create the machine. `first_topology` is the topology with which the cluster was founded."""
         self.network = network
         self.host = host
         self.options = options
         self.random = random
         self.name = f"n{host}"
-        self.first = first
-        self.joins = self.name not in first.by_name
-        """Whether it is started with --join, and not with the first members."""
+        self.first_topology = first_topology
+        self.joins = self.name not in first_topology.by_name
+        """Whether the node is started with --join instead of the list of founding members."""
         self.stays_dead = False
         drift = (random.random() * 2 - 1) * options.drift
         skew_ms = (random.random() * 2 - 1) * options.skew_s * 1000
         self.clock = SimulatedClock(network.loop, skew_ms, drift, random.random() * 1e6)
-        self.right_skew_ms = skew_ms
-        self.folder = self.new_folder()
-        self.place = 0
-        """Another one with each folder that is put in the place of the one before."""
-        self.process: Process | None = None
+        self.base_skew_ms = skew_ms
+        self.directory = self.new_directory()
+        self.directory_generation = 0
+        """Increases whenever the data directory is replaced."""
+        self.process: NodeProcess | None = None
         self.commit_s = options.commit_s
-        self.outside = Life("the world", network.loop).context
-        self.forgot_s: list[float] = []
-        """When it lost its memory, or some of it."""
-        self.told: Callable[[Machine, StorageBatch], None] = lambda machine, batch: None
-        self.entered: Callable[[Machine, Topology], None] = lambda machine, topology: None
+        self.external_context = Lifetime("the world", network.loop).context
+        self.state_losses_s: list[float] = []
+        """The times at which the node lost some or all of its stored state."""
+        self.on_commit: Callable[[Machine, StorageBatch], None] = lambda machine, batch: None
+        self.on_epoch: Callable[[Machine, Topology], None] = lambda machine, topology: None
 
     def config(self) -> NodeConfig:
-        """The settings that say who it is, and whom it belongs to. Nothing is opened at their folder and addresses."""
+        """Return the node's identity and membership settings. Their path and addresses are never really opened."""
         peers = [f"{ADDRESS}:{FIRST_PORT + host}" for host in range(self.options.hosts)]
-        members = ",".join(f"{member.name}={member.peer}" for member in self.first.members)
+        members = ",".join(f"{member.name}={member.peer}" for member in self.first_topology.members)
         flags = {"name": self.name, "cluster_name": CLUSTER_NAME, "data": self.name, "peer": peers[self.host]}
-        flags |= {"http": f"{ADDRESS}:{FIRST_PORT - 1}", "partitions": str(self.first.partitions)}
+        flags |= {"http": f"{ADDRESS}:{FIRST_PORT - 1}", "partitions": str(self.first_topology.partitions)}
         return load_config(flags | ({"join": ",".join(peers)} if self.joins else {"members": members}), {})
 
-    def new_folder(self) -> MemoryFolder:
-        """An empty one."""
+    def new_directory(self) -> MemoryFolder:
+        """Return an empty data directory."""
         return MemoryFolder(incarnation=f"{self.random.getrandbits(128):032x}")
 
     def start(self, admitted_to: Topology | None = None) -> None:
-        """Begins to run on its folder, unless it stays dead."""
+        """Start a process on the data directory, unless `stays_dead` is set."""
         assert self.process is None
         if self.stays_dead:
             return
-        engine = Disk(self.folder, commit_delay=self._commit_delay)
+        engine = SimulatedDisk(self.directory, commit_delay=self._commit_delay)
         engine.machine = self
-        process = self.process = Process(self, engine, Random(self.random.getrandbits(64)))
-        self.network.loop.create_task(self._run(process, admitted_to), context=process.life.context)
+        process = self.process = NodeProcess(self, engine, Random(self.random.getrandbits(64)))
+        self.network.loop.create_task(self._run(process, admitted_to), context=process.lifetime.context)
 
-    def succeed(self, process: Process, admitted_to: Topology | None) -> None:
-        """That process has stopped."""
+    def restart_after_stop(self, process: NodeProcess, admitted_to: Topology | None) -> None:
+        """Replace a process that has shut down gracefully with a new one."""
         if self.process is process:
-            self.kill("it has stopped" if admitted_to is None else "it begins anew as a member")
+            self.kill("shut down" if admitted_to is None else "restarting as a member")
             self.start(admitted_to)
 
-    def start_copy(self) -> Process:
-        """A second process works on a copy of the folder, with the node's name and all that it knows."""
-        engine = Disk(self.copy_folder(), commit_delay=self._commit_delay)
-        process = Process(self, engine, Random(self.random.getrandbits(64)), is_copy=True)
-        self.network.loop.create_task(self._run(process), context=process.life.context)
+    def start_clone(self) -> NodeProcess:
+        """Start a second process with the same node name on a copy of the data directory."""
+        engine = SimulatedDisk(self.copy_directory(), commit_delay=self._commit_delay)
+        process = NodeProcess(self, engine, Random(self.random.getrandbits(64)), is_clone=True)
+        self.network.loop.create_task(self._run(process), context=process.lifetime.context)
         return process
 
-    async def _run(self, process: Process, admitted_to: Topology | None = None) -> None:
+    async def _run(self, process: NodeProcess, admitted_to: Topology | None = None) -> None:
         try:
             await process.run(admitted_to)
         except Exception as error:
-            self.network.loop.caught.append(f"{self.name} can't start: {error!r}")
+            self.network.loop.errors.append(f"{self.name} failed to start: {error!r}")
 
     async def _commit_delay(self) -> None:
         await asyncio.sleep(self.commit_s * (0.5 + self.random.random()))
 
-    def committed(self, batch: StorageBatch) -> None:
-        """A transaction of its process is on disk."""
-        self.told(self, batch)
+    def note_commit(self, batch: StorageBatch) -> None:
+        """Report that a storage transaction of the current process is durable."""
+        self.on_commit(self, batch)
 
-    def kill(self, why: str, *, is_told: bool = True) -> None:
-        """The process ends here and now. is_told: its kernel lives, and tells its peers."""
+    def kill(self, reason: str, *, notifies_peers: bool = True) -> None:
+        """Kill the process at once. `notifies_peers` is False for a power cut, which closes no connections."""
         process = self.process
         if process is None:
             return
         self.process = None
         network = self.network
         network.processes.pop(self.host, None)
-        network.trace.note(network.loop.time(), f"{self.name} killed: {why}")
-        process.life.kill()
+        network.trace.note(network.loop.time(), f"{self.name} killed: {reason}")
+        process.lifetime.kill()
         process.engine.crash()
         for peer in network.processes.values():
             link = network.links[self.host, peer.host]
-            if is_told and not link.is_cut:
+            if notifies_peers and not link.is_cut:
                 after_s = network.delay_s(link)
-                network.loop.call_later(after_s, peer.transport.target_died, self.host, context=peer.life.context)
-        calls = process.calls
-        process.calls = {}
-        for answered in calls.values():
-            if not answered.done():
-                answered.set_result(BROKEN)
+                network.loop.call_later(after_s, peer.transport.on_peer_died, self.host, context=peer.lifetime.context)
+        pending_calls = process.pending_calls
+        process.pending_calls = {}
+        for response in pending_calls.values():
+            if not response.done():
+                response.set_result(CONNECTION_BROKEN)
 
-    def copy_folder(self) -> MemoryFolder:
-        """What is committed at this moment."""
-        copy = deepcopy(self.folder)
+    def copy_directory(self) -> MemoryFolder:
+        """Return a copy of the data directory with everything that is committed at this moment."""
+        copy = deepcopy(self.directory)
         copy.in_use = False
         return copy
 
-    def ask(
+    def call(
         self, work: Callable[[ClusterNode], Coroutine[Any, Any, Result]]
-    ) -> asyncio.Future[Result | Broken | Refused]:
-        """A client's request to the process that runs here: what it answers, or what becomes of the connection."""
+    ) -> asyncio.Future[Result | ConnectionBroken | ConnectionRefused]:
+        """Run a client's request in the machine's process. The future holds the result or the connection failure."""
         loop = self.network.loop
         process = self.process
-        answered: asyncio.Future[Any] = loop.create_future()
-        if process is None or not process.is_serving or process.is_outside:
-            answered.set_result(REFUSED)
-            return answered
-        number = next(loop.numbers)
-        process.calls[number] = answered
-        task = loop.create_task(work(process.node), context=process.life.context.copy())
+        response: asyncio.Future[Any] = loop.create_future()
+        if process is None or not process.is_serving or process.rejects_clients:
+            response.set_result(CONNECTION_REFUSED)
+            return response
+        number = next(loop.ids)
+        process.pending_calls[number] = response
+        task = loop.create_task(work(process.node), context=process.lifetime.context.copy())
 
-        def ended(done: asyncio.Task[Any]) -> None:
-            process.calls.pop(number, None)
-            if answered.done():
+        def on_done(done: asyncio.Task[Any]) -> None:
+            process.pending_calls.pop(number, None)
+            if response.done():
                 return
             if done.cancelled() or done.exception() is not None:
-                loop.caught.append(f"{self.name} failed a request: {done!r}")
-                answered.set_result(BROKEN)
+                loop.errors.append(f"{self.name} failed a request: {done!r}")
+                response.set_result(CONNECTION_BROKEN)
             else:
-                answered.set_result(done.result())
+                response.set_result(done.result())
 
-        task.add_done_callback(ended, context=self.outside)
-        return answered
+        task.add_done_callback(on_done, context=self.external_context)
+        return response

@@ -1,5 +1,8 @@
-"""Options: what a seed draws before anything happens. Swarm testing (Groce et al., 2012): each run leaves most of the
-features and faults out, and has the others at its own strengths, for what hides a fault is mostly another feature.
+"""The options of a simulated run, and how a seed draws them.
+
+The options follow swarm testing (Groce et al., 2012). Each run turns most features and faults off and gives the rest
+random strengths, because one feature often hides a bug in another. Changing the order of the random draws in this
+module changes what every seed means.
 """
 
 from __future__ import annotations
@@ -9,8 +12,11 @@ from random import Random
 
 
 @dataclass(frozen=True)
-class Options:
-    """One run. Rates are per second, chances per piece of work."""
+class SimulationOptions:
+    """The cluster, workload and faults of one run.
+
+    A field that ends in `_rate` counts events per second. A share is a probability between 0 and 1.
+    """
 
     nodes: int = 3
     partitions: int = 4
@@ -18,189 +24,189 @@ class Options:
     keys: int = 4
     duration_s: float = 20.0
     think_s: float = 0.6
-    """Of a client between two operations, on average."""
+    """The average pause of a client between two operations."""
     timeout_s: float = 4.0
     value_bytes: int = 0
-    """Beside what tells values apart."""
+    """The padding that is added to each value."""
 
-    # how much of each operation; a share of all
+    # The workload. The fields from `reads` to `listings` are relative weights.
     reads: float = 4.0
     puts: float = 2.0
     deletes: float = 0.5
-    cases: float = 2.0
+    cas_writes: float = 2.0
     weak_writes: float = 0.0
     eventual_writes: float = 0.0
     weak_reads: float = 0.0
     listings: float = 0.0
     expiring: float = 0.0
-    """Share of the writes with a time to live."""
+    """The share of writes that have a TTL."""
     w_all: float = 0.0
-    """Share of the strong writes that ask for all replicas, and of weak ones that ask for two."""
+    """The share of strong writes that require all replicas, and of weak writes that require two."""
     bursts: float = 0.0
-    """Share of a client's moments in which it writes one key many times at once: plain writes that go together."""
+    """The share of a client's steps that send many concurrent writes to one key, which the primary can coalesce."""
     batches: float = 0.0
-    """Share of those in which it writes several keys through one node, as a batch does."""
-    lockers: int = 0
+    """The share of a client's steps that write several keys through one node as a batch."""
+    lock_clients: int = 0
     fenced: float = 0.0
-    """Share of a holder's moments in which it writes under its fence."""
+    """The share of a lock holder's steps that write with its fencing token."""
     late_holders: float = 0.0
-    """Share of the holders that go on writing when their lease is over."""
-    voters: int = 0
-    transactors: int = 0
-    """So many more clients use edits and transactions; where there are any, every other holder of locks does."""
-    logged: float = 0.0
-    """Share of the strong single-key writes that have a request id, and are retried and duplicated."""
-    racers: int = 0
-    """Clients that race weak writes against edits (weak_races.py)."""
+    """The share of lock holders that keep writing after their lease has expired."""
+    vote_clients: int = 0
+    transaction_clients: int = 0
+    """Extra clients that use atomic operations and transactions. If there are any, so does every second lock client."""
+    request_ids: float = 0.0
+    """The share of strong single-key writes that have a request id, and are retried and duplicated."""
+    race_clients: int = 0
+    """Clients that race weak writes against atomic operations (see weak_races.py)."""
     backups: float = 0.0
-    """Share of what transactors do."""
-    repeated: float = 0.0
-    """Share of their requests that have a name, and may be sent again to any node."""
+    """The share of a transaction client's steps that take a backup."""
+    idempotency_keys: float = 0.0
+    """The share of transactions that have an idempotency key, and may be retried at any node."""
 
-    # the network
+    # The network. LinkConditions in network.py describes the fields from `delay_s` to `reordering`.
     delay_s: float = 0.0005
     tail: float = 0.0
     tail_s: float = 0.3
-    lost: float = 0.0
-    broken: float = 0.0
-    doubled: float = 0.0
-    overtaking: bool = False
-    partitions_rate: float = 0.0
-    """How often the network is parted in some way."""
+    loss: float = 0.0
+    disconnects: float = 0.0
+    duplication: float = 0.0
+    reordering: bool = False
+    network_splits_rate: float = 0.0
+    """How often the network is partitioned."""
     slow_links_rate: float = 0.0
-    parted_s: float = 3.0
-    """How long it stays so, on average."""
+    network_fault_s: float = 3.0
+    """The average duration of a network partition or a slow link."""
 
-    # the nodes
+    # The nodes.
     kills_rate: float = 0.0
     pauses_rate: float = 0.0
     restarts_rate: float = 0.0
-    """How often a node is stopped in good order, and started again."""
+    """How often a node is shut down gracefully and started again."""
     down_s: float = 2.0
-    """How long a node is down, or paused, on average."""
+    """The average time for which a node is down or paused."""
     kill_all: float = 0.0
-    """Share of the kills that hit all nodes at once."""
+    """The share of kills that hit all nodes at once."""
     wipes: float = 0.0
-    """Share of the kills after which the folder is gone."""
+    """The weight of kills that erase the data directory. Kills that lose nothing have the weight 1."""
     rollbacks: float = 0.0
-    """Share of them after which an older copy of the folder is there."""
-    travels_rate: float = 0.0
-    """How often a node works on while another is down, and is put back to before that when only that one is up."""
-    copies_rate: float = 0.0
-    """How often folders are copied, and copies and originals run."""
-    rot: float = 0.0
-    """Share of them after which a record is damaged."""
+    """The weight of kills that replace the data directory with an older copy."""
+    hidden_rollbacks_rate: float = 0.0
+    """How often a node is rolled back while the only peer that knows its newer state is down."""
+    clones_rate: float = 0.0
+    """How often data directories are copied, and clones run on the copies beside the original nodes."""
+    corruption: float = 0.0
+    """If not zero, single records become corrupt on disk, as often as nodes are killed."""
     cache_bytes_max: int = 1 << 24
 
-    # clocks
+    # The clocks.
     skew_s: float = 0.0
     drift: float = 0.0
     jumps_rate: float = 0.0
     far_jumps: float = 0.0
-    """Share of the jumps that go beyond the allowed offset."""
+    """The share of clock jumps that exceed the allowed clock offset."""
     clock_offset_max_s: float = 5.0
 
-    # disks
+    # The disks.
     commit_s: float = 0.001
     slow_disks_rate: float = 0.0
     full_disks_rate: float = 0.0
     failing_disks_rate: float = 0.0
 
-    # repair
+    # Repair and background work.
     anti_entropy_interval_s: float = 3.0
     purge_after_s: float = 180.0
-    hasty_floors: bool = False
-    """Raises floors every second or so, to a few seconds ago: their safety must not rest on time."""
+    aggressive_gc: bool = False
+    """Raise GC watermarks about once a second, to a few seconds ago. Tombstone GC must be safe with any timing."""
     sweep_every_s: float = 600.0
-    """How often a node looks for decisions that were left open."""
+    """How often a node looks for transaction records that were left open."""
     in_order_keys_max: int = 12
-    """A transaction with more asks for precedence."""
+    """A transaction with more keys than this takes the priority lock."""
 
-    # members
+    # Membership changes.
     operators: int = 0
-    """So many change the members, and know nothing of one another."""
+    """The number of operators, who change the membership independently of each other."""
     spares: int = 0
-    """Machines that wait to be admitted."""
+    """The number of extra machines that wait to join the cluster."""
     changes_rate: float = 0.5
     aborts: float = 0.0
-    """Share of the changes that somebody tries to turn back."""
-    deaths: float = 0.0
-    """Share of those who leave, or are replaced, that are dead or cut off by then, and come back later."""
+    """The share of membership changes that an operator tries to abort."""
+    dead_removals: float = 0.0
+    """The share of removed or replaced nodes that are down or unreachable at the time, and come back later."""
     move_bytes_per_s: int = 1 << 20
 
     @property
     def hosts(self) -> int:
-        """How many machines there are."""
+        """The number of machines, including the spares."""
         return self.nodes + self.spares
 
     @property
-    def forgets(self) -> bool:
-        """Whether a node may lose its memory, or some of it."""
-        return bool(self.wipes or self.rollbacks or self.rot or self.travels_rate)
+    def has_state_loss(self) -> bool:
+        """Whether a node may lose some or all of its stored state."""
+        return bool(self.wipes or self.rollbacks or self.corruption or self.hidden_rollbacks_rate)
 
-    def shown(self) -> str:
-        """What differs from the defaults."""
-        default = Options()
-        named = [(one.name, getattr(self, one.name)) for one in fields(self)]
-        return ", ".join(f"{name}={value!r}" for name, value in named if value != getattr(default, name))
+    def describe(self) -> str:
+        """Return the options that differ from the defaults, as text."""
+        default = SimulationOptions()
+        values = [(option.name, getattr(self, option.name)) for option in fields(self)]
+        return ", ".join(f"{name}={value!r}" for name, value in values if value != getattr(default, name))
 
 
-def draw(seed: int) -> Options:
-    """The options of a seed. A third of all have transactions, in the place of some of their clients."""
-    options = _of_single_keys(seed)
+def draw_options(seed: int) -> SimulationOptions:
+    """Return the options of a seed. In a third of all seeds, transaction clients replace some plain clients."""
+    options = _draw_single_key_options(seed)
     random = Random(f"transactions of {seed}")
-    options = replace(options, logged=Random(f"request ids of {seed}").choice((0.0, 0.5, 1.0)))
+    options = replace(options, request_ids=Random(f"request ids of {seed}").choice((0.0, 0.5, 1.0)))
     if seed % 3 != 1:
         return options
     return replace(
         options,
         clients=options.clients // 2,
-        transactors=random.randint(2, 4),
-        repeated=random.choice((0.0, 0.3, 0.8)),
+        transaction_clients=random.randint(2, 4),
+        idempotency_keys=random.choice((0.0, 0.3, 0.8)),
         sweep_every_s=random.choice((2.0, 10.0)),
         backups=random.choice((0.0, 0.1)),
         in_order_keys_max=random.choice((1, 3, 12)),
-        move_bytes_per_s=options.move_bytes_per_s * 40,  # each decision is a row
-        racers=random.choice((0, 1, 2)),
+        move_bytes_per_s=options.move_bytes_per_s * 40,  # Each transaction record is one more row to move.
+        race_clients=random.choice((0, 1, 2)),
     )
 
 
-def _of_single_keys(seed: int) -> Options:
-    """Half of all change their members."""
+def _draw_single_key_options(seed: int) -> SimulationOptions:
+    """Return a seed's options without transactions. Half of all seeds have membership changes."""
     random = Random(f"members of {seed}")
-    options = replace(_of_fixed_members(seed), restarts_rate=random.choice((0.0, 0.0, 0.0, 0.3)))
+    options = replace(_draw_fixed_member_options(seed), restarts_rate=random.choice((0.0, 0.0, 0.0, 0.3)))
     if random.random() < 0.5:
         return options
     nodes = random.choice((1, 2, 3, 3, 3, 4, options.nodes))
     return replace(
         options,
         nodes=nodes,
-        keys=random.choice((options.keys, 16)),  # what is written all the time needs no stream
+        keys=random.choice((options.keys, 16)),  # With few keys, ordinary writes would make streaming needless.
         operators=random.choice((1, 1, 2)),
         spares=max(1, random.choice((4, 4, 5, 6)) - nodes),
         changes_rate=random.choice((0.5, 2.0)),
         aborts=random.choice((0.0, 0.2, 0.5)),
-        deaths=random.choice((0.0, 0.3, 0.7)),
+        dead_removals=random.choice((0.0, 0.3, 0.7)),
         move_bytes_per_s=random.choice((50, 300, 1 << 20)),
     )
 
 
-def _of_fixed_members(seed: int) -> Options:
+def _draw_fixed_member_options(seed: int) -> SimulationOptions:
     random = Random(f"options of {seed}")
 
     def chance(probability: float) -> bool:
         return random.random() < probability
 
-    def some(probability: float, low: float, high: float) -> float:
-        """A strength between these, or none."""
+    def maybe(probability: float, low: float, high: float) -> float:
+        """Return a log-uniform value between `low` and `high` with the given probability, and otherwise 0."""
         is_on = chance(probability)
         strength = low * (high / low) ** random.random()
         return round(strength, 4) if is_on else 0.0
 
-    amnesia = chance(0.25)
-    floors = chance(0.25)
+    has_state_loss = chance(0.25)
+    aggressive_gc = chance(0.25)
     offset_s = random.choice((1.0, 1.0, 5.0))
-    return Options(
+    return SimulationOptions(
         nodes=5 if chance(0.12) else 3,
         partitions=random.choice((2, 4, 8)),
         clients=random.randint(2, 8),
@@ -210,50 +216,50 @@ def _of_fixed_members(seed: int) -> Options:
         timeout_s=random.choice((1.0, 2.0, 5.0)),
         reads=random.choice((2.0, 4.0, 8.0)),
         puts=random.choice((0.5, 2.0, 4.0)),
-        deletes=some(0.6, 0.3, 3.0),
-        cases=some(0.8, 0.5, 6.0),
-        weak_writes=some(0.5, 0.5, 6.0),
-        eventual_writes=some(0.4, 0.5, 6.0),
-        weak_reads=some(0.3, 0.5, 3.0),
-        listings=some(0.25, 0.2, 1.0),
-        expiring=some(0.25, 0.1, 0.6),
-        w_all=some(0.25, 0.1, 0.5),
-        lockers=random.randint(2, 5) if chance(0.35) else 0,
-        fenced=some(0.6, 0.2, 1.0),
-        late_holders=some(0.5, 0.1, 0.6),
-        voters=random.randint(2, 4) if chance(0.25) else 0,
+        deletes=maybe(0.6, 0.3, 3.0),
+        cas_writes=maybe(0.8, 0.5, 6.0),
+        weak_writes=maybe(0.5, 0.5, 6.0),
+        eventual_writes=maybe(0.4, 0.5, 6.0),
+        weak_reads=maybe(0.3, 0.5, 3.0),
+        listings=maybe(0.25, 0.2, 1.0),
+        expiring=maybe(0.25, 0.1, 0.6),
+        w_all=maybe(0.25, 0.1, 0.5),
+        lock_clients=random.randint(2, 5) if chance(0.35) else 0,
+        fenced=maybe(0.6, 0.2, 1.0),
+        late_holders=maybe(0.5, 0.1, 0.6),
+        vote_clients=random.randint(2, 4) if chance(0.25) else 0,
         delay_s=random.choice((0.0003, 0.001, 0.005, 0.03)),
-        tail=some(0.4, 0.005, 0.2),
+        tail=maybe(0.4, 0.005, 0.2),
         tail_s=random.choice((0.1, 0.5, 2.0)),
-        lost=some(0.4, 0.002, 0.08),
-        broken=some(0.3, 0.001, 0.01),
-        doubled=some(0.4, 0.01, 0.3),
-        overtaking=chance(0.5),
-        partitions_rate=some(0.5, 0.05, 0.5),
-        slow_links_rate=some(0.3, 0.05, 0.3),
-        parted_s=random.choice((0.5, 2.0, 5.0, 12.0)),
-        kills_rate=some(1.0, 0.08, 0.3) if amnesia else some(0.4, 0.05, 0.4),
-        pauses_rate=some(0.3, 0.05, 0.3),
+        loss=maybe(0.4, 0.002, 0.08),
+        disconnects=maybe(0.3, 0.001, 0.01),
+        duplication=maybe(0.4, 0.01, 0.3),
+        reordering=chance(0.5),
+        network_splits_rate=maybe(0.5, 0.05, 0.5),
+        slow_links_rate=maybe(0.3, 0.05, 0.3),
+        network_fault_s=random.choice((0.5, 2.0, 5.0, 12.0)),
+        kills_rate=maybe(1.0, 0.08, 0.3) if has_state_loss else maybe(0.4, 0.05, 0.4),
+        pauses_rate=maybe(0.3, 0.05, 0.3),
         down_s=random.choice((0.2, 1.0, 3.0, 8.0)),
-        kill_all=some(0.4, 0.1, 0.5),
-        wipes=some(0.6, 0.2, 0.8) if amnesia else 0.0,
-        rollbacks=some(0.5, 0.2, 0.8) if amnesia else 0.0,
-        rot=some(0.15, 0.2, 0.6),
+        kill_all=maybe(0.4, 0.1, 0.5),
+        wipes=maybe(0.6, 0.2, 0.8) if has_state_loss else 0.0,
+        rollbacks=maybe(0.5, 0.2, 0.8) if has_state_loss else 0.0,
+        corruption=maybe(0.15, 0.2, 0.6),
         cache_bytes_max=random.choice((1 << 24, 1 << 24, 2_000)),
-        skew_s=some(0.5, 0.05, 0.5) * offset_s,
-        drift=some(0.4, 0.00001, 0.0005),
-        jumps_rate=some(0.3, 0.05, 0.3),
-        far_jumps=some(0.4, 0.1, 0.6),
+        skew_s=maybe(0.5, 0.05, 0.5) * offset_s,
+        drift=maybe(0.4, 0.00001, 0.0005),
+        jumps_rate=maybe(0.3, 0.05, 0.3),
+        far_jumps=maybe(0.4, 0.1, 0.6),
         clock_offset_max_s=offset_s,
         commit_s=random.choice((0.0003, 0.001, 0.004, 0.02)),
-        slow_disks_rate=some(0.25, 0.05, 0.3),
-        full_disks_rate=some(0.2, 0.03, 0.15),
-        failing_disks_rate=some(0.15, 0.03, 0.1),
+        slow_disks_rate=maybe(0.25, 0.05, 0.3),
+        full_disks_rate=maybe(0.2, 0.03, 0.15),
+        failing_disks_rate=maybe(0.15, 0.03, 0.1),
         anti_entropy_interval_s=random.choice((0.5, 1.5, 3.0)),
-        purge_after_s=random.choice((1.0, 3.0)) if floors else 180.0,
-        hasty_floors=floors,
-        bursts=some(0.4, 0.05, 0.5),
-        batches=some(0.4, 0.05, 0.5),
-        travels_rate=some(0.5, 0.05, 0.3) if amnesia else 0.0,
-        copies_rate=some(0.2, 0.05, 0.3),
+        purge_after_s=random.choice((1.0, 3.0)) if aggressive_gc else 180.0,
+        aggressive_gc=aggressive_gc,
+        bursts=maybe(0.4, 0.05, 0.5),
+        batches=maybe(0.4, 0.05, 0.5),
+        hidden_rollbacks_rate=maybe(0.5, 0.05, 0.3) if has_state_loss else 0.0,
+        clones_rate=maybe(0.2, 0.05, 0.3),
     )

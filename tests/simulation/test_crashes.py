@@ -1,4 +1,4 @@
-"""Some of the crashes in a change of members; all of them with `make campaign`."""
+"""Runs a sample of the crashes during membership changes. `make campaign` runs all of them."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import pytest
 from tests.simulation.crashes import CASES, run_case
 
 STRIDE = 13
-"""Has no factor in common with the number of moments of any change, so that all of them come up."""
+"""The stride has no common factor with the number of crash points of any change, so the sample covers every point."""
 
 
 @pytest.mark.parametrize("case", CASES[::STRIDE])
-def test_a_change_ends_whoever_is_killed_at_whichever_step(case: str) -> None:
+def test_membership_change_ends_despite_a_crash(case: str) -> None:
     run_case(case)

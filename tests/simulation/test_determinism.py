@@ -1,4 +1,4 @@
-"""A seed is a run: the same in every process, whatever hashes bytes and texts have there."""
+"""Tests that a seed produces the same run in every process, whatever Python's hash seed is."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ import sys
 
 import pytest
 
-from tests.simulation.options import draw
-from tests.simulation.world import run_seed
+from tests.simulation.options import draw_options
+from tests.simulation.runner import run_seed
 
 SEEDS = (3, 10, 36)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_seed_is_the_same_run_in_processes_that_hash_otherwise(seed: int) -> None:
-    program = f"from tests.simulation.world import run_seed; print(run_seed({seed}).digest)"
+def test_seed_gives_the_same_trace_under_any_hash_seed(seed: int) -> None:
+    program = f"from tests.simulation.runner import run_seed; print(run_seed({seed}).digest)"
     digests = {
         subprocess.run(
             [sys.executable, "-c", program],
@@ -31,7 +31,7 @@ def test_a_seed_is_the_same_run_in_processes_that_hash_otherwise(seed: int) -> N
     assert len(digests) == 1, digests
 
 
-def test_seeds_differ() -> None:
+def test_different_seeds_give_different_runs() -> None:
     assert run_seed(1).digest != run_seed(2).digest
-    assert draw(1) != draw(2)
-    assert draw(1) == draw(1)
+    assert draw_options(1) != draw_options(2)
+    assert draw_options(1) == draw_options(1)

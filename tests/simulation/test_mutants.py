@@ -1,4 +1,4 @@
-"""The simulator notices what it must: the quickest of the faults here, all of them with `make campaign`."""
+"""Tests that the simulator catches the mutants that are quick to catch. `make campaign` runs all mutants."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ QUICK = (
     "dropped-requests-not-remembered",
     "retry-skips-the-prepare",
 )
-"""Each is caught within a few seeds; by which of them changes with every message that is added to the protocol."""
+"""These mutants are caught within a few seeds. Which seed catches one changes with any new protocol message."""
 
 
 @pytest.mark.parametrize("name", QUICK)
-def test_a_fault_is_caught(name: str) -> None:
+def test_simulator_catches_mutant(name: str) -> None:
     assert catch(BY_NAME[name]) is not None
 
 
-@pytest.mark.parametrize("name", [name for name, fault in BY_NAME.items() if fault.script])
-def test_its_scene_does_no_harm_where_no_rule_is_left_out(name: str) -> None:
+@pytest.mark.parametrize("name", [name for name, mutant in BY_NAME.items() if mutant.script])
+def test_scenario_of_mutant_passes_without_the_mutation(name: str) -> None:
     assert catch(replace(BY_NAME[name], patches=list), 1) is None

@@ -1,4 +1,4 @@
-"""Some seeds with every run of the suite, and those that once found something. More: tests/simulation/campaign.py."""
+"""Runs a few random seeds and the seeds that once found a bug. campaign.py runs many more."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.options import Options, draw
-from tests.simulation.world import Report, run_seed
+from tests.simulation.options import SimulationOptions, draw_options
+from tests.simulation.runner import SeedReport, run_seed
 
 SEEDS = 24
 CHUNK = 6
@@ -17,25 +17,27 @@ REGRESSIONS = tomllib.loads((Path(__file__).parent / "regressions.toml").read_te
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
-def test_seeds(first: int) -> None:
-    reports: list[Report] = [run_seed(seed) for seed in range(first, first + CHUNK)]
-    assert sum(report.outcomes.get("ok", 0) for report in reports) > 100, "hardly anything was done"
+def test_random_seeds_have_no_violation(first: int) -> None:
+    reports: list[SeedReport] = [run_seed(seed) for seed in range(first, first + CHUNK)]
+    assert sum(report.outcomes.get("too few operations succeeded", 0) for report in reports) > 100, (
+        "hardly anything was done"
+    )
 
 
-def _marked(found: dict[str, Any]) -> Any:
-    marks = [pytest.mark.xfail(strict=True, reason=found["known"])] if "known" in found else []
-    return pytest.param(found, id=f"seed {found['seed']}", marks=marks)
+def _as_param(regression: dict[str, Any]) -> Any:
+    marks = [pytest.mark.xfail(strict=True, reason=regression["known"])] if "known" in regression else []
+    return pytest.param(regression, id=f"seed {regression['seed']}", marks=marks)
 
 
-@pytest.mark.parametrize("found", [_marked(found) for found in REGRESSIONS])
-def test_what_was_found_once(found: dict[str, Any]) -> None:
-    run_seed(found["seed"], Options(**found["options"]))
+@pytest.mark.parametrize("found", [_as_param(regression) for regression in REGRESSIONS])
+def test_regression_seed_has_no_violation(regression: dict[str, Any]) -> None:
+    run_seed(regression["seed"], SimulationOptions(**regression["options"]))
 
 
-def test_the_seeds_of_the_suite_have_all_features_and_faults() -> None:
-    """Swarm options leave most out of each seed, and none out of all."""
-    drawn = [draw(seed) for seed in range(SEEDS)]
-    default = Options()
-    for name in Options.__dataclass_fields__:
+def test_seeds_of_the_suite_cover_every_option() -> None:
+    """Each seed turns most options off, but every option must be on in at least one seed."""
+    drawn = [draw_options(seed) for seed in range(SEEDS)]
+    default = SimulationOptions()
+    for name in SimulationOptions.__dataclass_fields__:
         if name != "value_bytes":
             assert any(getattr(options, name) != getattr(default, name) for options in drawn), name

@@ -1,4 +1,4 @@
-"""What must be true of edits and transactions, beyond what checks.py says of each key for itself."""
+"""The checks of atomic operations, transactions and backups that go beyond the per-key checks in checks.py."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from itertools import pairwise
 
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, GetAction, OperationFailed
-from tests.simulation.history import Operation, Violation, is_write
+from tests.simulation.history import ClientOperation, Violation, is_write
 
 ACCOUNTS = (b"account0", b"account1", b"account2")
 LOGS = (b"log0", b"log1")
@@ -18,32 +18,35 @@ OVERDRAFT = 20
 SNAPSHOT = [(key, AtomicOperation(GetAction())) for key in (*ACCOUNTS, *LOGS)]
 TIME = b""
 Span = tuple[object, bytes, float, float]
-"""Who, on which scale, from where to where. A key's scale has the write of version v at 2v, and its readers at 2v+1."""
+"""An interval on a scale: (owner, scale, start, end).
+
+The scale is TIME or a key. On a key's scale, the write of version v is at 2v, and its readers are at 2v+1.
+"""
 
 
 @dataclass(eq=False)
-class Deal:
-    """One request, however often it was sent."""
+class TransactionCall:
+    """One atomic operation or transaction of a client, including all its retries."""
 
     client: str
-    edits: Sequence[tuple[bytes, AtomicOperation]]
+    atomic_operations: Sequence[tuple[bytes, AtomicOperation]]
     start: float
     end: float = 0.0
-    answer: TxnApplied | OperationFailed | None = None
+    result: TxnApplied | OperationFailed | None = None
     is_in_doubt: bool = True
 
-    def answered(self, answer: TxnApplied | OperationFailed, moment: float) -> None:
-        """Raises Violation where a repetition is told something else."""
-        if self.answer is None:
-            self.answer = answer
-            self.end = moment
-        elif answer != self.answer:
-            raise Violation(f"a repeated request has two answers: {self}, and {answer}")
+    def note_result(self, result: TxnApplied | OperationFailed, timestamp: float) -> None:
+        """Record the result of an attempt. Raises Violation if an earlier attempt got a different result."""
+        if self.result is None:
+            self.result = result
+            self.end = timestamp
+        elif result != self.result:
+            raise Violation(f"A retried request got two different results: {self}, and {result}")
 
 
 @dataclass
-class Saved:
-    """A backup, whose moment lies between these two."""
+class SavedBackup:
+    """The contents of a backup, whose point in time lies between `start` and `end`."""
 
     values: dict[bytes, bytes | None]
     start: float
@@ -51,97 +54,111 @@ class Saved:
 
 
 @dataclass
-class Ledger:
-    """All of a run."""
+class TransactionHistory:
+    """All transactions and backups of a run."""
 
-    deals: list[Deal] = field(default_factory=list)
-    backups: list[Saved] = field(default_factory=list)
+    calls: list[TransactionCall] = field(default_factory=list)
+    backups: list[SavedBackup] = field(default_factory=list)
 
-    def judge(self, operations: Sequence[Operation]) -> None:
-        """Raises Violation."""
-        applied = [deal for deal in self.deals if isinstance(deal.answer, TxnApplied)]
-        for deal in applied:
-            if deal.edits == SNAPSHOT:
-                self._judge_snapshot(deal)
+    def check(self, operations: Sequence[ClientOperation]) -> None:
+        """Raise Violation if a snapshot or backup is inconsistent, or the history is not strictly serializable."""
+        applied = [call for call in self.calls if isinstance(call.result, TxnApplied)]
+        for call in applied:
+            if call.atomic_operations == SNAPSHOT:
+                self._check_snapshot(call)
         for backup in self.backups:
-            self._judge_backup(backup)
+            self._check_backup(backup)
         if applied:
-            _have_one_order([*_spans_of_deals(applied), *_spans_of_operations(operations)])
+            _check_strictly_serializable([*_spans_of_calls(applied), *_spans_of_operations(operations)])
 
-    def _judge_backup(self, backup: Saved) -> None:
-        """There is a moment at which all that it has was sent, and nothing that it lacks was acknowledged."""
+    def _check_backup(self, backup: SavedBackup) -> None:
+        """Check that the backup matches one point in time.
+
+        At that point, every transfer in the backup must have been sent, and no missing transfer may have been
+        acknowledged.
+        """
         earliest = backup.start
         latest = backup.end
-        due = dict.fromkeys(ACCOUNTS, 0)
-        for deal in self.deals:
-            log, last = deal.edits[-1]
+        expected = dict.fromkeys(ACCOUNTS, 0)
+        for call in self.calls:
+            log, last = call.atomic_operations[-1]
             if not isinstance(last.action, AppendAction):
                 continue
             if last.action.value in (backup.values.get(log) or b""):
-                earliest = max(earliest, deal.start)
-                for account, edit in deal.edits[:-1]:
-                    due[account] += int(edit.action.by)
-            elif isinstance(deal.answer, TxnApplied):
-                latest = min(latest, deal.end)
-        if earliest > latest or due != {key: int(backup.values.get(key) or 0) for key in ACCOUNTS}:
-            raise Violation(f"a backup is of no one moment ({earliest:.4f} to {latest:.4f}, due {due}): {backup}")
+                earliest = max(earliest, call.start)
+                for account, atomic in call.atomic_operations[:-1]:
+                    expected[account] += int(atomic.action.by)
+            elif isinstance(call.result, TxnApplied):
+                latest = min(latest, call.end)
+        if earliest > latest or expected != {key: int(backup.values.get(key) or 0) for key in ACCOUNTS}:
+            raise Violation(
+                f"Inconsistent backup: it matches no single point in time ({earliest:.4f} to {latest:.4f}, expected "
+                f"balances {expected}): {backup}"
+            )
 
-    def _judge_snapshot(self, snapshot: Deal) -> None:
-        """The logs have each line once, where its writer was told; the accounts have just the transfers of those."""
-        values = [result.returned_value.value if result.returned_value else b"" for result in snapshot.answer.results]
-        shown = dict(zip((*ACCOUNTS, *LOGS), values, strict=True))
-        due = dict.fromkeys(ACCOUNTS, 0)
-        for deal in self.deals:
-            log, last = deal.edits[-1]
+    def _check_snapshot(self, snapshot: TransactionCall) -> None:
+        """Check that each log line appears once, at its reported offset, and that the balances match the logs."""
+        values = [result.returned_value.value if result.returned_value else b"" for result in snapshot.result.results]
+        observed = dict(zip((*ACCOUNTS, *LOGS), values, strict=True))
+        expected = dict.fromkeys(ACCOUNTS, 0)
+        for call in self.calls:
+            log, last = call.atomic_operations[-1]
             if not isinstance(last.action, AppendAction):
                 continue
             line = last.action.value
-            is_applied = isinstance(deal.answer, TxnApplied)
-            times = shown[log].count(line)
-            if not (is_applied and deal.end < snapshot.start) <= times <= (is_applied or deal.is_in_doubt):
-                raise Violation(f"applied {times} times by {snapshot.start:.4f}: {deal}")
-            if times and is_applied and not shown[log][: deal.answer.results[-1].size].endswith(line):
-                raise Violation(f"a line is not where its writer was told: {deal}")
-            for key, edit in deal.edits:
-                if isinstance(edit.action, AddAction):
-                    due[key] += times * int(edit.action.by)
-        if (balances := {key: int(shown[key] or 0) for key in ACCOUNTS}) != due or min(due.values()) < -OVERDRAFT:
-            raise Violation(f"the accounts have {balances} at {snapshot.start:.4f}, and by the logs {due}")
+            is_applied = isinstance(call.result, TxnApplied)
+            times = observed[log].count(line)
+            if not (is_applied and call.end < snapshot.start) <= times <= (is_applied or call.is_in_doubt):
+                raise Violation(f"A transaction was applied {times} times by {snapshot.start:.4f}: {call}")
+            if times and is_applied and not observed[log][: call.result.results[-1].size].endswith(line):
+                raise Violation(f"An appended line is not at the offset that its response reported: {call}")
+            for key, atomic in call.atomic_operations:
+                if isinstance(atomic.action, AddAction):
+                    expected[key] += times * int(atomic.action.by)
+        if (balances := {key: int(observed[key] or 0) for key in ACCOUNTS}) != expected or min(
+            expected.values()
+        ) < -OVERDRAFT:
+            raise Violation(f"The balances at {snapshot.start:.4f} are {balances}, but the logs imply {expected}")
 
 
-def _spans_of_deals(deals: Sequence[Deal]) -> Iterator[Span]:
-    for deal in deals:
-        yield deal, TIME, deal.start, deal.end
-        for (key, edit), result in zip(deal.edits, deal.answer.results, strict=True):
-            if edit.writes or result.returned_value:
-                place = 2 * result.version + (not edit.writes)
-                yield deal, key, place, place
+def _spans_of_calls(calls: Sequence[TransactionCall]) -> Iterator[Span]:
+    for call in calls:
+        yield call, TIME, call.start, call.end
+        for (key, atomic), result in zip(call.atomic_operations, call.result.results, strict=True):
+            if atomic.writes or result.returned_value:
+                position = 2 * result.version + (not atomic.writes)
+                yield call, key, position, position
 
 
-def _spans_of_operations(operations: Sequence[Operation]) -> Iterator[Span]:
-    for one in operations:
-        if one.outcome == "ok" and one.version and not one.kind.startswith("weak") and (is_write(one) or one.seen):
-            name = repr(one)
-            place = 2 * one.version + (not is_write(one))
-            yield name, TIME, one.start, one.end
-            yield name, one.key.encode(), place, place
+def _spans_of_operations(operations: Sequence[ClientOperation]) -> Iterator[Span]:
+    for operation in operations:
+        if (
+            operation.outcome == "ok"
+            and operation.version
+            and not operation.kind.startswith("weak")
+            and (is_write(operation) or operation.seen)
+        ):
+            name = repr(operation)
+            position = 2 * operation.version + (not is_write(operation))
+            yield name, TIME, operation.start, operation.end
+            yield name, operation.key.encode(), position, position
 
 
-def _have_one_order(spans: Sequence[Span]) -> None:
-    """Strict serializability: one order agrees with the time, and with the versions of every key."""
+def _check_strictly_serializable(spans: Sequence[Span]) -> None:
+    """Check that one order agrees with real time and with the versions of every key."""
     graph = TopologicalSorter()
     scales = defaultdict(set)
-    for who, scale, first, last in spans:
+    for owner, scale, first, last in spans:
         before = (scale, first, 0)
         after = (scale, last, 1)
-        graph.add(who, before)
-        graph.add(after, who)
+        graph.add(owner, before)
+        graph.add(after, owner)
         scales[scale] |= {before, after}
-    for marks in scales.values():
-        for earlier, later in pairwise(sorted(marks)):
+    for points in scales.values():
+        for earlier, later in pairwise(sorted(points)):
             graph.add(later, earlier)
     try:
         graph.prepare()
     except CycleError as error:
-        circle = "\n".join(f"  {who}" for who in error.args[1] if not isinstance(who, tuple))
-        raise Violation(f"not serializable, each of these comes before the next:\n{circle}") from None
+        cycle = "\n".join(f"  {owner}" for owner in error.args[1] if not isinstance(owner, tuple))
+        raise Violation(f"Not serializable: each of these must come before the next:\n{cycle}") from None

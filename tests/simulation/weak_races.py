@@ -1,4 +1,4 @@
-"""Weak writes that race with edits of the same key.
+"""Weak writes that race with atomic operations on the same key.
 
 The linearizability check allows a weak write never to take effect, so it cannot see these losses. Each race uses a key
 of its own, on which no other write could explain why the weak write is gone.
@@ -15,11 +15,11 @@ from kvstore.cluster.model.intents import intent_of
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation, SetAction, TouchAction
 from kvstore.cluster.model.requests import Condition, ConditionKind, WriteOk, WriteRequest
 from kvstore.cluster.transactions.outcomes import TransactionRequest
-from tests.simulation.clients import Client
-from tests.simulation.history import Operation, Violation
+from tests.simulation.clients import SimulatedClient
+from tests.simulation.history import ClientOperation, Violation
 
 if TYPE_CHECKING:
-    from tests.simulation.world import World
+    from tests.simulation.world import SimulatedWorld
 
 TOUCH = AtomicOperation(TouchAction(), ttl_ms=3_600_000)
 APPEND = AtomicOperation(AppendAction(b"+", "", 1 << 20))
@@ -29,18 +29,18 @@ APPEND = AtomicOperation(AppendAction(b"+", "", 1 << 20))
 class Race:
     """An acknowledged weak write that must show in the key's final value."""
 
-    write: Operation
-    edits: list[AtomicOperation]
+    write: ClientOperation
+    operations: list[AtomicOperation]
 
     def allows(self, final: bytes | None) -> bool:
         """Return True if the final value is the weak write's, followed by some of the appends."""
         return (final or b"").rstrip(b"+") == (self.write.value or "").encode() and (
-            (final or b"").count(b"+") <= self.edits.count(APPEND)
+            (final or b"").count(b"+") <= self.operations.count(APPEND)
         )
 
 
-class Racer(Client):
-    """A client that sends a weak write and some edits to a new key at about the same time."""
+class RaceClient(SimulatedClient):
+    """A client that sends a weak write and some atomic operations to a new key at about the same time."""
 
     async def run(self) -> None:
         """Run races until the load ends."""
@@ -52,15 +52,18 @@ class Racer(Client):
             if not isinstance(old, WriteOk):
                 continue
             swap = AtomicOperation(SetAction(b"swapped"), Condition(ConditionKind.IF_VERSION, old.version))
-            edits = random.choices(random.choice(([TOUCH], [TOUCH, APPEND, swap])), k=random.randint(1, 3))
+            operations = random.choices(random.choice(([TOUCH], [TOUCH, APPEND, swap])), k=random.randint(1, 3))
             value = random.choice(("new", None))
             needed = random.choice((1, majority(self.n), self.n))
             await asyncio.gather(
-                self._soon(self.weak_write(self.node(), key, value, needed, edits, old.version)),
-                *(self._soon(self.edit(self.node(), key, edit, random.random() < 0.4)) for edit in edits),
+                self._after_random_delay(self.weak_write(self.node(), key, value, needed, operations, old.version)),
+                *(
+                    self._after_random_delay(self.send_operation(self.node(), key, operation, random.random() < 0.4))
+                    for operation in operations
+                ),
             )
 
-    async def _soon(self, work: Any) -> None:
+    async def _after_random_delay(self, work: Any) -> None:
         try:
             await asyncio.sleep(self.random.random() * 4 * (self.options.delay_s + self.options.commit_s))
             await work
@@ -70,51 +73,62 @@ class Racer(Client):
     async def put(self, host: int, key: str, value: bytes | None, level: Level, needed: int) -> Any:
         """Send a plain write, and return its outcome."""
         request = WriteRequest(key.encode(), value, "", level, needed, self.options.timeout_s)
-        return await self.ask(host, lambda node: node.write(request), request.timeout_s)
+        return await self.call(host, lambda node: node.write(request), request.timeout_s)
 
     async def weak_write(
-        self, host: int, key: str, value: str | None, needed: int, edits: list[AtomicOperation], old_version: int = 0
+        self,
+        host: int,
+        key: str,
+        value: str | None,
+        needed: int,
+        operations: list[AtomicOperation],
+        old_version: int = 0,
     ) -> None:
-        """Send the weak write, and register it with the world if these edits must not undo it."""
+        """Send the weak write, and register it with the world if these operations must not undo it."""
         start = self.loop.time()
         n = self.n
         outcome = await self.put(host, key, value and value.encode(), Level.WEAK, needed)
         if not isinstance(outcome, WriteOk) or outcome.version < old_version:  # Its node's clock may be behind.
             return
-        if needed >= majority(max(n, self.n)) or set(edits) == {TOUCH}:
+        if needed >= majority(max(n, self.n)) or set(operations) == {TOUCH}:
             replicas = (*outcome.replicas, f"n{host}") if outcome.hinted else outcome.replicas
-            write = Operation(self.name, "weak-put", key, value, None, start)
+            write = ClientOperation(self.name, "weak-put", key, value, None, start)
             write.end = self.loop.time()
             write.version = outcome.version
             write.replicas = replicas
-            self.world.races.append(Race(write, edits))
+            self.world.races.append(Race(write, operations))
 
-    async def edit(self, host: int, key: str, edit: AtomicOperation, in_transaction: bool = False) -> None:
-        """Send the edit alone, or in a transaction with a write of another key."""
-        edits = [(key.encode(), edit)]
+    async def send_operation(
+        self, host: int, key: str, operation: AtomicOperation, in_transaction: bool = False
+    ) -> None:
+        """Send the atomic operation alone, or in a transaction with a write of another key."""
+        operations = [(key.encode(), operation)]
         if in_transaction:
-            edits.append((f"{key}-other".encode(), AtomicOperation(SetAction(b"other"))))
-        request = TransactionRequest(edits, majority(self.n), self.options.timeout_s)
-        await self.ask(host, lambda node: node.transactions.execute(request), request.timeout_s)
+            operations.append((f"{key}-other".encode(), AtomicOperation(SetAction(b"other"))))
+        request = TransactionRequest(operations, majority(self.n), self.options.timeout_s)
+        await self.call(host, lambda node: node.transactions.execute(request), request.timeout_s)
 
 
-async def touch_while_the_only_copy_is_away(world: World) -> None:
+async def touch_while_the_only_copy_is_away(world: SimulatedWorld) -> None:
     """Only n0 takes a weak write. The other nodes touch the key before n0 returns."""
-    racer = Racer(world, "racer", 0)
+    racer = RaceClient(world, "racer", 0)
     await racer.put(0, "race", b"old", Level.WEAK, 3)
     world.network.isolate(0)
     await racer.weak_write(0, "race", "new", 1, [TOUCH])
-    await world.until(lambda: not world.machines[1].process.transport.is_alive(0), 10.0, "n0 seems dead")
-    await racer.edit(1, "race", TOUCH)
+    await world.wait_until(lambda: not world.machines[1].process.transport.is_alive(0), 10.0, "n0 seems dead")
+    await racer.send_operation(1, "race", TOUCH)
     if not world.races:
-        raise AssertionError("The weak write was not acknowledged, so the scene proves nothing.")
+        raise AssertionError("The weak write was not acknowledged, so the scenario proves nothing.")
 
 
-def check(world: World, race: Race) -> None:
+def check(world: SimulatedWorld, race: Race) -> None:
     """Raise Violation if the key's final value lacks the weak write."""
-    final, _ = world.final(race.write.key)
+    final, _ = world.final_record(race.write.key)
     # An intent whose coordinator has died stays until the key is read. It may end as either of its two records.
     intent = intent_of(final)
     records = [final] if intent is None else [intent.before, intent.after or intent.before]
     if not all(race.allows(record and record.value) for record in records):
-        raise Violation(f"an edit undid the acknowledged weak write {race.write}; edits: {race.edits}; final: {final}")
+        raise Violation(
+            f"An atomic operation undid the acknowledged weak write {race.write}; operations: {race.operations}; "
+            f"final record: {final}"
+        )

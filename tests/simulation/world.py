@@ -1,28 +1,26 @@
-"""A world: a cluster, its load and its trouble, made of one seed; and what must be true of it in the end.
+"""The simulated world of one seed: a cluster, its clients and its faults.
 
-    load and trouble    for some ten seconds, all of it as the seed's options say
-    healing             all is well again, and nobody asks; every request must be answered by its deadline, and within
-                        LIVENESS_S the nodes take part again, a change of members has ended, replicas are equal, and
-                        nothing is kept for anybody else
-    last reads          a strong read of every key through every node
-    judgement           checks.py: what was told, against what was promised
+A run has four phases:
 
-`run_seed` does it all and raises Violation.
+1. Load and faults run for some tens of seconds, as the seed's options say. Every request must get a response by its
+   deadline.
+2. All faults are healed and the clients stop. Within LIVENESS_S, all nodes must be healthy, any membership change must
+   have ended, the replicas must be equal, and no hints or displaced writes may remain.
+3. Every key is read through every node with strong consistency.
+4. checks.py compares what the clients observed with the store's guarantees.
+
+runner.py sets up a world and runs all four phases.
 """
 
 from __future__ import annotations
 
 import asyncio
-import gc
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import cycle, islice
 from random import Random
-from time import process_time
 from typing import Any
-from unittest.mock import patch
 
 import structlog
 from msgspec import structs
@@ -31,194 +29,185 @@ from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology, initial_topology
 from kvstore.cluster.model.intents import TXN_RECORD_TYPE, TxnApplied, intent_of, txn_record_of
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, PeerRequest, UnderEpoch
-from kvstore.cluster.transactions import priority_lock
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
-from tests.simulation.checks import Locks, Votes, judge
-from tests.simulation.clients import Client, Holder, Voter
-from tests.simulation.epoch_history import Epochs
-from tests.simulation.fault_injector import Trouble
-from tests.simulation.history import Journal, Violation
-from tests.simulation.loop import SimulationLoop, own_life
+from tests.simulation.checks import LockChecker, VoteChecker
+from tests.simulation.clients import SimulatedClient
+from tests.simulation.epoch_history import EpochHistory
+from tests.simulation.fault_injector import FaultInjector
+from tests.simulation.history import OperationHistory, Violation
+from tests.simulation.lock_clients import LockClient, VoteClient
+from tests.simulation.loop import SimulationLoop, current_lifetime
 from tests.simulation.machine import CLUSTER_NAME, PLENTY_BYTES, Machine
-from tests.simulation.network import ADDRESS, FIRST_PORT, Network, Weather, host_of
+from tests.simulation.network import ADDRESS, FIRST_PORT, LinkConditions, SimulatedNetwork, host_of
 from tests.simulation.operators import Operator
-from tests.simulation.options import Options, draw
+from tests.simulation.options import SimulationOptions
 from tests.simulation.trace import Trace
-from tests.simulation.transaction_checks import Ledger
-from tests.simulation.transaction_clients import TransactingHolder, Transactor
-from tests.simulation.weak_races import Race, Racer
+from tests.simulation.transaction_checks import TransactionHistory
+from tests.simulation.transaction_clients import TransactingLockClient, TransactionClient
+from tests.simulation.weak_races import Race, RaceClient
 from tests.support.memory_engine import MemoryFolder
 
 LIVENESS_S = 150.0
-"""After all is well: recovering what was lost waits for the allowed clock offset, a silent connection for ten seconds,
-a peer with which nothing could be brought together for twelve turns."""
-LOOK_S = 0.25
-LAST_READ_S = 10.0
-FAILURES = ("a callback failed", "a background task failed", "Tombstone GC pass failed; the next pass will retry")
-"""What the code logs when it has met a fault of its own."""
-Script = Callable[["World"], Awaitable[None]]
-"""Trouble that is planned, and not drawn: load and trouble last until it returns."""
+"""The time within which the cluster must converge after all faults are healed.
+
+The value is generous because state recovery waits for the allowed clock offset, a silent connection is closed after ten
+seconds, and anti-entropy skips a peer for twelve rounds after a comparison with it made no progress.
+"""
+POLL_INTERVAL_S = 0.25
+FINAL_READ_TIMEOUT_S = 10.0
+RETRIED_RECOVERY_EVENT = "Recovery of a partition failed"
+"""The start of the only log event with an exception that is not a bug: a failing disk can interrupt a recovery."""
+Script = Callable[["SimulatedWorld"], Awaitable[None]]
+"""A scripted scenario. The load and the random faults last until the script returns."""
 
 
 @dataclass
-class Report:
-    """What a run was."""
+class SimulatedWorld:
+    """The machines, the network and the recorded history of one run."""
 
     seed: int
-    options: Options
-    digest: str
-    simulated_s: float
-    core_s: float
-    """Time of a processor, whoever else used it meanwhile."""
-    operations: int
-    frames: int
-    events: int
-    happened: dict[str, int]
-    outcomes: dict[str, int]
-    healed_s: float
-    """How long after the trouble all was well."""
-
-
-@dataclass
-class World:
-    """One run."""
-
-    seed: int
-    options: Options
+    options: SimulationOptions
     loop: SimulationLoop
     trace: Trace
-    journal: Journal = field(default_factory=Journal)
-    values: int = 0
-    fences_reported: list[tuple[str, int, float]] = field(default_factory=list)
-    """(key, fence, when) of each refusal for a fence."""
+    history: OperationHistory = field(default_factory=OperationHistory)
+    value_count: int = 0
+    """A counter from which clients make unique values and names."""
+    reported_fences: list[tuple[str, int, float]] = field(default_factory=list)
+    """The (key, fencing token, time) of each rejection that reported a higher fencing token."""
     races: list[Race] = field(default_factory=list)
     is_rolled_back: bool = False
-    """Whether a node has an older copy of its folder, and has not noticed yet."""
+    """Whether a node runs on an older copy of its data directory, and has not yet recovered."""
     script: Script | None = None
-    watch: Callable[[Machine, StorageBatch | Topology], None] = lambda machine, what: None
-    """Is told of what a machine has committed, and of each epoch that it enters."""
+    observer: Callable[[Machine, StorageBatch | Topology], None] = lambda machine, event: None
+    """Called with each batch that a machine commits, and with each topology that it enters."""
 
     def __post_init__(self) -> None:
         options = self.options
         random = Random(f"world of {self.seed}")
         addresses = {f"n{host}": (ADDRESS, FIRST_PORT + host) for host in range(options.nodes)}
-        first = initial_topology(CLUSTER_NAME, addresses, {}, 3, options.partitions)
-        self.epochs = Epochs(first)
-        weather = Weather(
+        first_topology = initial_topology(CLUSTER_NAME, addresses, {}, 3, options.partitions)
+        self.epochs = EpochHistory(first_topology)
+        conditions = LinkConditions(
             options.delay_s,
             options.tail,
             options.tail_s,
-            options.lost,
-            options.broken,
-            options.doubled,
-            options.overtaking,
+            options.loss,
+            options.disconnects,
+            options.duplication,
+            options.reordering,
         )
-        self.network = Network(self.loop, Random(random.getrandbits(64)), self.trace, options.hosts, weather)
+        self.network = SimulatedNetwork(
+            self.loop, Random(random.getrandbits(64)), self.trace, options.hosts, conditions
+        )
         self.machines = [
-            Machine(self.network, host, first, options, Random(random.getrandbits(64))) for host in range(options.hosts)
+            Machine(self.network, host, first_topology, options, Random(random.getrandbits(64)))
+            for host in range(options.hosts)
         ]
         for machine in self.machines:
-            machine.told = self._committed
-            machine.entered = self._entered
-        self.network.asked = self._asked
-        self.locks, self.votes, self.ledger = Locks(), Votes(), Ledger()
-        self.forgotten: list[tuple[float, int, bytes | None]] = []
-        """When which node lost its memory: of one key, or of all."""
+            machine.on_commit = self._on_commit
+            machine.on_epoch = self._on_epoch
+        self.network.on_replica_request = self._on_replica_request
+        self.locks = LockChecker()
+        self.votes = VoteChecker()
+        self.transactions = TransactionHistory()
+        self.state_losses: list[tuple[float, int, bytes | None]] = []
+        """The (time, host, key) of each state loss. The key is None if the whole data directory was affected."""
         self._random = random
-        self.load_ends_s = self.trouble_ends_s = 0.0
+        self.load_ends_s = 0.0
+        self.faults_end_s = 0.0
         self.healed_s = 0.0
 
     @property
     def topology(self) -> Topology:
-        """The newest that any node has entered."""
+        """The newest topology that any node has entered."""
         return self.epochs.newest
 
     @property
     def members(self) -> list[Machine]:
-        """Those of that topology."""
+        """The machines that are members in the newest topology."""
         return [self.machines[host_of(name)] for name in self.topology.by_name]
 
-    def machine_in(self, node_id: int) -> Machine:
-        """That of who is, or was, in the slot."""
+    def machine_of(self, node_id: int) -> Machine:
+        """Return the machine of the current or removed member with this node id."""
         return self.machines[host_of(self.topology.name_of(node_id))]
 
-    # -- what trouble asks -------------------------------------------------------------------------------------
+    # -- methods for the fault injector ----------------------------------------------------------------------------
 
-    def amnesiacs(self) -> list[Machine]:
-        """Those that have lost their memory and have not got it back."""
-        return [machine for machine in self.members if machine.forgot_s and not self._is_whole(machine)]
+    def recovering_members(self) -> list[Machine]:
+        """Return the members that have lost state at some time, and are not intact at the moment."""
+        return [machine for machine in self.members if machine.state_losses_s and not self._is_intact(machine)]
 
-    def is_everybody_whole(self) -> bool:
-        """Whether all run, and are sure of what they remember."""
-        return all(map(self._is_whole, self.members))
+    def is_every_member_intact(self) -> bool:
+        """Return True if all members are running, verified and free of corrupt records."""
+        return all(map(self._is_intact, self.members))
 
-    def may_forget(self) -> bool:
-        """Whether the cluster promises to bear it if one node loses its memory now."""
-        return self.topology.n > 1 and self.is_everybody_whole()
+    def may_lose_state(self) -> bool:
+        """Return True if the cluster guarantees to survive one node losing its state now."""
+        return self.topology.n > 1 and self.is_every_member_intact()
 
-    def _is_whole(self, machine: Machine) -> bool:
+    def _is_intact(self, machine: Machine) -> bool:
         process = machine.process
-        if process is None or not process.is_serving or process.life.is_paused:
+        if process is None or not process.is_serving or process.lifetime.is_paused:
             return False
         if process.node_id not in self.topology.by_node_id or process.node.topology_register.has_lost_votes:
             return False
-        fitness = process.node.health
-        damaged = process.node.replica.states.corrupt
+        health = process.node.health
+        corrupt = process.node.replica.states.corrupt
         return not (
-            fitness.flags & (HealthFlag.RECOVERING | HealthFlag.UNVERIFIED) or damaged or machine.folder.damaged
+            health.flags & (HealthFlag.RECOVERING | HealthFlag.UNVERIFIED) or corrupt or machine.directory.damaged
         )
 
-    def has_forgotten(self, machine: Machine, folder: MemoryFolder, is_rolled_back: bool) -> None:
-        """Its folder is gone; this one is there."""
-        machine.folder = folder
-        if self.topology.is_changed:  # who began alone would begin a cluster of its own once more
+    def note_state_loss(self, machine: Machine, directory: MemoryFolder, is_rolled_back: bool) -> None:
+        """Replace the machine's data directory with an empty one or an older copy, and record the loss."""
+        machine.directory = directory
+        if self.topology.is_changed:  # A sole founder must use --join, or it would found a second cluster.
             machine.joins = machine.joins or self.options.nodes == 1 or machine.random.random() < 0.5
-        machine.place += 1
-        machine.forgot_s.append(self.loop.time())
-        self.forgotten.append((self.loop.time(), machine.host, None))
+        machine.directory_generation += 1
+        machine.state_losses_s.append(self.loop.time())
+        self.state_losses.append((self.loop.time(), machine.host, None))
         self.is_rolled_back = is_rolled_back
         if is_rolled_back:
-            self.loop.create_task(self._until_noticed(machine))
+            self.loop.create_task(self._wait_for_recovery(machine))
 
-    async def _until_noticed(self, machine: Machine) -> None:
+    async def _wait_for_recovery(self, machine: Machine) -> None:
         await asyncio.sleep(1.0)
-        while machine in self.amnesiacs():  # noqa: ASYNC110  # virtual time: looking costs nothing
-            await asyncio.sleep(LOOK_S)
+        while machine in self.recovering_members():  # noqa: ASYNC110  # Polling is free in virtual time.
+            await asyncio.sleep(POLL_INTERVAL_S)
         self.is_rolled_back = False
 
-    def has_forgotten_key(self, machine: Machine, key: bytes) -> None:
-        """One row of its folder has rotted."""
-        self.forgotten.append((self.loop.time(), machine.host, key))
-        machine.forgot_s.append(self.loop.time())
+    def note_corruption(self, machine: Machine, key: bytes) -> None:
+        """Record that one row in the machine's data directory has become corrupt."""
+        self.state_losses.append((self.loop.time(), machine.host, key))
+        machine.state_losses_s.append(self.loop.time())
 
-    def _asked(self, request: PeerRequest) -> None:
-        """What a majority takes may be on no disk as such: the next write of the key may go with the same commit."""
+    def _on_replica_request(self, request: PeerRequest) -> None:
+        """Record the values in accepts. A chosen value may never reach a disk if the next write shares its commit."""
         request = request.request if isinstance(request, UnderEpoch) else request
         for accept in request.accepts if isinstance(request, AcceptMany) else [request]:
             if isinstance(accept, Accept):
-                self._note_value(self.journal.values, accept.key, accept.record)
+                self._note_value(self.history.values, accept.key, accept.record)
 
-    def _entered(self, machine: Machine, topology: Topology) -> None:
-        move = topology.last_change
-        is_news = topology.epoch > self.topology.epoch
-        more = f": {move.steps}, given up {move.given_up}, {topology.replica_sets}" if is_news else ""
-        self.trace.note(self.loop.time(), f"{machine.name} enters epoch {topology.epoch}, {move.phase}{more}")
-        self.epochs.entered(machine.name, topology, self.loop.time())
-        self.watch(machine, topology)
+    def _on_epoch(self, machine: Machine, topology: Topology) -> None:
+        change = topology.last_change
+        is_new = topology.epoch > self.topology.epoch
+        details = f": {change.steps}, given up {change.given_up}, {topology.replica_sets}" if is_new else ""
+        self.trace.note(self.loop.time(), f"{machine.name} enters epoch {topology.epoch}, {change.phase}{details}")
+        self.epochs.note_entered(machine.name, topology, self.loop.time())
+        self.observer(machine, topology)
 
-    def _committed(self, machine: Machine, batch: StorageBatch) -> None:
-        self.watch(machine, batch)
-        note = self.journal.values
+    def _on_commit(self, machine: Machine, batch: StorageBatch) -> None:
+        self.observer(machine, batch)
+        values = self.history.values
         self.trace.note(
             self.loop.time(), f"{machine.name} commits {len(batch.states)}+{len(batch.displaced)}+{len(batch.hints)}"
         )
         for key, state in batch.states.items():
-            self._note_value(note, key, state.record)
+            self._note_value(values, key, state.record)
         for (key, _), record in batch.displaced.items():
-            self._note_value(note, key, record)
+            self._note_value(values, key, record)
 
     def _note_value(self, values: dict[tuple[str, int], str], key: bytes, record: Record | None) -> None:
         if (intent := intent_of(record)) is not None:
@@ -227,37 +216,43 @@ class World:
             return
         text = record.value.decode().rstrip()
         if values.setdefault((key.decode(), record.version), text) != text:
-            raise Violation(f"two values under the origin {record.version} of {key!r}")
+            raise Violation(f"Two different values have the version {record.version} of {key!r}")
 
     # -- the run -----------------------------------------------------------------------------------------------
 
-    async def live(self) -> None:
-        """All of it but the judgement."""
+    async def run(self) -> None:
+        """Run the load and the faults, heal the cluster, wait until it converges, and read all keys."""
         options = self.options
         for machine in self.machines:
             machine.start()
-        await self.until(self.is_everybody_whole, 30.0, "the nodes are formed")
-        self.load_ends_s = self.trouble_ends_s = self.loop.time() + options.duration_s
-        self.load_ends_s += 1.0
-        trouble = self.trouble = Trouble(self, self._random.getrandbits(64))
-        holders = islice(cycle((Holder, TransactingHolder if options.transactors else Holder)), options.lockers)
-        some: list[Client] = [
-            *(Client(self, f"c{number}", self._random.getrandbits(64)) for number in range(options.clients)),
+        await self.wait_until(self.is_every_member_intact, 30.0, "the cluster has formed")
+        self.faults_end_s = self.loop.time() + options.duration_s
+        self.load_ends_s = self.faults_end_s + 1.0
+        self.injector = FaultInjector(self, self._random.getrandbits(64))
+        holders = islice(
+            cycle((LockClient, TransactingLockClient if options.transaction_clients else LockClient)),
+            options.lock_clients,
+        )
+        clients: list[SimulatedClient] = [
+            *(SimulatedClient(self, f"c{number}", self._random.getrandbits(64)) for number in range(options.clients)),
             *(holder(self, f"h{number}", self._random.getrandbits(64)) for number, holder in enumerate(holders)),
-            *(Voter(self, f"v{number}", self._random.getrandbits(64)) for number in range(options.voters)),
+            *(VoteClient(self, f"v{number}", self._random.getrandbits(64)) for number in range(options.vote_clients)),
             *(Operator(self, f"o{number}", self._random.getrandbits(64)) for number in range(options.operators)),
-            *(Transactor(self, f"t{number}", self._random.getrandbits(64)) for number in range(options.transactors)),
-            *(Racer(self, f"r{number}", self._random.getrandbits(64)) for number in range(options.racers)),
+            *(
+                TransactionClient(self, f"t{number}", self._random.getrandbits(64))
+                for number in range(options.transaction_clients)
+            ),
+            *(RaceClient(self, f"r{number}", self._random.getrandbits(64)) for number in range(options.race_clients)),
         ]
-        await self._all_of([*(client.run() for client in some), *trouble.works(), self._heal_later()])
+        await self._run_all([*(client.run() for client in clients), *self.injector.fault_loops(), self._heal_later()])
         healed_s = self.loop.time()
-        await self.until(lambda: not self.what_is_open(), LIVENESS_S, "all is well again")
+        await self.wait_until(lambda: not self.pending_work(), LIVENESS_S, "the cluster has converged")
         self.healed_s = self.loop.time() - healed_s
-        await self._read_all()
+        await self._read_all_keys()
 
-    async def _all_of(self, works: list[Awaitable[None]]) -> None:
-        """The first failure counts; the rest is taken down by the loop."""
-        tasks = [asyncio.ensure_future(work) for work in works]
+    async def _run_all(self, jobs: list[Awaitable[None]]) -> None:
+        """Wait for all jobs and raise the first failure. The loop cancels the remaining jobs when it shuts down."""
+        tasks = [asyncio.ensure_future(job) for job in jobs]
         waiting: set[asyncio.Future[None]] = set(tasks)
         ends_s = self.load_ends_s + LIVENESS_S
         while waiting:
@@ -268,52 +263,53 @@ class World:
                 if task in done:
                     task.result()
             if self.loop.time() >= ends_s:
-                raise Violation("the clients are still at work though all has long been well")
+                raise Violation(f"Timeout: clients are still running {LIVENESS_S:g} s after the load should have ended")
 
     async def _heal_later(self) -> None:
         if self.script is not None:
             await self.script(self)
-            self.load_ends_s = self.trouble_ends_s = self.loop.time()
-        await asyncio.sleep(self.trouble_ends_s - self.loop.time())
-        self.trace.note(self.loop.time(), "-- all is well from now on")
-        while self.loop.time() < self.load_ends_s + 0.5:  # what trouble had begun may still end
+            self.faults_end_s = self.loop.time()
+            self.load_ends_s = self.faults_end_s
+        await asyncio.sleep(self.faults_end_s - self.loop.time())
+        self.trace.note(self.loop.time(), "-- all faults are healed")
+        while self.loop.time() < self.load_ends_s + 0.5:  # Faults in progress may still act.
             self.heal()
             await asyncio.sleep(0.1)
         self.heal()
 
     def heal(self) -> None:
-        """Ends all trouble that is there now."""
+        """End all faults that are active at this moment."""
         self.network.heal_all()
         for machine in self.machines:
-            machine.clock.skew_ms = machine.right_skew_ms
+            machine.clock.skew_ms = machine.base_skew_ms
             machine.commit_s = 0.0005
             machine.stays_dead = False
-            machine.folder.bytes_free = PLENTY_BYTES
+            machine.directory.bytes_free = PLENTY_BYTES
             if machine.process is None:
                 machine.start()
-            elif machine.process.life.is_paused:
-                machine.process.life.resume()
+            elif machine.process.lifetime.is_paused:
+                machine.process.lifetime.resume()
 
-    async def until(self, is_true: Any, within_s: float, what: str) -> None:
-        """Raises Violation unless it comes true in time."""
+    async def wait_until(self, condition: Any, within_s: float, description: str) -> None:
+        """Wait until `condition` is true. Raises Violation if that takes longer than `within_s`."""
         ends_s = self.loop.time() + within_s
-        while not is_true():
-            self.fail_if_caught()
+        while not condition():
+            self.raise_if_failed()
             if self.loop.time() > ends_s:
-                raise Violation(f"not within {within_s:g} s: {what}. {self.what_is_open()}")
-            await asyncio.sleep(LOOK_S)
+                raise Violation(f"Timeout after {within_s:g} s waiting until {description}. {self.pending_work()}")
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    def what_is_open(self) -> str:
-        """What is still to be done before all is well; empty when nothing is."""
+    def pending_work(self) -> str:
+        """Describe why the cluster has not converged yet, or return an empty string if it has."""
         for machine in self.machines:
             process = machine.process
             if process is None:
-                machine.start()  # a commit that had been doomed while all was not well
-                return f"{machine.name} does not run"
-        return self.what_members_do() or self._what_moves() or self._what_differs()
+                machine.start()  # A commit failure that was injected before the healing has killed the process.
+                return f"{machine.name} is not running"
+        return self.member_activity() or self._pending_rebalancing() or self._replica_difference()
 
-    def what_members_do(self) -> str:
-        """Of members that all run; empty when they are fit and idle."""
+    def member_activity(self) -> str:
+        """Describe why a member is not healthy and idle, or return an empty string. All members must be running."""
         for machine in self.members:
             process = machine.process
             if not process.is_serving:
@@ -322,22 +318,22 @@ class World:
             if node.health.flags:
                 return f"{machine.name}: {node.health.reasons}"
             if not all(map(node.peer_health.is_writable, process.topology.by_node_id)):
-                return f"{machine.name} has not heard that all members are fit"
+                return f"{machine.name} has not yet heard that all members are healthy"
             if len(node.displaced_writes) or len(node.hints):
-                return f"{machine.name} keeps {len(node.displaced_writes)} aside and {len(node.hints)} hints"
+                return f"{machine.name} has {len(node.displaced_writes)} displaced writes and {len(node.hints)} hints"
             if len(node.context.deadlines):
-                return f"{machine.name} has {len(node.context.deadlines)} conversations under way"
+                return f"{machine.name} has {len(node.context.deadlines)} protocol runs in progress"
             if len(node.locks.proxy):
-                return f"{len(node.locks.proxy)} wait for locks at {machine.name}"
-            if node.replica.states.corrupt or machine.folder.damaged:
-                return f"{machine.name} has damaged records"
+                return f"{machine.name} has {len(node.locks.proxy)} lock waiters"
+            if node.replica.states.corrupt or machine.directory.damaged:
+                return f"{machine.name} has corrupt records"
         return ""
 
-    def _what_moves(self) -> str:
+    def _pending_rebalancing(self) -> str:
         topology = self.topology
         if topology.change is not None:
             return f"the change {topology.change.steps} is {topology.change.phase}"
-        given_up = {former.node_id for former in topology.removed if former.is_given_up}
+        given_up = {removed.node_id for removed in topology.removed if removed.is_given_up}
         for machine in self.machines:
             process = machine.process
             is_member = machine in self.members
@@ -347,138 +343,73 @@ class World:
                 process.node.topology_register.has_undecided_topology or process.node.topology_register.has_lost_votes
             ):
                 return f"{machine.name} does not know whether there is a next epoch"
-            strays = [key for key in machine.folder.states if process.node_id not in topology.replicas_of(key)]
-            if strays and process.node_id not in given_up:
-                return f"{machine.name} has rows of partitions that it does not hold: {strays}"
+            stray_keys = [key for key in machine.directory.states if process.node_id not in topology.replicas_of(key)]
+            if stray_keys and process.node_id not in given_up:
+                return f"{machine.name} has rows of partitions that it does not hold: {stray_keys}"
         return ""
 
-    def _what_differs(self) -> str:
-        keys = sorted({key for machine in self.machines for key in machine.folder.states})
+    def _replica_difference(self) -> str:
+        keys = sorted({key for machine in self.machines for key in machine.directory.states})
         for key in keys:
             node_ids = self.topology.replicas_of(key)
-            held = {node_id: self._held(node_id, key) for node_id in node_ids}
-            floor = max(self._floor(node_id, key) for node_id in node_ids)
+            stored = {node_id: self._stored_record(node_id, key) for node_id in node_ids}
+            watermark = max(self._gc_watermark(node_id, key) for node_id in node_ids)
             counted = {
                 node_id: structs.replace(record, requests=None)  # Replicas may have inherited different requests.
-                for node_id, record in held.items()
-                if not (record is None or (record.value is None and not record.fences and record.version <= floor))
+                for node_id, record in stored.items()
+                if not (record is None or (record.value is None and not record.fences and record.version <= watermark))
             }
             if counted and (
-                len(counted) < len(node_ids) or any(one != counted[node_ids[0]] for one in counted.values())
+                len(counted) < len(node_ids) or any(record != counted[node_ids[0]] for record in counted.values())
             ):
-                return f"the replicas of {key!r} differ: {held}, floor {floor}"
+                return f"the replicas of {key!r} differ: {stored}, GC watermark {watermark}"
             if any(
-                one.content_type == TXN_RECORD_TYPE and txn_record_of(one).has_open_intents for one in counted.values()
+                record.content_type == TXN_RECORD_TYPE and txn_record_of(record).has_open_intents
+                for record in counted.values()
             ):
-                return f"the decision {key!r} is not closed"
+                return f"the transaction record {key!r} still has open intents"
         return ""
 
-    def _held(self, node_id: int, key: bytes) -> Record | None:
-        state = self.machine_in(node_id).folder.states.get(key)
+    def _stored_record(self, node_id: int, key: bytes) -> Record | None:
+        state = self.machine_of(node_id).directory.states.get(key)
         return state.record if state is not None else None
 
-    def _floor(self, node_id: int, key: bytes) -> int:
-        process = self.machine_in(node_id).process
+    def _gc_watermark(self, node_id: int, key: bytes) -> int:
+        process = self.machine_of(node_id).process
         if process is None or not process.is_serving:
             return NONE
         return process.node.watermarks.gc_watermarks.get(partition_of(key, self.options.partitions), NONE)
 
-    def final(self, key: str) -> tuple[Record | None, int]:
-        """What all replicas hold in the end, and the highest floor."""
+    def final_record(self, key: str) -> tuple[Record | None, int]:
+        """Return the key's record after the replicas have converged, and their highest GC watermark."""
         node_ids = self.topology.replicas_of(key.encode())
-        return self._held(node_ids[0], key.encode()), max(self._floor(node_id, key.encode()) for node_id in node_ids)
+        return self._stored_record(node_ids[0], key.encode()), max(
+            self._gc_watermark(node_id, key.encode()) for node_id in node_ids
+        )
 
-    async def _read_all(self) -> None:
-        reader = Client(self, "last", 0)
-        for key in sorted(self.journal.by_key()):
+    async def _read_all_keys(self) -> None:
+        reader = SimulatedClient(self, "last", 0)
+        for key in sorted(self.history.by_key()):
             for machine in self.members:
-                operation = await reader.read("last", machine.host, key, timeout_s=LAST_READ_S)
+                operation = await reader.read("last", machine.host, key, timeout_s=FINAL_READ_TIMEOUT_S)
                 if operation.outcome != "ok":
-                    raise Violation(f"{key} can't be read through {machine.name} though all is well")
-        if self.ledger.deals:
-            told = await Transactor(self, "last", 0).snapshot("last", LAST_READ_S)
-            if not isinstance(told, TxnApplied):
-                raise Violation(f"the accounts can't be read though all is well: {told}")
+                    raise Violation(f"Cannot read {key} through {machine.name} after the cluster has converged")
+        if self.transactions.calls:
+            result = await TransactionClient(self, "last", 0).snapshot("last", FINAL_READ_TIMEOUT_S)
+            if not isinstance(result, TxnApplied):
+                raise Violation(f"Cannot read the accounts after the cluster has converged: {result}")
 
-    def fail_if_caught(self) -> None:
-        """Whatever a callback or a task raised is a fault of the code."""
-        self.epochs.judge()
-        if self.loop.caught:
-            raise Violation(f"the code failed: {self.loop.caught[0]}")
+    def raise_if_failed(self) -> None:
+        """Raise Violation if the epochs are inconsistent, or if a callback or task has raised an exception."""
+        self.epochs.check()
+        if self.loop.errors:
+            raise Violation(f"Internal error: {self.loop.errors[0]}")
 
-    def logged(self, _: Any, method: str, event: dict[str, Any]) -> Any:
-        """Takes what the nodes log: most of it is dropped, faults are kept."""
-        life = own_life()
-        if event["event"] in FAILURES and (life is None or life.is_alive):
-            error = event.get("exc_info")
+    def on_log_event(self, _: Any, method: str, event: dict[str, Any]) -> Any:
+        """Drop the nodes' log events, but record each logged exception as an internal error."""
+        lifetime = current_lifetime()
+        error = event.get("exc_info")
+        if error and not event["event"].startswith(RETRIED_RECOVERY_EVENT) and (lifetime is None or lifetime.is_alive):
             error = sys.exception() if error is True else error
-            self.loop.caught.append(f"{event['event']} at {life.name if life else '?'}: {event} {error!r}")
+            self.loop.errors.append(f"{event['event']} at {lifetime.name if lifetime else '?'}: {event} {error!r}")
         raise structlog.DropEvent
-
-
-def run_seed(seed: int, options: Options | None = None, *, tells: bool = False, script: Script | None = None) -> Report:
-    """Raises Violation, which says what was broken; the seed says how to see it again."""
-    began_s = process_time()
-    options = options or draw(seed)
-    loop = SimulationLoop()
-    trace = Trace(tells=tells)
-    world = World(seed, options, loop, trace, script=script)
-    with ExitStack() as stack:
-        stack.callback(structlog.reset_defaults)
-        structlog.configure(processors=[world.logged], cache_logger_on_first_use=False)
-        stack.enter_context(patch("kvstore.server.node.joining.fetch_topology", world.network.knock))
-        stack.enter_context(patch("kvstore.server.node.joining._peer_addresses_over_http", _nobody_speaks_http))
-        stack.enter_context(
-            patch("kvstore.cluster.rebalancing.throttle.STEP_ROWS", 2)
-        )  # so that few keys are many steps
-        stack.enter_context(patch("kvstore.cluster.rebalancing.stream.LISTED_PER_STEP", 1))
-        stack.enter_context(patch("kvstore.cluster.transactions.service.SWEEP_EVERY_S", options.sweep_every_s))
-        stack.enter_context(patch.object(priority_lock, "IN_ORDER_KEYS_MAX", options.in_order_keys_max))
-        if options.hasty_floors:
-            stack.enter_context(patch("kvstore.cluster.repair.tombstone_gc.collector.PASS_INTERVAL_S", 1.0))
-            stack.enter_context(patch("kvstore.cluster.repair.tombstone_gc.collector.FULL_PASS_EVERY", 3))
-            stack.enter_context(
-                patch("kvstore.cluster.repair.tombstone_gc.collector.shortest_purge_after_s", lambda _: 0.0)
-            )
-        was_collecting = gc.isenabled()
-        gc.disable()  # it would end forgotten coroutines at moments of its own
-        try:
-            try:
-                loop.run(world.live())
-                world.fail_if_caught()
-                judge(world)
-            finally:
-                digest = trace.digest
-        except Violation as violation:
-            violation.add_note(said_of(seed, options, trace))
-            raise
-        finally:
-            if was_collecting:
-                gc.enable()
-            gc.collect()
-    outcomes: dict[str, int] = {}
-    for operation in world.journal.operations:
-        outcomes[operation.outcome] = outcomes.get(operation.outcome, 0) + 1
-    return Report(
-        seed,
-        options,
-        digest,
-        loop.time(),
-        process_time() - began_s,
-        len(world.journal.operations),
-        world.network.frames,
-        trace.events,
-        world.trouble.happened | world.epochs.happened,
-        outcomes,
-        world.healed_s,
-    )
-
-
-async def _nobody_speaks_http(*_: object) -> list[Any]:
-    return []
-
-
-def said_of(seed: int, options: Options, trace: Trace) -> str:
-    """What helps to find out more."""
-    again = f"again, with all that happens: python -m tests.simulation {seed}"
-    return f"seed {seed}: {options.shown()}\n{again}\ntrace {trace.digest}"

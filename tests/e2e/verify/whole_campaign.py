@@ -30,7 +30,7 @@ from kvstore.cli.common.errors import ExitCode
 from kvstore.tools.verify.plan import WORKLOADS
 from tests.e2e.verify import campaign
 from tests.simulation import faults
-from tests.simulation.campaign import SHOWN_MAX, Totals, one
+from tests.simulation.campaign import SHOWN_MAX, Totals, try_seed
 
 SEEDS = 10_000
 MINUTES = 240.0
@@ -86,20 +86,20 @@ def simulated(options: argparse.Namespace, clock: Clock) -> Line:
     """The seeds."""
     totals = Totals()
     every = max(options.seeds // TOLD_MAX, 1)
-    for ended in each(one, range(options.first, options.first + options.seeds), options.jobs, clock):
+    for ended in each(try_seed, range(options.first, options.first + options.seeds), options.jobs, clock):
         totals.add(ended)
-        if ended.broken and len(totals.broken) <= SHOWN_MAX:
-            say(f"{ended.broken}\n")
+        if ended.failure and len(totals.failures) <= SHOWN_MAX:
+            say(f"{ended.failure}\n")
         if totals.seeds % every == 0:
-            say(f"{totals.seeds:,} of {options.seeds:,} seeds, {len(totals.broken)} violated")
+            say(f"{totals.seeds:,} of {options.seeds:,} seeds, {len(totals.failures)} violated")
     result = "valid"
     code = ExitCode.DONE
     if totals.seeds < options.seeds:
         result = f"NOT ALL: {totals.seeds:,} when the time was over"
         code = ExitCode.UNEXPECTED
-    if totals.broken:
-        seeds = ", ".join(str(ended.seed) for ended in totals.broken[:SHOWN_MAX])
-        result = f"VIOLATED by {len(totals.broken):,}: {seeds}"
+    if totals.failures:
+        seeds = ", ".join(str(ended.seed) for ended in totals.failures[:SHOWN_MAX])
+        result = f"VIOLATED by {len(totals.failures):,}: {seeds}"
         code = ExitCode.VIOLATION
     numbers = (
         f"{totals.simulated_s / 3600:,.1f} h simulated, {totals.operations:,} operations, {totals.frames:,} frames"
@@ -117,7 +117,7 @@ def provoked(names: Sequence[str], jobs: int, clock: Clock, catch: Callable[[str
     found: dict[str, faults.Caught | None] = {}
     for name, by in each(catch, names, jobs, clock):
         found[name] = by
-        say(f"{name}: {by.what[:100] if by is not None else 'NOT CAUGHT'}")
+        say(f"{name}: {by.violation[:100] if by is not None else 'NOT CAUGHT'}")
     return [_proof(name, found) for name in names]
 
 

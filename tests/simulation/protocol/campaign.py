@@ -1,6 +1,6 @@
-"""Many more seeds than the suite runs: `python -m tests.simulation.protocol.campaign [SEEDS] [FIRST]`.
+"""Runs the protocol models with many seeds: `python -m tests.simulation.protocol.campaign [SEEDS] [FIRST]`.
 
-Prints each violation with its preset and seed, and exits 1 if there was one.
+The command prints the failing seeds of each preset, and exits with 1 if there were any.
 """
 
 from __future__ import annotations
@@ -8,33 +8,41 @@ from __future__ import annotations
 import sys
 from functools import partial
 
-from tests.simulation.protocol import test_fast_path_schedules as straight
-from tests.simulation.protocol import test_rebalancing_schedules as moving
-from tests.simulation.protocol import test_register_schedules as plain
-from tests.simulation.protocol import test_request_log_schedules as logs
-from tests.simulation.protocol import test_state_loss_schedules as forgetful
-from tests.simulation.protocol import test_wrong_clock_schedules as wrong_clocks
+from tests.simulation.protocol import (
+    rebalancing_model,
+    register_presets,
+    request_log_model,
+    state_loss_model,
+    wrong_clock_model,
+)
+from tests.simulation.protocol.fast_path_proposers import FastPathProposer, PlainPromiseProposer
 from tests.simulation.protocol.register_model import Rules
 
 
 def main(seeds: int = 20_000, first: int = 0) -> int:
+    """Run `seeds` schedules of every preset, and return the exit code."""
     found = 0
     schedules = [
-        (name, partial(plain.holds, options=options, rules=Rules())) for name, options in plain.PRESETS.items()
+        (name, partial(register_presets.is_correct, options=options, rules=Rules()))
+        for name, options in register_presets.PRESETS.items()
     ]
     schedules += [
-        (f"{name}, {proposer.__name__.lower()}", partial(plain.holds, options=options, rules=Rules(proposer=proposer)))
-        for proposer in (straight.Straight, straight.First)
-        for name, options in plain.PRESETS.items()
+        (
+            f"{name}, {proposer.__name__}",
+            partial(register_presets.is_correct, options=options, rules=Rules(proposer=proposer)),
+        )
+        for proposer in (FastPathProposer, PlainPromiseProposer)
+        for name, options in register_presets.PRESETS.items()
     ]
     schedules += [
-        (name, partial(forgetful.holds, options=options, rules=Rules())) for name, options in forgetful.PRESETS.items()
+        (name, partial(state_loss_model.is_correct, options=options, rules=Rules()))
+        for name, options in state_loss_model.PRESETS.items()
     ]
-    schedules += [(name, partial(moving.holds, options=options)) for name, options in moving.PRESETS.items()]
-    schedules += [(name, partial(logs.holds, options=options)) for name, options in logs.PRESETS.items()]
-    schedules += [("a clock that is wrong", partial(wrong_clocks.holds, rules=Rules()))]
-    for name, holds in schedules:
-        bad = [seed for seed in range(first, first + seeds) if not holds(seed)]
+    for model in (rebalancing_model, request_log_model):
+        schedules += [(name, partial(model.is_correct, options=options)) for name, options in model.PRESETS.items()]
+    schedules += [("one clock far ahead", partial(wrong_clock_model.is_correct, rules=Rules()))]
+    for name, is_correct in schedules:
+        bad = [seed for seed in range(first, first + seeds) if not is_correct(seed)]
         found += len(bad)
         print(f"{name}: {seeds} seeds from {first}, {len(bad)} violations {bad[:5] or ''}", flush=True)
     return int(found > 0)

@@ -1,7 +1,7 @@
-"""Is a history of one register linearizable? Wing and Gong's search with Lowe's memory of what was tried.
+"""A linearizability checker for one register: Wing and Gong's search with Lowe's memoization.
 
-Herlihy and Wing (1990): each call takes effect at one moment between its start and its end. A call whose outcome is
-unknown may take effect at any moment after its start, or never.
+By the definition of Herlihy and Wing (1990), each call takes effect at one moment between its start and its end. A call
+with an unknown outcome may take effect at any moment after its start, or never.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from dataclasses import dataclass
 
 NEVER = 10**9
 EXPIRES = "~"
-"""A value that ends so may expire: be deleted by nobody, at any moment after it was written, and for good."""
+"""The suffix of a value with a TTL. Such a value may be deleted permanently at any moment after it was written."""
 
 
 @dataclass
-class Call:
-    """One call of a client and what it was told."""
+class RegisterCall:
+    """One call of a client, and its result."""
 
     kind: str
     value: str | None
-    """What it writes; None deletes."""
+    """The value to write, or None for a delete."""
     expected: str | None
     start: int
     end: int | None = None
@@ -28,8 +28,8 @@ class Call:
     seen: str | None = None
 
 
-def _operations(history: Iterable[Call]) -> Iterable[tuple[int, int, str, str | None, str | None, bool]]:
-    """(start, end, kind, expected, value, optional) for each call that says something."""
+def _operations(history: Iterable[RegisterCall]) -> Iterable[tuple[int, int, str, str | None, str | None, bool]]:
+    """Yield (start, end, kind, expected, value, optional) for each call that constrains the order."""
     for call in history:
         if call.outcome == "fail" or (call.kind == "read" and call.outcome != "ok"):
             continue
@@ -41,14 +41,14 @@ def _operations(history: Iterable[Call]) -> Iterable[tuple[int, int, str, str | 
         yield call.start, NEVER if optional else call.end or NEVER, kind, call.expected, call.value, optional
 
 
-def is_linearizable(history: Iterable[Call]) -> bool:
-    """Whether some order explains every answer."""
+def is_linearizable(history: Iterable[RegisterCall]) -> bool:
+    """Return True if some order of the calls explains every result."""
     calls = list(_operations(history))
-    must = sum(1 << i for i, call in enumerate(calls) if not call[5])
+    required = sum(1 << i for i, call in enumerate(calls) if not call[5])
     tried: set[tuple[int, str | None]] = set()
 
     def search(done: int, current: str | None) -> bool:
-        if done & must == must:
+        if done & required == required:
             return True
         if (done, current) in tried:
             return False

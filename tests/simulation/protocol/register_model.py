@@ -1,14 +1,19 @@
-"""Random schedules over the real acceptor, proposer and readers: one key, three replicas, three coordinators.
+"""A model of one key with three replicas and three coordinators, using the product's acceptor, proposer and readers.
 
-Messages are lost, duplicated and reordered; coordinators crash between two rounds; replicas copy records to one another
-at any moment (read repair, hints, anti-entropy); clocks are skewed; values expire; nodes restart; holders of a lock
-read and write under its fence, some of them after another has got it; floors are raised step by step between all that,
-up to the very present. When the schedule ends the network heals and three more things must hold: the replicas are
-equal, no acknowledged weak write gave way to an older one, or to what nobody wrote, and no write was chosen over a
-higher fence, whether that had been written or only read under. Then all is purged, every accept that was ever sent
-arrives once more at every replica, and a last read must fit the history.
+One seed decides the whole schedule:
 
-A world is one seed. It is broken on purpose by handing it a subclass with one rule missing.
+- Messages are lost, duplicated and reordered. Coordinators crash between two rounds, and nodes restart.
+- Replicas copy records to each other at any moment, as read repair, hints and anti-entropy do.
+- Clocks are skewed, and values expire.
+- Lock holders read and write with fencing tokens, some of them after another client has acquired the lock.
+- GC watermarks are raised one message at a time, up to the present moment.
+
+The history must be linearizable. After the schedule the network heals, and three more invariants must hold. The
+replicas are equal. No acknowledged weak write was replaced by an older write or by a value that no client wrote. No
+write was chosen after a write or a read with a higher fencing token. Finally all tombstones are purged, every accept is
+delivered again to every replica, and a last read must still fit the history.
+
+A mutant passes Rules in which one rule is missing.
 """
 
 from __future__ import annotations
@@ -52,20 +57,20 @@ from kvstore.cluster.repair.tombstone_gc.safe_watermark import blocks_watermark
 from kvstore.cluster.replica.barriers import Barriers
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record, ReplicaState
-from tests.simulation.protocol.linearizability import EXPIRES, Call
+from tests.simulation.protocol.linearizability import EXPIRES, RegisterCall
 
 REPLICAS = 3
 MAJORITY = 2
 ATTEMPTS = 4
 KEY = b"k"
 LOCK = "lock"
-WALLS_APART = 40  # the wall clocks, in deliveries of messages, which are the time of a world
+WALL_SKEW_MAX = 40  # The maximum wall clock skew. The model measures time in message deliveries.
 DONE = object()
 
 
 @dataclass(frozen=True)
-class Options:
-    """How rough the world is. Chances are per message or per step."""
+class ScheduleOptions:
+    """The workload and the faults of a schedule. Probabilities are per message or per step."""
 
     loss: float = 0.08
     duplicate: float = 0.15
@@ -75,23 +80,23 @@ class Options:
     calls: int = 14
     weak: float = 0.0
     skew: int = 40
-    stride: int = 1  # how far a clock goes on from one ballot to the next, at most
-    merge: float = 0.05  # chance per step that a node begins to merge back what it keeps aside
-    kinds: tuple[int, int, int] = (40, 25, 35)  # read, put, cas
-    own_first: float = 0.0  # chance that a node's own replica hears its request before anything else happens
-    deletes: float = 0.0  # share of the puts and weak writes that delete
-    purges: float = 0.0  # chance per step that somebody begins to raise the floor
-    restarts: float = 0.0  # chance per step that a node restarts
-    expiring: float = 0.0  # share of the writes whose value expires
-    fenced: float = 0.0  # share of the strong writes that bear a fence
-    fenced_reads: float = 0.0  # share of the reads that do
-    away: float = 0.0  # chance per message that another replica, or none, is cut off from then on
-    begins_missed: bool = False  # begins with a fenced write that one replica has missed, and a weak one that none has
+    stride: int = 1  # The most by which a clock advances from one ballot to the next.
+    merge: float = 0.05  # The probability per step that a node re-proposes a displaced write.
+    kinds: tuple[int, int, int] = (40, 25, 35)  # The weights of read, put and compare-and-set.
+    own_first: float = 0.0  # The probability that a node's own replica handles its request before any other event.
+    deletes: float = 0.0  # The share of puts and weak writes that are deletes.
+    purges: float = 0.0  # The probability per step that a node starts to raise the GC watermark.
+    restarts: float = 0.0  # The probability per step that a node restarts.
+    expiring: float = 0.0  # The share of writes with a TTL.
+    fenced: float = 0.0  # The share of strong writes with a fencing token.
+    fenced_reads: float = 0.0  # The share of reads with a fencing token.
+    isolation: float = 0.0  # The probability per message that a different replica, or none, becomes isolated.
+    starts_with_missed_fence: bool = False  # Start with a fenced write that one replica missed, then a weak write.
 
 
 @dataclass(frozen=True)
 class Rules:
-    """The parts under test; a mutant replaces one."""
+    """The product classes and the rules under test. A mutant replaces a class or turns a rule off."""
 
     acceptor: Acceptor = field(default_factory=Acceptor)
     relay_acceptor: Acceptor | None = None
@@ -101,27 +106,27 @@ class Rules:
     weak_write: type[WeakWrite] = WeakWrite
     keeps_displaced: bool = True
     compares_all: bool = True
-    minds_what_is_kept_aside: bool = True
-    records_the_floor: bool = True
-    seals: bool = True
-    settles_expiry: bool = True
+    respects_displaced_writes: bool = True
+    records_watermark: bool = True
+    commits_barrier: bool = True
+    commits_expiry: bool = True
     put: type[PutChange] = PutChange
-    settle: type[ReadBack] = ReadBack
+    read_back: type[ReadBack] = ReadBack
     keeps_fenced_tombstones: bool = True
 
 
-class Replica:
-    """One replica of the key, what it keeps aside, and its share in raising floors, as in cluster/replica."""
+class ModelReplica:
+    """One replica of the key, with its displaced writes and its part in tombstone GC, as in cluster/replica."""
 
     def __init__(self, rules: Rules) -> None:
         self.rules = rules
         self.state = ReplicaState()
-        self.kept_aside: dict[int, Record] = {}
-        self.under_way: set[int] = set()  # origins of the weak writes that this node coordinates
-        self.floor = NONE
-        self.gates = Barriers()
+        self.displaced_writes: dict[int, Record] = {}
+        self.in_flight: set[int] = set()  # The versions of the weak writes that this node is coordinating.
+        self.watermark = NONE
+        self.barriers = Barriers()
         self.is_touched = False
-        self.accepts: dict[tuple[int, int], Accept] = {}  # every one that ever came, by ballot and next ballot
+        self.accepts: dict[tuple[int, int], Accept] = {}  # Every accept received, by ballot and next ballot.
 
     def handle(self, request: PeerRequest, acceptor: Acceptor | None = None) -> PeerResult:
         if isinstance(request, ReadRecord):
@@ -129,100 +134,104 @@ class Replica:
         assert isinstance(request, Prepare | Accept)
         decision = self._decide(request, acceptor or self.rules.acceptor)
         record = decision.state.record
-        assert record is None or record.ballot >= record.version, "a ballot is never below the origin it carries"
+        assert record is None or record.ballot >= record.version, "a record's ballot is below its version"
         if decision.state is not self.state:
             self.is_touched = True
             if isinstance(request, Accept):
-                self.gates.note_write(0, request.record.ballot, "an accept")
+                self.barriers.note_write(0, request.record.ballot, "an accept")
         self.state = decision.state
         if decision.displaced is not None and self.rules.keeps_displaced:
-            self.keep(decision.displaced)
+            self.keep_displaced(decision.displaced)
         return decision.reply
 
     def _decide(self, request: Prepare | Accept, acceptor: Acceptor) -> AcceptorDecision:
         if isinstance(request, Prepare):
             return acceptor.prepare(self.state, request)
         self.accepts[request.record.ballot, request.next_ballot] = request
-        if (refusal := acceptor.refuse_below_barrier(self.state, request, self.gates.committed_ballot(0))) is not None:
+        if (
+            refusal := acceptor.refuse_below_barrier(self.state, request, self.barriers.committed_ballot(0))
+        ) is not None:
             return refusal
         return acceptor.accept(self.state, request)
 
-    def keep(self, record: Record) -> None:
-        """Keeps a weak record aside, and says so to a gate."""
-        self.kept_aside[record.version] = record
-        if self.rules.minds_what_is_kept_aside:
-            self.gates.note_write(0, record.version, "a record kept aside")
+    def keep_displaced(self, record: Record) -> None:
+        """Keep a displaced weak write, and report it to any open barrier."""
+        self.displaced_writes[record.version] = record
+        if self.rules.respects_displaced_writes:
+            self.barriers.note_write(0, record.version, "a displaced write")
 
-    def is_clear(self, floor: int) -> bool:
-        """Whether nothing as old as the floor is kept aside here or under way."""
-        if not self.rules.minds_what_is_kept_aside:
+    def has_no_pending_writes(self, watermark: int) -> bool:
+        """Return True if no displaced or in-flight weak write on this node is at or below the watermark."""
+        if not self.rules.respects_displaced_writes:
             return True
-        return min([*self.kept_aside, *self.under_way], default=floor + 1) > floor
+        return min([*self.displaced_writes, *self.in_flight], default=watermark + 1) > watermark
 
-    def raise_floor(self, floor: int) -> None:
-        """What is absent here has this floor from now on."""
-        if not self.rules.records_the_floor:
+    def raise_watermark(self, watermark: int) -> None:
+        """Raise the GC watermark, which from now on stands in for the ballot of an absent record."""
+        if not self.rules.records_watermark:
             return
-        self.floor = max(floor, self.floor)
+        self.watermark = max(watermark, self.watermark)
         if self.state.record is None:
-            self.state = ReplicaState(max(self.state.promised, self.floor), None, self.floor)
+            self.state = ReplicaState(max(self.state.promised, self.watermark), None, self.watermark)
 
     def restart(self) -> None:
-        """What was in memory only is gone."""
-        self.gates = Barriers()
-        self.under_way.clear()
+        """Discard the state that exists only in memory."""
+        self.barriers = Barriers()
+        self.in_flight.clear()
 
     def relay(self, record: Record) -> None:
-        """Another replica's record arrives, as an ordinary accept."""
+        """Receive another replica's record as an ordinary accept."""
         self.handle(Accept(KEY, record, NONE), self.rules.relay_acceptor)
 
 
 @dataclass
-class Conversation:
-    """One coordinator at work on one call."""
+class ProtocolRun:
+    """One coordinator's work on one call."""
 
     node: int
     steps: Generator[Any, Any, tuple[str, Any]]
-    call: Call
+    call: RegisterCall
     number: int = 0
     quorum: Quorum | None = None
     grants: Callable[[PeerResult], bool] = bool
-    answers: Replies = field(default_factory=list)
+    replies: Replies = field(default_factory=list)
     is_over: bool = False
 
 
-class World:
-    """One schedule."""
+class RegisterModel:
+    """One random schedule of calls on a single key."""
 
-    def __init__(self, seed: int, options: Options, rules: Rules) -> None:
+    def __init__(self, seed: int, options: ScheduleOptions, rules: Rules) -> None:
         self.random = Random(seed)
         self.options = options
         self.rules = rules
-        self.replicas = [Replica(rules) for _ in range(REPLICAS)]
+        self.replicas = [ModelReplica(rules) for _ in range(REPLICAS)]
         self.clocks = [self.random.randrange(options.skew) for _ in range(REPLICAS)]
         self.prepared = [rules.prepared(lambda _, replica=replica: replica.state) for replica in self.replicas]
         self.events: list[tuple[Any, ...]] = []
-        self.talks: list[Conversation] = []
-        self.history: list[Call] = []
-        self.acknowledged: list[int] = []  # origins of acknowledged weak writes
-        self.purged = NONE  # the newest deletion of which some replica dropped the tombstone
-        self.now = self.live = self.delivered = 0
-        self.walls = [self.random.randrange(WALLS_APART) if options.expiring else 0 for _ in range(REPLICAS)]
-        self.seen: tuple[str | None, int | None] = (None, None)  # value and version last read
-        self.away: int | None = None  # whom no message reaches
-        self.granted = 0  # the highest fence of the one lock
-        self.fences_told: list[tuple[int, bool, int]] = []  # origin, whether it was only seen there, fence
-        self.fence_of_write: dict[int, int] = {}  # of strong writes that may have been applied, by origin
-        self.written: set[int] = set()  # origins of all writes that may have been applied
-        self.settled: set[int] = set()  # origins that somebody was told to be on a majority
+        self.runs: list[ProtocolRun] = []
+        self.history: list[RegisterCall] = []
+        self.acknowledged: list[int] = []  # The versions of acknowledged weak writes.
+        self.purged = NONE  # The version of the newest delete whose tombstone some replica has purged.
+        self.now = 0
+        self.active = 0
+        self.delivered = 0
+        self.wall_offsets = [self.random.randrange(WALL_SKEW_MAX) if options.expiring else 0 for _ in range(REPLICAS)]
+        self.seen: tuple[str | None, int | None] = (None, None)  # The value and version that were last read.
+        self.isolated: int | None = None  # The replica that no message reaches.
+        self.granted = 0  # The highest fencing token of the model's only lock.
+        self.reported_fences: list[tuple[int, bool, int]] = []  # (version, was only observed there, fencing token)
+        self.fence_of_write: dict[int, int] = {}  # By version, for strong writes that may have been applied.
+        self.written: set[int] = set()  # The versions of all writes that may have been applied.
+        self.committed: set[int] = set()  # The versions that were reported to be on a majority.
 
     def run(self) -> None:
-        if self.options.begins_missed:
-            self._begin_missed()
+        if self.options.starts_with_missed_fence:
+            self._set_up_missed_fence()
         plan = self._plan()
         while plan or self.events:
-            room = self.live < self.options.concurrency
-            if plan and room and (not self.events or self.random.random() < 0.35):
+            has_capacity = self.active < self.options.concurrency
+            if plan and has_capacity and (not self.events or self.random.random() < 0.35):
                 self._begin(*plan.pop(0))
                 continue
             if not self.events:
@@ -231,29 +240,29 @@ class World:
                 source, target = self.random.sample(range(REPLICAS), 2)
                 if (record := self.replicas[source].state.record) is not None:
                     self.events.append(("relay", target, record))
-            if plan and room and self.options.weak and self.random.random() < self.options.merge:
+            if plan and has_capacity and self.options.weak and self.random.random() < self.options.merge:
                 self._begin_merge()
             if plan and self.options.purges and self.random.random() < self.options.purges:
-                self._begin_raising()
+                self._begin_gc()
             if self.options.restarts and self.random.random() < self.options.restarts:
                 self._restart(self.random.randrange(REPLICAS))
             self._deliver(self.events.pop(self.random.randrange(len(self.events))))
 
-    def _begin_missed(self) -> None:
-        """One ballot with a fence on two replicas and without it on the third: what else takes many schedules."""
+    def _set_up_missed_fence(self) -> None:
+        """Give two replicas a fencing token that the third lacks under the same ballot. Chance rarely does this."""
         self.granted = 2
-        fenced = self.tick(0)
-        weak = self.tick(1, above=self.clocks[0] << NODE_ID_BITS)
+        fenced = self.next_ballot(0)
+        weak = self.next_ballot(1, above=self.clocks[0] << NODE_ID_BITS)
         first = Record(fenced, fenced, False, b"first", fences={LOCK: self.granted})
         missed = self.random.randrange(REPLICAS)
         for node_id, replica in enumerate(self.replicas):
             if node_id != missed:
                 replica.handle(Accept(KEY, first, NONE))
             replica.handle(Accept(KEY, Record(weak, weak, True, b"second"), NONE))
-        self.fences_told.append((fenced, False, self.granted))
+        self.reported_fences.append((fenced, False, self.granted))
         self.written |= {fenced, weak}
-        self.history.append(Call("put", "first", None, 1, 2, "ok"))
-        self.history.append(Call("weak", "second", None, 3))
+        self.history.append(RegisterCall("put", "first", None, 1, 2, "ok"))
+        self.history.append(RegisterCall("weak", "second", None, 3))
         self.now = 3
 
     def _plan(self) -> list[tuple[str, str | None]]:
@@ -266,40 +275,41 @@ class World:
             plan.append((kind, None if deletes else f"{kind}{i}{EXPIRES if expires else ''}"))
         return plan
 
-    def wall(self, node: int) -> int:
-        """What the wall clock of that node shows."""
-        return self.walls[node] + self.delivered
+    def wall_time(self, node: int) -> int:
+        """Return the time on the node's wall clock."""
+        return self.wall_offsets[node] + self.delivered
 
     def _put(self, node: int, value: str | None, condition: Condition = ALWAYS) -> PutChange:
-        """The change of a write that `node` coordinates, or hands over to another."""
-        moment = self._moment(node, value)
-        now_ms = self.wall(node)
-        return self.rules.put(_bytes(value), "", condition, moment, now_ms, self._fence())
+        """Return the change for a write that `node` coordinates."""
+        expires_at = self._expiry_time(node, value)
+        now_ms = self.wall_time(node)
+        return self.rules.put(_bytes(value), "", condition, expires_at, now_ms, self._writer_fence())
 
-    def _fence(self) -> FencingToken | None:
-        """That of a new holder, of the present one, or of one who does not know yet that it is none any more."""
+    def _writer_fence(self) -> FencingToken | None:
+        """Return a fencing token for a write, or None for an unfenced write."""
         if not self.options.fenced or self.random.random() >= self.options.fenced:
             return None
-        return self._some_fence()
+        return self._random_fence()
 
-    def _readers_fence(self) -> FencingToken | None:
-        """The same for a read."""
+    def _reader_fence(self) -> FencingToken | None:
+        """Return a fencing token for a read, or None for an unfenced read."""
         if not self.options.fenced_reads or self.random.random() >= self.options.fenced_reads:
             return None
-        return self._some_fence()
+        return self._random_fence()
 
-    def _some_fence(self) -> FencingToken:
+    def _random_fence(self) -> FencingToken:
+        """Return the fencing token of a new holder, the current holder, or a former holder."""
         if not self.granted or self.random.random() < 0.4:
             self.granted += 1
             return FencingToken(LOCK, self.granted)
         return FencingToken(LOCK, self.random.randint(1, self.granted))
 
-    def _moment(self, node: int, value: str | None) -> int:
-        """When the value expires."""
+    def _expiry_time(self, node: int, value: str | None) -> int:
+        """Return the time at which the value expires, or 0 if it has no TTL."""
         is_expiring = value is not None and value.endswith(EXPIRES)
-        return self.wall(node) + self.random.randint(1, 2 * WALLS_APART) if is_expiring else 0
+        return self.wall_time(node) + self.random.randint(1, 2 * WALL_SKEW_MAX) if is_expiring else 0
 
-    def tick(self, node: int, above: int = NONE) -> int:
+    def next_ballot(self, node: int, above: int = NONE) -> int:
         step = self.random.randint(1, self.options.stride) if self.options.stride > 1 else 1
         self.clocks[node] = max(self.clocks[node], above >> NODE_ID_BITS) + step
         return (self.clocks[node] << NODE_ID_BITS) | node
@@ -308,40 +318,40 @@ class World:
 
     def _begin(self, kind: str, value: str | None) -> None:
         self.now += 1
-        self.live += 1
+        self.active += 1
         node = self.random.randrange(REPLICAS)
         expected, version = self.seen
-        call = Call(kind, value, expected, self.now)
+        call = RegisterCall(kind, value, expected, self.now)
         self.history.append(call)
-        asked = self.random.randrange(REPLICAS) if self.options.expiring else node
+        coordinator = self.random.randrange(REPLICAS) if self.options.expiring else node
         steps = {
-            "read": lambda: self._read(node, self._readers_fence()),
-            "put": lambda: self._change(node, self._put(asked, value)),
-            "weak": lambda: self._weak(node, value),
-            "cas": lambda: self._change(node, self._put(asked, value, _over(version))),
+            "read": lambda: self._read(node, self._reader_fence()),
+            "put": lambda: self._change(node, self._put(coordinator, value)),
+            "weak": lambda: self._weak_write(node, value),
+            "cas": lambda: self._change(node, self._put(coordinator, value, _condition_for(version))),
         }[kind]()
-        self._advance(Conversation(node, steps, call), None)
+        self._advance(ProtocolRun(node, steps, call), None)
 
     def _change(self, node: int, change: Change) -> Generator[Any, Any, tuple[str, Any]]:
-        """Ends in ok, conflict, fail (surely not applied) or unknown."""
+        """Propose a change. The outcome is ok, conflict, fail (certainly not applied) or unknown."""
         proposer = self.rules.proposer(
             KEY,
             change,
             majority=MAJORITY,
-            new_ballot=lambda above: self.tick(node, above),
+            new_ballot=lambda above: self.next_ballot(node, above),
             prepared=self.prepared[node],
-            now_ms=lambda: self.wall(node),
-            clock_offset_max_ms=WALLS_APART,
+            now_ms=lambda: self.wall_time(node),
+            clock_offset_max_ms=WALL_SKEW_MAX,
         )
         try:
-            end = yield from self._attempts(proposer.run(), node)
-        finally:  # at its end, or when its node dies
+            end = yield from self._run_with_retries(proposer.run(), node)
+        finally:  # This also runs when the node crashes.
             if proposer.sent is not None:
                 self.written.add(proposer.sent)
                 if isinstance(change, PutChange) and change.fence is not None:
                     self.fence_of_write[proposer.sent] = change.fence.number
         if isinstance(end, Chosen | ChangeRejected) and end.record is not None:
-            self.settled.add(end.record.version)
+            self.committed.add(end.record.version)
         if isinstance(change, PutChange) and change.fence is not None and isinstance(end, Chosen | ChangeRejected):
             self._note_fence(change, change.fence.number, end)
         if isinstance(end, Chosen):
@@ -354,37 +364,37 @@ class World:
 
     def _note_fence(self, change: PutChange, number: int, end: Chosen | ChangeRejected) -> None:
         if isinstance(end, Chosen):
-            self.fences_told.append((end.record.version, False, number))
+            self.reported_fences.append((end.record.version, False, number))
         elif end.record is not None and (seen := change.highest_fence_seen(end.record)) > number:
-            self.fences_told.append((end.record.version, True, seen))
+            self.reported_fences.append((end.record.version, True, seen))
 
     def keeps_fences(self) -> bool:
-        """Whether no write was chosen over a higher fence that was acknowledged or told, and none is lost in the end.
+        """Return True if no write was chosen after a higher fencing token was reported, and no token is lost.
 
-        An origin only grows along the history of a key: what was refused was refused at the write it met, and what a
-        reader saw under its fence was there before all that comes after.
+        Versions only grow in a key's history, so they order the events. A rejection is placed at the version that it
+        found, and a fenced read is placed after the version that it read.
         """
         ends = {replica.state.record.version for replica in self.replicas if replica.state.record is not None}
-        chosen = [(version, False, self.fence_of_write.get(version, 0)) for version in self.settled | ends]
+        chosen = [(version, False, self.fence_of_write.get(version, 0)) for version in self.committed | ends]
         highest = 0
-        for _, is_only_seen, number in sorted(self.fences_told + [entry for entry in chosen if entry[2]]):
+        for _, is_only_seen, number in sorted(self.reported_fences + [entry for entry in chosen if entry[2]]):
             if number < highest and not is_only_seen:
                 return False
             highest = max(highest, number)
         return all(_fence_of(replica.state.record) >= highest for replica in self.replicas)
 
     def _read_fenced(self, node: int, fence: FencingToken) -> Generator[Any, Any, tuple[str, Any]]:
-        """Some node settles it for the reader, with its fence; a reader that is refused has read nothing."""
-        change = self.rules.settle(now_ms=self.wall(node), fence=fence)
+        """Read through a read-back with the fencing token on a random node. A rejected reader has read nothing."""
+        change = self.rules.read_back(now_ms=self.wall_time(node), fence=fence)
         outcome, record = yield from self._change(self.random.randrange(REPLICAS), change)
         if outcome != "conflict":
             return "fail", None
         refusal = change.conflict(record, ())
         if refusal is not None and refusal.fence is not None:
-            self.fences_told.append((record.version, True, refusal.fence))
+            self.reported_fences.append((record.version, True, refusal.fence))
             return "fail", None
-        self.fences_told.append((_version(record), True, fence.number))
-        self._saw(record)
+        self.reported_fences.append((_version(record), True, fence.number))
+        self._note_read(record)
         return "ok", record
 
     def _read(self, node: int, fence: FencingToken | None = None) -> Generator[Any, Any, tuple[str, Any]]:
@@ -393,57 +403,57 @@ class World:
         others = [node_id for node_id in range(REPLICAS) if node_id != node]
         first = (node, self.random.choice(others))
         read = self.rules.strong_read(KEY, majority=MAJORITY, needed=MAJORITY, first=first)
-        end = yield from self._attempts(read.run(), node)
+        end = yield from self._run_with_retries(read.run(), node)
         if end is None:
             return "fail", None
         record = end.record if isinstance(end, Agreed) else None
-        is_expired = record is not None and record.is_expired(self.wall(node))
-        if not isinstance(end, Agreed) or (is_expired and self.rules.settles_expiry):
+        is_expired = record is not None and record.is_expired(self.wall_time(node))
+        if not isinstance(end, Agreed) or (is_expired and self.rules.commits_expiry):
             primary = self.random.randrange(REPLICAS) if is_expired else node
-            outcome, record = yield from self._change(primary, ReadBack(now_ms=self.wall(node)))
+            outcome, record = yield from self._change(primary, ReadBack(now_ms=self.wall_time(node)))
             if outcome != "conflict":
                 return "fail", None
         elif is_expired:
             record = None
-        self.settled.add(_version(record))
-        self._saw(record)
+        self.committed.add(_version(record))
+        self._note_read(record)
         return "ok", record
 
-    def _saw(self, record: Record | None) -> None:
-        is_there = record is not None and record.value is not None
-        self.seen = (record.value.decode(), record.version) if is_there else (None, None)
+    def _note_read(self, record: Record | None) -> None:
+        exists = record is not None and record.value is not None
+        self.seen = (record.value.decode(), record.version) if exists else (None, None)
 
-    def _weak(self, node: int, value: str | None) -> Generator[Any, Any, tuple[str, Any]]:
-        ballot = self.tick(node)
-        record = Record(ballot, ballot, True, _bytes(value), expires_at_ms=self._moment(node, value))
-        under_way = self.replicas[node].under_way
-        under_way.add(ballot)
+    def _weak_write(self, node: int, value: str | None) -> Generator[Any, Any, tuple[str, Any]]:
+        ballot = self.next_ballot(node)
+        record = Record(ballot, ballot, True, _bytes(value), expires_at_ms=self._expiry_time(node, value))
+        in_flight = self.replicas[node].in_flight
+        in_flight.add(ballot)
         self.written.add(ballot)
         needed = self.random.choice((1, 1, 2, 3))
         write = self.rules.weak_write(
             KEY, record, needed=needed, majority=MAJORITY, replicas=REPLICAS, name_of=lambda node_id: f"n{node_id}"
         )
         try:
-            end = yield from self._attempts(write.run(), node)
+            end = yield from self._run_with_retries(write.run(), node)
             if write.is_displaced and not isinstance(end, WriteAcknowledged):
-                self.replicas[node].keep(record)
-        finally:  # at its end, or when its node dies
-            under_way.discard(ballot)
+                self.replicas[node].keep_displaced(record)
+        finally:  # This also runs when the node crashes.
+            in_flight.discard(ballot)
         if isinstance(end, WriteAcknowledged):
             self.acknowledged.append(ballot)
         elif write.is_displaced:
             pass
         elif not write.may_be_applied:
             return "fail", None
-        return "unknown", None  # to strong readers it takes effect once, at any time from now on, or never
+        return "unknown", None  # For strong readers, a weak write takes effect at any later time, or never.
 
-    def _attempts(self, steps: Generator[Any, Any, Any], node: int) -> Generator[Any, Any, Any]:
-        """Runs steps, but gives up (None) after a few pauses, as a deadline would."""
-        answers = None
+    def _run_with_retries(self, steps: Generator[Any, Any, Any], node: int) -> Generator[Any, Any, Any]:
+        """Run the protocol steps, but return None after a few backoffs, as a deadline would."""
+        replies = None
         attempts = 0
         while True:
             try:
-                step = steps.send(answers)
+                step = steps.send(replies)
             except StopIteration as end:
                 return end.value
             attempts += isinstance(step, Backoff)
@@ -451,13 +461,13 @@ class World:
                 steps.close()
                 return None
             if isinstance(step, Propose):
-                answers = yield from self._hand_over(self.random.randrange(REPLICAS), step)
+                replies = yield from self._forward(self.random.randrange(REPLICAS), step)
             else:
-                answers = [] if isinstance(step, Backoff) else (yield step)
-                self._absorb(node, answers)
+                replies = [] if isinstance(step, Backoff) else (yield step)
+                self._absorb(node, replies)
 
-    def _hand_over(self, node: int, step: Propose) -> Generator[Any, Any, ChangeOutcome]:
-        """Some node proposes; its answer is lost now and then."""
+    def _forward(self, node: int, step: Propose) -> Generator[Any, Any, ChangeOutcome]:
+        """Let `node` propose the change. Its reply is sometimes lost."""
         outcome, record = yield from self._change(node, step.change)
         if self.random.random() < self.options.loss or outcome == "unknown":
             return Unknown(step.needed, 0, (), None)
@@ -468,248 +478,252 @@ class World:
         return ReadBackResult(record, self._holders(record))
 
     def _holders(self, record: Record | None) -> tuple[str, ...]:
-        """The replicas that hold it or something later; a proposer knows of a majority of them."""
+        """Return the replicas that hold the record or a later one. A real proposer knows a majority of them."""
         ballot = record.ballot if record is not None else NONE
         return tuple(f"n{i}" for i, replica in enumerate(self.replicas) if replica.state.ballot >= ballot)
 
-    def _absorb(self, node: int, answers: Replies) -> None:
-        for _, answer in answers:
-            if isinstance(answer, Refused):
-                self.tick(node, answer.highest)
+    def _absorb(self, node: int, replies: Replies) -> None:
+        for _, reply in replies:
+            if isinstance(reply, Refused):
+                self.next_ballot(node, reply.highest)
 
     def _begin_merge(self) -> None:
         node = self.random.randrange(REPLICAS)
-        kept = self.replicas[node].kept_aside
-        if kept:
-            self.live += 1
-            record = self.random.choice(sorted(kept.values(), key=lambda record: record.version))
-            self._advance(Conversation(node, self._merge_back(node, record), Call("merge", "", None, self.now)), None)
+        displaced = self.replicas[node].displaced_writes
+        if displaced:
+            self.active += 1
+            record = self.random.choice(sorted(displaced.values(), key=lambda record: record.version))
+            self._advance(
+                ProtocolRun(node, self._repropose(node, record), RegisterCall("merge", "", None, self.now)), None
+            )
 
-    def _merge_back(self, node: int, record: Record) -> Generator[Any, Any, tuple[str, Any]]:
-        outcome, settled = yield from self._change(node, Merge(record))
+    def _repropose(self, node: int, record: Record) -> Generator[Any, Any, tuple[str, Any]]:
+        outcome, committed = yield from self._change(node, Merge(record))
         if outcome in ("ok", "conflict"):
-            self.replicas[node].kept_aside.pop(record.version, None)
-        return outcome, settled
+            self.replicas[node].displaced_writes.pop(record.version, None)
+        return outcome, committed
 
-    # -- deleting for good ---------------------------------------------------------------------------------------
+    # -- tombstone GC ----------------------------------------------------------------------------------------------
 
-    def _begin_raising(self) -> None:
-        """Somebody raises the floor, slowly or fast; mostly after anti-entropy has passed over the key."""
+    def _begin_gc(self) -> None:
+        """Start raising the GC watermark at a random speed, usually after anti-entropy has repaired the key."""
         if self.random.random() < 0.7:
             newest = max((replica.state.record for replica in self.replicas), key=_ballot)
             for replica in self.replicas if newest is not None else ():
                 replica.relay(newest)
-        raising = self._raise_floor(self.random.randrange(REPLICAS), self.options.loss / 2)
-        self.events.append(("purger", raising, self.random.choice((0.0, 0.5, 0.9, 1.0))))
+        gc_steps = self._raise_watermark(self.random.randrange(REPLICAS), self.options.loss / 2)
+        self.events.append(("gc", gc_steps, self.random.choice((0.0, 0.5, 0.9, 1.0))))
 
-    def _raise_floor(self, node: int, loss: float, floor: int = NONE) -> Generator[None, None, None]:
-        """Raises the floor to some moment near the present, one message to one replica at a time.
+    def _raise_watermark(self, node: int, loss: float, watermark: int = NONE) -> Generator[None, None, None]:
+        """Raise the GC watermark to a moment near the present, sending one message to one replica at a time.
 
-        Whatever is lost before the last step ends it; so does the death of this node, here and there.
+        A lost message before the purge step ends the attempt, and so does a crash of the node.
         """
-        floor = floor or self._some_floor(node)
+        watermark = watermark or self._random_watermark(node)
         order = self.random.sample(range(REPLICAS), REPLICAS)
         for node_id in order:
             yield
-            if self.random.random() < loss or not self._gate(node_id, floor):
+            if self.random.random() < loss or not self._open_barrier(node_id, watermark):
                 return
         for node_id in order if self.rules.compares_all else order[:-1]:
             own = self.replicas[node].state.record
             yield
-            its = self.replicas[node_id].state.record
-            if self.random.random() < loss or (_differ(own, its) and blocks_watermark([own, its], floor)):
+            theirs = self.replicas[node_id].state.record
+            if self.random.random() < loss or (_differ(own, theirs) and blocks_watermark([own, theirs], watermark)):
                 return
         for node_id in order:
             yield
-            if self.random.random() < loss or not self._confirm(node_id, floor):
+            if self.random.random() < loss or not self._confirm(node_id, watermark):
                 return
         for node_id in order:
             yield
             if self.random.random() >= loss:
-                yield from self._purge(self.replicas[node_id], floor)
+                yield from self._purge(self.replicas[node_id], watermark)
 
-    def _some_floor(self, node: int) -> int:
+    def _random_watermark(self, node: int) -> int:
         latest = max(self.clocks)
         return (max(1, latest - self.random.randrange(12)) << NODE_ID_BITS) | node
 
-    def _gate(self, node_id: int, floor: int) -> bool:
+    def _open_barrier(self, node_id: int, watermark: int) -> bool:
         member = self.replicas[node_id]
-        self.clocks[node_id] = max(self.clocks[node_id], floor >> NODE_ID_BITS)
-        member.gates.open(0, floor, 0.0)
-        return member.is_clear(floor)
+        self.clocks[node_id] = max(self.clocks[node_id], watermark >> NODE_ID_BITS)
+        member.barriers.open(0, watermark, 0.0)
+        return member.has_no_pending_writes(watermark)
 
-    def _confirm(self, node_id: int, floor: int) -> bool:
+    def _confirm(self, node_id: int, watermark: int) -> bool:
         member = self.replicas[node_id]
-        if member.gates.failure_reason(0, floor) is not None or not member.is_clear(floor):
+        if member.barriers.failure_reason(0, watermark) is not None or not member.has_no_pending_writes(watermark):
             return False
-        if self.rules.seals:
-            member.gates.commit(0, floor)
+        if self.rules.commits_barrier:
+            member.barriers.commit(0, watermark)
         return True
 
-    def _purge(self, replica: Replica, floor: int) -> Generator[None, None, None]:
-        """As Replica.purge: the floor first, then the rows that nobody has touched meanwhile."""
-        if self.rules.seals and not replica.gates.may_purge(0, floor):
+    def _purge(self, replica: ModelReplica, watermark: int) -> Generator[None, None, None]:
+        """Purge as PartitionOperations.purge does: raise the watermark, then delete the row unless it has changed."""
+        if self.rules.commits_barrier and not replica.barriers.may_purge(0, watermark):
             return
         replica.is_touched = False
-        gates = replica.gates
+        barriers = replica.barriers
         state = replica.state
-        replica.raise_floor(floor)
+        replica.raise_watermark(watermark)
         yield
-        if replica.gates is not gates:
-            return  # it has restarted
+        if replica.barriers is not barriers:
+            return  # The replica has restarted.
         record = state.record
-        is_gone = record is None or record.value is None or record.is_expired(min(self.walls) + self.delivered)
+        is_gone = record is None or record.value is None or record.is_expired(min(self.wall_offsets) + self.delivered)
         is_fenced = _fence_of(record) > 0 and self.rules.keeps_fenced_tombstones
-        is_purgeable = max(state.promised, state.ballot) <= floor and is_gone and not is_fenced
+        is_purgeable = max(state.promised, state.ballot) <= watermark and is_gone and not is_fenced
         if is_purgeable and not replica.is_touched:
             self.purged = max(self.purged, NONE if record is None else record.version)
             replica.state = ReplicaState()
-            replica.raise_floor(floor)
-        replica.gates.note_purged(0, floor)
+            replica.raise_watermark(watermark)
+        replica.barriers.note_purged(0, watermark)
 
     def _restart(self, node_id: int) -> None:
-        for talk in self.talks:
-            if talk.node == node_id and not talk.is_over:
-                self._die(talk)
+        for run in self.runs:
+            if run.node == node_id and not run.is_over:
+                self._crash(run)
         self.replicas[node_id].restart()
         self.prepared[node_id].clear()
 
     # -- the network -------------------------------------------------------------------------------------------
 
-    def _advance(self, talk: Conversation, answers: Replies | None) -> None:
-        if answers is None:
-            self.talks.append(talk)
+    def _advance(self, run: ProtocolRun, replies: Replies | None) -> None:
+        if replies is None:
+            self.runs.append(run)
         try:
-            ask: SendRequest = talk.steps.send(answers)
+            step: SendRequest = run.steps.send(replies)
         except StopIteration as end:
-            self._end(talk, *end.value)
+            self._end(run, *end.value)
             return
-        node_ids = ask.node_ids or tuple(range(REPLICAS))
-        talk.number += 1
-        grant = ask.request.reply_type
-        talk.grants = ask.grants or (lambda answer: type(answer) is grant)
-        talk.quorum = Quorum(ask.needed, len(node_ids))
-        talk.answers = []
+        node_ids = step.node_ids or tuple(range(REPLICAS))
+        run.number += 1
+        grant = step.request.reply_type
+        run.grants = step.grants or (lambda reply: type(reply) is grant)
+        run.quorum = Quorum(step.needed, len(node_ids))
+        run.replies = []
         for node_id in node_ids:
-            if node_id == talk.node and self.random.random() < self.options.own_first:
-                self.events.append(("answer", talk, talk.number, node_id, self.replicas[node_id].handle(ask.request)))
+            if node_id == run.node and self.random.random() < self.options.own_first:
+                self.events.append(("reply", run, run.number, node_id, self.replicas[node_id].handle(step.request)))
                 continue
             if self.random.random() < self.options.loss:
-                self.events.append(("answer", talk, talk.number, node_id, None))
+                self.events.append(("reply", run, run.number, node_id, None))
                 continue
-            self.events.append(("request", talk, talk.number, node_id, ask.request))
+            self.events.append(("request", run, run.number, node_id, step.request))
             if self.random.random() < self.options.duplicate:
-                self.events.append(("duplicate", node_id, ask.request))
+                self.events.append(("duplicate", node_id, step.request))
 
-    def _end(self, talk: Conversation, outcome: str, record: Record | None) -> None:
+    def _end(self, run: ProtocolRun, outcome: str, record: Record | None) -> None:
         self.now += 1
-        self.live -= 1
-        talk.is_over = True
-        talk.call.end = self.now
-        talk.call.outcome = outcome
-        talk.call.seen = record.value.decode() if record is not None and record.value is not None else None
+        self.active -= 1
+        run.is_over = True
+        run.call.end = self.now
+        run.call.outcome = outcome
+        run.call.seen = record.value.decode() if record is not None and record.value is not None else None
 
     def _deliver(self, event: tuple[Any, ...]) -> None:
         self.delivered += 1
         kind, *rest = event
-        if self.options.away and self.random.random() < self.options.away:
-            self.away = self.random.choice((None, *range(REPLICAS)))
-        if kind in ("relay", "duplicate") and rest[0] == self.away:
+        if self.options.isolation and self.random.random() < self.options.isolation:
+            self.isolated = self.random.choice((None, *range(REPLICAS)))
+        if kind in ("relay", "duplicate") and rest[0] == self.isolated:
             return
-        if kind == "request" and rest[2] == self.away:
-            self.events.append(("answer", *rest[:3], None))
+        if kind == "request" and rest[2] == self.isolated:
+            self.events.append(("reply", *rest[:3], None))
             return
         if kind == "relay":
             self.replicas[rest[0]].relay(rest[1])
-        elif kind == "purger":
+        elif kind == "gc":
             if self.random.random() < self.options.crash / 2:
                 return
-            raising, haste = rest
-            while next(raising, DONE) is not DONE:
-                if self.random.random() >= haste:
+            gc_steps, speed = rest
+            while next(gc_steps, DONE) is not DONE:
+                if self.random.random() >= speed:
                     self.events.append(event)
                     break
         elif kind == "duplicate":
             self.replicas[rest[0]].handle(rest[1])
         elif kind == "request":
-            talk, number, node_id, request = rest
+            run, number, node_id, request = rest
             reply = self.replicas[node_id].handle(request)
             is_lost = self.random.random() < self.options.loss
-            self.events.append(("answer", talk, number, node_id, None if is_lost else reply))
+            self.events.append(("reply", run, number, node_id, None if is_lost else reply))
         else:
-            self._answer(*rest)
+            self._on_reply(*rest)
 
-    def _answer(self, talk: Conversation, number: int, node_id: int, answer: PeerResult | None) -> None:
-        if talk.is_over or talk.number != number or talk.quorum is None:
+    def _on_reply(self, run: ProtocolRun, number: int, node_id: int, reply: PeerResult | None) -> None:
+        if run.is_over or run.number != number or run.quorum is None:
             return
-        if answer is not None:
-            talk.answers.append((node_id, answer))
-        if talk.quorum.add(answer is not None and talk.grants(answer)) is VoteResult.PENDING:
+        if reply is not None:
+            run.replies.append((node_id, reply))
+        if run.quorum.add(reply is not None and run.grants(reply)) is VoteResult.PENDING:
             return
-        talk.quorum = None
+        run.quorum = None
         if self.random.random() < self.options.crash:
-            self._die(talk)
+            self._crash(run)
         else:
-            self._advance(talk, talk.answers)
+            self._advance(run, run.replies)
 
-    def _die(self, talk: Conversation) -> None:
-        """Its coordinator died: its client never learns."""
-        talk.is_over = True
-        talk.steps.close()
-        self.live -= 1
+    def _crash(self, run: ProtocolRun) -> None:
+        """Crash the coordinator of a run. The client never learns the outcome."""
+        run.is_over = True
+        run.steps.close()
+        self.active -= 1
 
-    # -- after the schedule: everybody reachable, nobody calling ---------------------------------------------------
+    # -- after the schedule, with all replicas reachable and no new calls ------------------------------------------
 
     def converges(self) -> bool:
-        """Whether repair and merging make the replicas equal and lose no acknowledged weak write."""
+        """Return True if repair and re-proposing make the replicas equal, and lose no acknowledged weak write."""
         for _ in range(12):
-            merge = {version: record for replica in self.replicas for version, record in replica.kept_aside.items()}
+            merge = {
+                version: record for replica in self.replicas for version, record in replica.displaced_writes.items()
+            }
             for source in self.replicas:
                 for target in self.replicas:
                     self._compare(source, target, merge)
             for _, record in sorted(merge.items()):
-                self._alone(self._change(0, Merge(record)))
+                self._run_alone(self._change(0, Merge(record)))
         records = [replica.state.record for replica in self.replicas]
         version = records[0].version if records[0] is not None else self.purged
-        written = version if version in self.written else self.purged  # what nobody wrote takes no write away
+        written = version if version in self.written else self.purged  # Only a real write supersedes another.
         return (
             all(record == records[0] for record in records)
             and all(acked <= written for acked in self.acknowledged)
             and self.purged <= version
         )
 
-    def stays_deleted(self) -> bool:
-        """Purges all and lets every accept come again; whether the replicas are still as they must be.
+    def survives_purge(self) -> bool:
+        """Purge all tombstones and deliver every accept again. Return True if the replicas still converge.
 
-        A write of unknown outcome may take effect now. The reads before and after are part of the history.
+        A write with an unknown outcome may take effect now. The reads before and after are added to the history.
         """
-        floor = (max(self.clocks) + 1) << NODE_ID_BITS
+        watermark = (max(self.clocks) + 1) << NODE_ID_BITS
         for replica in self.replicas:
             replica.restart()
-            replica.kept_aside.clear()  # it is merged
-        self._read_at_the_end()
-        for _ in self._raise_floor(0, 0.0, floor):
+            replica.displaced_writes.clear()  # converges() has re-proposed them.
+        self._final_read()
+        for _ in self._raise_watermark(0, 0.0, watermark):
             pass
         accepts = [accept for replica in self.replicas for accept in replica.accepts.values()]
         for accept in self.random.sample(accepts, len(accepts)):
             for replica in self.replicas:
                 replica.handle(accept)
         is_equal = self.converges()
-        self._read_at_the_end()
+        self._final_read()
         return is_equal
 
-    def _read_at_the_end(self) -> None:
-        """A read of its own, after all others, and part of the history."""
+    def _final_read(self) -> None:
+        """Read the key after all other calls have ended, and add the read to the history."""
         self.now += 1
-        call = Call("read", "", None, self.now)
+        call = RegisterCall("read", "", None, self.now)
         self.history.append(call)
-        outcome, record = self._alone(self._read(0))
+        outcome, record = self._run_alone(self._read(0))
         self.now += 1
         call.outcome = outcome
         call.end = self.now
         call.seen = record.value.decode() if record is not None and record.value is not None else None
 
-    def _compare(self, source: Replica, target: Replica, merge: dict[int, Record]) -> None:
+    def _compare(self, source: ModelReplica, target: ModelReplica, merge: dict[int, Record]) -> None:
         record = source.state.record
         if record is None:
             return
@@ -717,23 +731,23 @@ class World:
         if isinstance(reply, Accepted):
             return
         if record.ballot > target.state.ballot:
-            self._alone(self._change(0, FORCED_READ_BACK))  # a promise is in the way
+            self._run_alone(self._change(0, FORCED_READ_BACK))  # A promise blocks the copy.
         elif record.weak and record.version > target.state.version:
             merge[record.version] = record
 
-    def _alone(self, steps: Generator[Any, Any, Any]) -> Any:
-        """Runs one coordinator with every replica answering at once."""
-        answers = None
+    def _run_alone(self, steps: Generator[Any, Any, Any]) -> Any:
+        """Run one coordinator to completion, with every replica replying at once."""
+        replies = None
         while True:
             try:
-                ask = steps.send(answers)
+                step = steps.send(replies)
             except StopIteration as end:
                 return end.value
-            node_ids = ask.node_ids or tuple(range(REPLICAS))
-            answers = [(node_id, self.replicas[node_id].handle(ask.request)) for node_id in node_ids]
+            node_ids = step.node_ids or tuple(range(REPLICAS))
+            replies = [(node_id, self.replicas[node_id].handle(step.request)) for node_id in node_ids]
 
 
-def _over(version: int | None) -> Condition:
+def _condition_for(version: int | None) -> Condition:
     return Condition(ConditionKind.IF_ABSENT) if version is None else Condition(ConditionKind.IF_VERSION, version)
 
 
@@ -741,8 +755,8 @@ def _bytes(value: str | None) -> bytes | None:
     return None if value is None else value.encode()
 
 
-def _differ(one: Record | None, other: Record | None) -> bool:
-    return _ballot(one) != _ballot(other) or _fence_of(one) != _fence_of(other)
+def _differ(record: Record | None, other: Record | None) -> bool:
+    return _ballot(record) != _ballot(other) or _fence_of(record) != _fence_of(other)
 
 
 def _fence_of(record: Record | None) -> int:

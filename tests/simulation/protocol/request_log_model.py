@@ -35,20 +35,20 @@ from kvstore.storage.record import ReplicaState
 from kvstore.storage.request_log import RequestId
 
 KEY = b"k"
-SLOTS = (0, 1, 2)
+NODE_IDS = (0, 1, 2)
 QUORUM = 2
-TOPOLOGY = SimpleNamespace(change=None, replicas_of=lambda key: SLOTS)
+TOPOLOGY = SimpleNamespace(change=None, replicas_of=lambda key: NODE_IDS)
 CLOCK_OFFSET_MS_MAX = 200
 PURGE_AFTER_MS = 1_000
 
 
-class Violation(Exception):
+class InvariantViolation(Exception):
     """An invariant does not hold."""
 
 
 @dataclass(frozen=True)
-class Options:
-    """The mixture of one schedule. The numbers from `retry` on are weights, beside 10 for delivering a message."""
+class RequestLogOptions:
+    """The workload and faults of a schedule. The fields from `retry` on are weights. Delivering a message has 10."""
 
     kinds: tuple[str, ...] = ("put", "delete", "create", "swap", "incr", "getset", "plain put")
     steps: int = 150
@@ -62,7 +62,7 @@ class Options:
 
 
 @dataclass(eq=False)
-class Attempt:
+class WriteAttempt:
     """One arrival of a write at a node."""
 
     change: PutChange | AtomicOperation
@@ -73,13 +73,13 @@ class Attempt:
 class Application:
     """A write inside a proposal, with the version that it got and the value that it replaced."""
 
-    attempt: Attempt
+    attempt: WriteAttempt
     version: int
     replaced: bytes | None
 
 
 @dataclass
-class Client:
+class ModelClient:
     """Issues request ids as kvstore/backends/cluster/pool/request_ids.py does."""
 
     name: int
@@ -102,74 +102,76 @@ class RecordingProposer(Proposer):
         return super()._accept(ballot, base, record)
 
 
-class Node:
+class RequestLogNode:
     """A replica and a primary. It chooses among the three ways to propose as Primary._propose does."""
 
-    def __init__(self, world, node_id):
-        self.world = world
+    def __init__(self, model, node_id):
+        self.model = model
         self.node_id = node_id
-        self.offset_ms = world.random.randrange(CLOCK_OFFSET_MS_MAX)
+        self.offset_ms = model.random.randrange(CLOCK_OFFSET_MS_MAX)
         self.state = ReplicaState()
-        self.floor = NONE
+        self.watermark = NONE
         self._start(ceiling_ms=0)
 
     def wall_ms(self):
-        return self.world.now_ms + self.offset_ms
+        return self.model.now_ms + self.offset_ms
 
     def monotonic_s(self):
-        return self.world.now_ms / 1000
+        return self.model.now_ms / 1000
 
     def _start(self, ceiling_ms):
         self.ballots = BallotClock(self, self.node_id, ceiling_ms, lambda _, done: done())
         self.unprepared = UnpreparedPuts(self.ballots, self.node_id, CLOCK_OFFSET_MS_MAX / 1000)
         self.prepared = PreparedBallots(lambda _: self.state)
-        self.floor_before_start = self.ballots.ballot_at_age(PURGE_AFTER_MS - CLOCK_OFFSET_MS_MAX)
-        self.seal = NONE
+        self.watermark_before_start = self.ballots.ballot_at_age(PURGE_AFTER_MS - CLOCK_OFFSET_MS_MAX)
+        self.committed_barrier = NONE
         self.queue = deque()
-        self.attempt = self.ask = None
+        self.attempt = None
+        self.step = None
 
     def restart(self):
         self._start(self.ballots.close())
 
-    def known_floor(self):
-        """Return the ballot up to which any replica may have purged tombstones, as ClusterNode._floor_of does."""
-        return max(self.floor, self.seal, self.floor_before_start)
+    def known_watermark(self):
+        """Return the ballot up to which any replica may have purged tombstones, as in cluster/assembly.py."""
+        return max(self.watermark, self.committed_barrier, self.watermark_before_start)
 
     # -- the replica ---------------------------------------------------------------------------------------------
 
     def handle(self, request):
-        acceptor = self.world.acceptor
+        acceptor = self.model.acceptor
         if type(request) is ReadRecord:
             return RecordReply(self.state.record, digest=False)
         if type(request) is Prepare:
             decision = acceptor.prepare(self.state, request)
         else:
-            decision = acceptor.refuse_below_barrier(self.state, request, self.seal) or acceptor.accept(
+            decision = acceptor.refuse_below_barrier(self.state, request, self.committed_barrier) or acceptor.accept(
                 self.state, request
             )
         self.state = decision.state
         if self.state.record is not None:
-            self.world.note_accepted(self.node_id, self.state.ballot)
+            self.model.note_accepted(self.node_id, self.state.ballot)
         return decision.reply
 
     def purge(self):
-        if self.seal:
-            self.floor = self.seal
+        if self.committed_barrier:
+            self.watermark = self.committed_barrier
             record = self.state.record
-            if record is None or (record.value is None and self.state.promised <= self.floor):
-                self.state = ReplicaState(max(self.floor, self.state.promised), None, self.floor)
+            if record is None or (record.value is None and self.state.promised <= self.watermark):
+                self.state = ReplicaState(max(self.watermark, self.state.promised), None, self.watermark)
 
     # -- the primary ---------------------------------------------------------------------------------------------
 
     def submit(self, change):
         if change.request_id is None or self.unprepared.admit(KEY, change, change.request_id, TOPOLOGY):
-            self.queue.append(Attempt(change))
+            self.queue.append(WriteAttempt(change))
             self._begin_next()
 
     def _begin_next(self):
         if self.attempt is not None or not self.queue:
             return
-        attempt = self.attempt = self.queue.popleft()
+        attempt = self.queue.popleft()
+        self.attempt = attempt
         bound = self.unprepared.lower_bound(KEY, attempt.change, TOPOLOGY)
         self.proposer = RecordingProposer(
             KEY,
@@ -178,9 +180,9 @@ class Node:
             new_ballot=self.ballots.next_ballot,
             prepared=self.prepared,
             above=bound,
-            watermark=self.known_floor,
+            watermark=self.known_watermark,
         )
-        self.proposer.on_proposal = lambda *proposal: self.world.note_proposal(attempt, *proposal)
+        self.proposer.on_proposal = lambda *proposal: self.model.note_proposal(attempt, *proposal)
         accept = self._accept_at_once(attempt, bound)
         self._steps = self.proposer.run() if accept is None else self.proposer.resume(accept)
         self._advance(None)
@@ -190,45 +192,45 @@ class Node:
         change = attempt.change
         request = attempt.change.request_id
         ballot = self.ballots.next_ballot()
-        if request is not None and request.created_ms <= unix_ms_of(self.known_floor()):
+        if request is not None and request.created_ms <= unix_ms_of(self.known_watermark()):
             return None
         if (prepared := self.prepared.take(KEY)) is not None and prepared.ballot > bound:
             if (accept := fast_path_accept(KEY, change, prepared, ballot)) is not None:
-                self.world.note_proposal(attempt, prepared.ballot, prepared.base, accept.record)
+                self.model.note_proposal(attempt, prepared.ballot, prepared.base, accept.record)
                 return accept
             self.prepared.put(KEY, *prepared)
         # Whether a primary believes that it is alone, and whether it has the key in memory, must not matter to safety.
-        own = self.world.random.choice((None, None, self.state))
+        own = self.model.random.choice((None, None, self.state))
         if not is_unconditional_put(change):
             return None
         if request is not None and (bound or not self.unprepared.may_skip_prepare(request, ballot, own)):
             return None
         accept = accept_after_promises(KEY, change, ballot, self.ballots.next_ballot())
-        self.world.note_proposal(attempt, ballot, None, accept.record)
-        self.world.counts["skipped prepares"] += request is not None
+        self.model.note_proposal(attempt, ballot, None, accept.record)
+        self.model.counts["skipped prepares"] += request is not None
         return accept
 
-    def _advance(self, answers):
+    def _advance(self, replies):
         try:
-            step = self._steps.send(answers)
+            step = self._steps.send(replies)
             while type(step) is Backoff:
                 step = self._steps.send([])
         except StopIteration as stop:
             if not isinstance(stop.value, Uncertain) and self.attempt.change.request_id is not None:
-                self.world.respond(self.attempt, stop.value.record)
-            self.world.counts["unknown"] += isinstance(stop.value, Uncertain)
+                self.model.respond(self.attempt, stop.value.record)
+            self.model.counts["unknown"] += isinstance(stop.value, Uncertain)
             self._end()
             return
-        self.ask = step
-        self._answers = []
-        self.world.messages += [(self, step, node_id) for node_id in SLOTS]
+        self.step = step
+        self._replies = []
+        self.model.messages += [(self, step, node_id) for node_id in NODE_IDS]
 
-    def on_answer(self, ask, node_id, answer):
-        if ask is self.ask:
-            self._answers.append((node_id, answer))
-            granted = sum(type(one) is ask.request.reply_type for _, one in self._answers)
-            if granted >= QUORUM or len(self._answers) - granted > len(SLOTS) - QUORUM:
-                self._advance(self._answers)
+    def on_reply(self, step, node_id, reply):
+        if step is self.step:
+            self._replies.append((node_id, reply))
+            granted = sum(type(received) is step.request.reply_type for _, received in self._replies)
+            if granted >= QUORUM or len(self._replies) - granted > len(NODE_IDS) - QUORUM:
+                self._advance(self._replies)
 
     def time_out(self):
         if self.attempt is not None:
@@ -236,11 +238,12 @@ class Node:
             self._end()
 
     def _end(self):
-        self.attempt = self.ask = None
+        self.attempt = None
+        self.step = None
         self._begin_next()
 
 
-class World:
+class RequestLogModel:
     """The nodes, the clients, the network, and the record of what has taken effect."""
 
     def __init__(self, seed, options):
@@ -248,9 +251,9 @@ class World:
         self.options = options
         self.acceptor = Acceptor()
         self.now_ms = EPOCH_MS + 1_000_000_000
-        self.nodes = [Node(self, node_id) for node_id in SLOTS]
+        self.nodes = [RequestLogNode(self, node_id) for node_id in NODE_IDS]
         self.now_ms += 2 * CLOCK_OFFSET_MS_MAX
-        self.clients = [Client(name) for name in range(3)]
+        self.clients = [ModelClient(name) for name in range(3)]
         self.writes = []
         self.messages = []
         self.delayed = []
@@ -261,7 +264,7 @@ class World:
         self._refused = set()
 
     def run(self):
-        """Run the schedule and return how often the interesting cases occurred. Raises Violation."""
+        """Run the schedule and return how often the interesting cases occurred. Raises InvariantViolation."""
         options = self.options
         random = self.random
         actions = {
@@ -279,10 +282,10 @@ class World:
             action()
         for request, application in self._effective.items():
             if request in self._refused or application.attempt.is_not_applied:
-                raise Violation(f"{request} took effect, but was reported as not applied")
+                raise InvariantViolation(f"{request} took effect, but was reported as not applied")
         return self.counts
 
-    # -- what happens --------------------------------------------------------------------------------------------
+    # -- events ----------------------------------------------------------------------------------------------------
 
     def _write(self):
         kind = self.random.choice(self.options.kinds)
@@ -320,14 +323,14 @@ class World:
 
     def _deliver(self):
         for _ in range(min(2, len(self.messages))):
-            sender, ask, node_id = self.messages.pop(self.random.randrange(len(self.messages)))
+            sender, step, node_id = self.messages.pop(self.random.randrange(len(self.messages)))
             if self.random.random() >= self.options.loss:
-                sender.on_answer(ask, node_id, self.nodes[node_id].handle(ask.request))
+                sender.on_reply(step, node_id, self.nodes[node_id].handle(step.request))
                 continue
-            self.delayed.append((node_id, ask.request))
+            self.delayed.append((node_id, step.request))
             if self.random.random() < 0.5:  # Only the response is lost, and the request may arrive once more.
-                self.nodes[node_id].handle(ask.request)
-            sender.on_answer(ask, node_id, NoReply(sent=True))
+                self.nodes[node_id].handle(step.request)
+            sender.on_reply(step, node_id, NoReply(sent=True))
 
     def _deliver_late(self):
         if self.delayed:
@@ -340,7 +343,7 @@ class World:
             target.handle(Accept(KEY, source.state.record, NONE))
 
     def _purge(self):
-        """Raise the floor if all replicas can be made equal. Each replica may miss the order to purge."""
+        """Raise the GC watermark if all replicas can be made equal. Each replica may miss the order to purge."""
         if (record := newest([node.state.record for node in self.nodes])) is None:
             return
         for node in self.nodes:
@@ -348,10 +351,10 @@ class World:
         if any(node.state.ballot != record.ballot for node in self.nodes):
             return
         self.now_ms += self.random.choice((PURGE_AFTER_MS, 2 * PURGE_AFTER_MS))
-        floor = self.random.choice(self.nodes).ballots.ballot_at_age(PURGE_AFTER_MS)
+        watermark = self.random.choice(self.nodes).ballots.ballot_at_age(PURGE_AFTER_MS)
         for node in self.nodes:
-            node.ballots.absorb(floor)
-            node.seal = max(node.seal, floor)
+            node.ballots.absorb(watermark)
+            node.committed_barrier = max(node.committed_barrier, watermark)
         for node in self.nodes:
             if self.random.random() < 0.7:
                 node.purge()
@@ -376,13 +379,13 @@ class World:
         for application in self._contents[ballot] if len(voters) == QUORUM else ():
             request = application.attempt.change.request_id
             if self._effective.setdefault(request, application) is not application:
-                raise Violation(f"{request} took effect twice")
+                raise InvariantViolation(f"{request} took effect twice")
 
-    def respond(self, attempt, settled):
-        """Check the response that Primary.decided gives for this settled record."""
+    def respond(self, attempt, committed):
+        """Check the response that the primary gives for this committed record."""
         change = attempt.change
         request = attempt.change.request_id
-        outcome = retries.logged_outcome(settled, request, ())
+        outcome = retries.logged_outcome(committed, request, ())
         self.clients[request.client].unfinished.discard(request.number)
         if not isinstance(outcome, WriteOk | OperationResult):
             self._refused.add(request)
@@ -390,9 +393,29 @@ class World:
             return
         truth = self._effective.get(request)
         if truth is None or truth.version != outcome.version:
-            raise Violation(f"{request} got {outcome}, but what took effect is {truth}")
+            raise InvariantViolation(f"{request} got {outcome}, but what took effect is {truth}")
         if type(outcome) is OperationResult:
             expected = b"%d" % (int(truth.replaced or 0) + 1) if type(change.action) is AddAction else truth.replaced
             if (outcome.returned_value and outcome.returned_value.value) != expected:
-                raise Violation(f"{request} got {outcome}, but its true result is {expected!r}")
+                raise InvariantViolation(f"{request} got {outcome}, but its true result is {expected!r}")
         self.counts["replays"] += truth.attempt is not attempt
+
+
+PRESETS = {
+    "request logs, all kinds of writes": RequestLogOptions(),
+    "request logs, puts": RequestLogOptions(
+        kinds=("put", "put", "plain put"), loss=0.25, pauses_ms=(1, 5, 30, 150), restart=0.3
+    ),
+    "request logs, conditions": RequestLogOptions(kinds=("create", "delete", "swap"), loss=0.25, timeout=0.5),
+    "request logs, trimmed": RequestLogOptions(pauses_ms=(1, 30, 61_000, 601_000)),
+    "request logs, purged": RequestLogOptions(kinds=("delete", "delete", "incr", "create"), retry=1, purge=1),
+}
+
+
+def is_correct(seed, options):
+    """Return True if the schedule keeps all invariants."""
+    try:
+        RequestLogModel(seed, options).run()
+    except InvariantViolation:
+        return False
+    return True

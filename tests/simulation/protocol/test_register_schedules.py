@@ -1,6 +1,6 @@
-"""The real pure modules under random schedules, and under each mutant, which must be caught.
+"""Tests the product's protocol classes under random schedules, and that the schedules catch each mutant.
 
-A failure prints the preset and the seed; `World(seed, PRESETS[name], Rules())` is that very schedule again.
+A failure prints the preset and the seed. `RegisterModel(seed, PRESETS[name], Rules())` replays that schedule.
 """
 
 from __future__ import annotations
@@ -20,111 +20,20 @@ from kvstore.cluster.protocol.steps import Replies
 from kvstore.cluster.protocol.weak_write import WeakWrite
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
-from tests.simulation.protocol.linearizability import is_linearizable
-from tests.simulation.protocol.register_model import MAJORITY, Options, Rules, World
+from tests.simulation.protocol.register_model import MAJORITY, Rules, ScheduleOptions
+from tests.simulation.protocol.register_presets import PRESETS, is_correct
 
-PRESETS = {
-    "strong only": Options(),
-    "strong and weak": Options(weak=0.25),
-    "weak, clocks far apart": Options(weak=0.25, skew=400),
-    "many copies": Options(relay=0.3, duplicate=0.5, concurrency=6, calls=16),
-    "lossy": Options(loss=0.2, weak=0.1, concurrency=5, calls=16),
-    "two proposers and relays": Options(
-        loss=0.0,
-        crash=0.0,
-        duplicate=0.0,
-        relay=0.5,
-        concurrency=2,
-        calls=8,
-        stride=16,
-        kinds=(25, 0, 75),
-        own_first=0.7,
-    ),
-    "deletions": Options(deletes=0.6, purges=0.25, restarts=0.02, relay=0.2, kinds=(30, 45, 25), calls=12),
-    "deletions and weak": Options(
-        deletes=0.5, purges=0.25, restarts=0.02, relay=0.15, weak=0.35, kinds=(35, 40, 25), calls=12, loss=0.1
-    ),
-    "deletions, few at a time": Options(
-        deletes=0.5, purges=0.15, relay=0.3, weak=0.4, kinds=(35, 40, 25), calls=8, concurrency=2, skew=12
-    ),
-    "expiring": Options(expiring=0.7, relay=0.15, kinds=(50, 20, 30), calls=12),
-    "expiring and weak": Options(expiring=0.5, weak=0.35, relay=0.15, kinds=(50, 20, 30), calls=12, skew=100),
-    "expiring and purged": Options(
-        expiring=0.5, weak=0.25, deletes=0.2, purges=0.25, restarts=0.02, relay=0.15, kinds=(45, 25, 30), calls=12
-    ),
-    "fenced": Options(fenced=0.7, relay=0.15, kinds=(20, 60, 20)),
-    "fenced and weak": Options(fenced=0.6, weak=0.35, relay=0.15, kinds=(20, 60, 20), skew=100),
-    "fenced, replicas cut off": Options(
-        fenced=1.0,
-        weak=0.4,
-        loss=0.0,
-        crash=0.0,
-        duplicate=0.0,
-        relay=0.2,
-        merge=0.0,
-        kinds=(0, 100, 0),
-        calls=18,
-        concurrency=2,
-        skew=1,
-        stride=16,
-        own_first=0.7,
-        away=0.08,
-    ),
-    "fenced, one missed it": Options(fenced=0.8, relay=0.1, kinds=(20, 70, 10), calls=8, begins_missed=True),
-    "fenced, deleted and purged": Options(
-        fenced=0.6,
-        deletes=0.4,
-        expiring=0.2,
-        purges=0.25,
-        restarts=0.02,
-        weak=0.25,
-        relay=0.15,
-        kinds=(15, 65, 20),
-        calls=12,
-    ),
-    "read under fences": Options(fenced=0.7, fenced_reads=0.7, relay=0.15, kinds=(45, 45, 10)),
-    "read under fences, and weak": Options(
-        fenced=0.6, fenced_reads=0.7, weak=0.35, relay=0.15, kinds=(45, 45, 10), skew=100
-    ),
-    "read under fences, one missed it": Options(
-        fenced=0.8, fenced_reads=0.8, relay=0.2, kinds=(45, 45, 10), calls=8, begins_missed=True
-    ),
-    "read under fences, deleted and purged": Options(
-        fenced=0.2,
-        fenced_reads=0.3,
-        deletes=0.5,
-        expiring=0.2,
-        purges=0.25,
-        restarts=0.02,
-        weak=0.25,
-        relay=0.15,
-        kinds=(45, 45, 10),
-        calls=12,
-    ),
-}
 SEEDS = 100
-"""Per preset, in the suite; `make campaign` runs many more."""
-
-
-def holds(seed: int, options: Options, rules: Rules) -> bool:
-    """Whether this schedule is linearizable and converges."""
-    world = World(seed, options, rules)
-    try:
-        world.run()
-    except AssertionError:
-        return False
-    if not (world.converges() and world.keeps_fences()):
-        return False
-    return world.stays_deleted() and world.keeps_fences() and is_linearizable(world.history)
+"""The number of seeds per preset. `make campaign` runs many more."""
 
 
 @pytest.mark.parametrize("preset", PRESETS)
-def test_every_schedule_is_linearizable_and_converges(preset: str) -> None:
+def test_schedules_are_linearizable_and_converge(preset: str) -> None:
     for seed in range(SEEDS):
-        assert holds(seed, PRESETS[preset], Rules()), f"{preset}: seed {seed}"
+        assert is_correct(seed, PRESETS[preset], Rules()), f"{preset}: seed {seed}"
 
 
-# -- mutants: one rule of docs/design/protocol.md missing each ---------------------------------------------------------
+# -- mutants, each of which lacks one rule of docs/design/protocol.md ---------------------------------------
 
 
 class AcceptIgnoresPromise(Acceptor):
@@ -142,11 +51,11 @@ class DisplacedIsForgotten(Acceptor):
         return False
 
 
-class AllNackMeansNo(Proposer):
-    def note_failed_accept(self, answers: Replies) -> None:
-        super().note_failed_accept(answers)
-        refusals = [answer for _, answer in answers if isinstance(answer, Refused)]
-        if len(refusals) == len(answers) >= MAJORITY:
+class RefusalsMeanNotApplied(Proposer):
+    def note_failed_accept(self, replies: Replies) -> None:
+        super().note_failed_accept(replies)
+        refusals = [reply for _, reply in replies if isinstance(reply, Refused)]
+        if len(refusals) == len(replies) >= MAJORITY:
             self.sent = None
 
 
@@ -158,13 +67,13 @@ class OwnValueIsConflict(Proposer):
         return False
 
 
-class TakesAnything(Acceptor):
+class AcceptsMalformedRecords(Acceptor):
     def is_well_formed(self, record: Record) -> bool:
         return True
 
 
 class MergeUnderAnOlderBallot(Proposer):
-    """What the first version did: a weak write merged under a ballot below its own origin."""
+    """Re-proposes a weak write under a ballot below the write's own version."""
 
     def __init__(self, *args, **kwargs):  # type: ignore[no-untyped-def]
         super().__init__(*args, **kwargs)
@@ -172,10 +81,8 @@ class MergeUnderAnOlderBallot(Proposer):
 
 
 class SupersededByAnything(WeakWrite):
-    def is_acknowledged(self, answer: PeerResult) -> bool:
-        return super().is_acknowledged(answer) or (
-            isinstance(answer, Refused) and answer.version >= self.record.version
-        )
+    def is_acknowledged(self, reply: PeerResult) -> bool:
+        return super().is_acknowledged(reply) or (isinstance(reply, Refused) and reply.version >= self.record.version)
 
 
 class ReadWithoutWriteBack(StrongRead):
@@ -185,25 +92,25 @@ class ReadWithoutWriteBack(StrongRead):
 
 
 class BallotIsUsedTwice(PreparedBallots):
-    """A prepared ballot stays after it was used, as in gryadka's reference code."""
+    """Keeps a prepared ballot after it was used, as the reference implementation Gryadka does."""
 
-    def take(self, key: bytes) -> PreparedBallot | None:
+    def take(self, key: bytes, expired_up_to: int | None = None) -> PreparedBallot | None:
         found = self._ballots.get(key)
         state = self.own_state(key)
         return PreparedBallot(found[0], state.record) if found and state and state.record else None
 
 
-class FloorIsNotHeard(Proposer):
-    """A proposer that takes the absence of a deleted key for one that never was."""
+class IgnoresWatermark(Proposer):
+    """Treats a purged key as a key that never existed."""
 
-    def _promises(self, answers: Replies) -> list[tuple[int, Record | None]]:
-        promises = super()._promises(answers)
+    def _promises(self, replies: Replies) -> list[tuple[int, Record | None]]:
+        promises = super()._promises(replies)
         self._watermark = NONE
         return promises
 
 
-class ExpiryOfBaseIsNotSettled(Proposer):
-    """A proposer that tells of a deletion by expiry before it is on a majority."""
+class ExpiryIsNotCommitted(Proposer):
+    """Reports a value as expired before its deletion is on a majority."""
 
     def _accept(self, ballot, base, record):  # type: ignore[no-untyped-def]
         if record is None and base.value is None:
@@ -212,7 +119,7 @@ class ExpiryOfBaseIsNotSettled(Proposer):
 
 
 class FencesLostOnWeakWrite(Acceptor):
-    """A weak write knows of no fence, and takes those away that are there."""
+    """Lets a weak write, which carries no fencing tokens, erase the tokens of the key."""
 
     def with_fences_of(self, record: Record, other: Record) -> Record:
         return record if record.weak else super().with_fences_of(record, other)
@@ -225,14 +132,14 @@ class SameBallotBringsNoFences(Acceptor):
 
 
 class FencesNotJoinedFromPromises(Proposer):
-    """The newest record is all that counts, as for values."""
+    """Takes the fencing tokens from the newest record only, instead of merging those of all promises."""
 
     def with_all_fences_and_requests(self, base, promises):  # type: ignore[no-untyped-def]
         return base
 
 
-class SeenFenceIsNotSettled(Proposer):
-    """Replicas agree where their ballots do."""
+class SeenFenceIsNotCommitted(Proposer):
+    """Treats records with the same ballot as equal, even if their fencing tokens differ."""
 
     def is_same(self, record: Record | None, base: Record | None) -> bool:
         return (record.ballot if record else NONE) == (base.ballot if base else NONE)
@@ -249,46 +156,46 @@ class PutThatDeletesFences(PutChange):
         return msgspec.structs.replace(record, fences=None) if record and record.value is None else record
 
 
-class FencedReadMarksNobody(Proposer):
-    """A fenced read that is a read."""
+class FencedReadStoresNoFence(Proposer):
+    """Treats a fenced read as an ordinary read."""
 
     def with_reader_fence(self, base: Record | None, ballot: int) -> Record | None:
         return base
 
 
-class FencedReadIsToldAtOnce(Proposer):
-    """The reader need not wait: its mark is under way."""
+class FencedReadReturnsEarly(Proposer):
+    """Returns from a fenced read before its fencing token is on a majority."""
 
     def _accept(self, ballot, base, record):  # type: ignore[no-untyped-def]
-        ended = yield from super()._accept(ballot, base, record)
-        is_marking = isinstance(self.change, ReadBack) and self.change.fence is not None
-        return ChangeRejected(base, ()) if is_marking and ended is None else ended
+        result = yield from super()._accept(ballot, base, record)
+        is_fenced_read = isinstance(self.change, ReadBack) and self.change.fence is not None
+        return ChangeRejected(base, ()) if is_fenced_read and result is None else result
 
 
-class MarkIsAWrite(ReadBack):
-    """It is proposed, so it has an origin of its own."""
+class FencedReadTakesNewVersion(ReadBack):
+    """Gives the record a new version when a fenced read stores its fencing token."""
 
-    def with_reader_fence(self, base: Record | None, ballot: int, floor: int) -> Record | None:
-        marked = super().with_reader_fence(base, ballot, floor)
-        return marked if marked is base or marked is None else msgspec.structs.replace(marked, version=ballot)
+    def with_reader_fence(self, base: Record | None, ballot: int, watermark: int) -> Record | None:
+        fenced = super().with_reader_fence(base, ballot, watermark)
+        return fenced if fenced is base or fenced is None else msgspec.structs.replace(fenced, version=ballot)
 
 
-class MarkOfNothingIsADeletion(ReadBack):
-    """Where there is nothing, the mark is a deletion like any other."""
+class FencedReadOfAbsentKeyDeletes(ReadBack):
+    """Stores the fencing token of a read of an absent key as an ordinary, new tombstone."""
 
-    def with_reader_fence(self, base: Record | None, ballot: int, floor: int) -> Record | None:
+    def with_reader_fence(self, base: Record | None, ballot: int, watermark: int) -> Record | None:
         return super().with_reader_fence(base, ballot, ballot)
 
 
-class MarkIsOlderThanTheFloor(ReadBack):
-    def with_reader_fence(self, base: Record | None, ballot: int, floor: int) -> Record | None:
+class FencedReadIgnoresWatermark(ReadBack):
+    def with_reader_fence(self, base: Record | None, ballot: int, watermark: int) -> Record | None:
         return super().with_reader_fence(base, ballot, NONE)
 
 
 class PreparedUnderOtherFences(PreparedBallots):
-    """Promise and record are what counts."""
+    """Uses a prepared ballot if the promise and the record's ballot match, even if the fencing tokens differ."""
 
-    def take(self, key: bytes) -> PreparedBallot | None:
+    def take(self, key: bytes, expired_up_to: int | None = None) -> PreparedBallot | None:
         found = self._ballots.pop(key, None)
         state = self.own_state(key)
         if found is None or state is None or state.record is None:
@@ -297,17 +204,17 @@ class PreparedUnderOtherFences(PreparedBallots):
 
 
 WEAK_FENCED = PRESETS["fenced and weak"]
-MISSED_FENCE = PRESETS["fenced, one missed it"]
+MISSED_FENCE = PRESETS["fenced, one replica missed the token"]
 FENCED_DELETES = replace(PRESETS["fenced"], deletes=0.4)
 PURGED_FENCES = PRESETS["fenced, deleted and purged"]
-LOSSY_FENCED = Options(
+LOSSY_FENCED = ScheduleOptions(
     fenced=1.0, loss=0.2, crash=0.1, duplicate=0.0, relay=0.0, kinds=(0, 100, 0), calls=18, concurrency=3, skew=4,
     own_first=0.7,
 )  # fmt: skip
-READ_FENCED = PRESETS["read under fences"]
-WEAK_READ_FENCED = PRESETS["read under fences, and weak"]
-PURGED_READ_FENCED = PRESETS["read under fences, deleted and purged"]
-MISSED_READ_FENCED = PRESETS["read under fences, one missed it"]
+READ_FENCED = PRESETS["fenced reads"]
+WEAK_READ_FENCED = PRESETS["fenced reads, and weak"]
+PURGED_READ_FENCED = PRESETS["fenced reads, deleted and purged"]
+MISSED_READ_FENCED = PRESETS["fenced reads, one replica missed the token"]
 EXPIRING = PRESETS["expiring"]
 DELETIONS = PRESETS["deletions"]
 WEAK_DELETIONS = PRESETS["deletions and weak"]
@@ -315,77 +222,84 @@ WEAK = PRESETS["weak, clocks far apart"]
 COPIES = PRESETS["many copies"]
 DUEL = PRESETS["two proposers and relays"]
 MUTANTS = {
-    # Copies between replicas obey the same rule; else a value that lost appears after the winner.
+    # A value that was not chosen appears after the chosen one.
     "relay-ignores-promise": (Rules(relay_acceptor=AcceptIgnoresPromise()), COPIES, 4_000),
-    # A replica keeps its promise; else two conditional writes both win, one is lost.
+    # Two conditional writes both succeed, and one is lost.
     "accept-ignores-promise": (Rules(acceptor=AcceptIgnoresPromise()), COPIES, 4_000),
-    # The strong read writes back; else a value is seen, then the older one again.
+    # A read returns a value, and a later read returns the previous one.
     "read-without-write-back": (Rules(strong_read=ReadWithoutWriteBack), COPIES, 4_000),
-    # Refusals prove nothing; else a write is called failed, or done again, that was applied.
-    "all-nack-means-no": (Rules(proposer=AllNackMeansNo), COPIES, 8_000),
-    # A retry knows its own origin; else it loses against itself, or overwrites another's write by its own second copy.
+    # An applied write is reported as failed, or is applied again.
+    "all-nack-means-no": (Rules(proposer=RefusalsMeanNotApplied), COPIES, 8_000),
+    # A retry conflicts with its own value, or overwrites another client's write with a second copy.
     "own-value-is-conflict": (Rules(proposer=OwnValueIsConflict), COPIES, 4_000),
-    # An ok tells truly of the next ballot; else one that no majority promised overwrites an acknowledged write.
+    # A next ballot that no majority has promised overwrites an acknowledged write.
     "duplicate-drops-promise": (Rules(acceptor=DuplicateDropsPromise()), DUEL, 20_000),
-    # What is pushed out is kept aside; else an acknowledged weak write is lost to an older value.
+    # An older value replaces an acknowledged weak write.
     "displaced-is-forgotten": (Rules(acceptor=DisplacedIsForgotten()), WEAK, 4_000),
-    # A ballot is spent once an accept bears it; else it has two values, and readers see either.
+    # One ballot has two values, and readers see either.
     "ballot-is-used-twice": (Rules(prepared=BallotIsUsedTwice), PRESETS["lossy"], 4_000),
-    # A ballot is above the origin it carries; else a weak write comes back over a later strong one.
-    "merge-under-an-older-ballot": (Rules(acceptor=TakesAnything(), proposer=MergeUnderAnOlderBallot), WEAK, 4_000),
-    # Only a newer weak record supersedes a weak write; else it is lost to an older value.
+    # A weak write comes back over a later strong write.
+    "merge-under-an-older-ballot": (
+        Rules(acceptor=AcceptsMalformedRecords(), proposer=MergeUnderAnOlderBallot),
+        WEAK,
+        4_000,
+    ),
+    # A weak write counts as superseded by a strong record, and an older value replaces it.
     "strong-record-supersedes": (Rules(weak_write=SupersededByAnything), replace(WEAK, loss=0.2), 8_000),
-    # All replicas are compared before a tombstone goes; else a value comes back that one replica had kept.
+    # A deleted value that one replica has kept comes back.
     "purge-before-all-hold-it": (Rules(compares_all=False), DELETIONS, 4_000),
-    # Nobody keeps anything aside that is as old as the floor; else an acknowledged weak write counts as deleted.
-    "purge-ignores-kept-aside": (Rules(minds_what_is_kept_aside=False), WEAK_DELETIONS, 4_000),
-    # The floor is there before a tombstone goes; else a late accept brings a deleted value back.
-    "purge-forgets-the-floor": (Rules(records_the_floor=False), DELETIONS, 4_000),
-    # A strong read settles what it finds expired; else a value is gone, and then there again.
-    "expiry-is-not-settled": (Rules(settles_expiry=False), EXPIRING, 4_000),
-    # And so does a write whose condition fails; else the same.
-    "expired-base-is-not-settled": (Rules(proposer=ExpiryOfBaseIsNotSettled), EXPIRING, 4_000),
-    # A retry that meets a floor as new as its accept is unknown; else what was applied, and deleted, is done again.
-    "floor-is-not-heard": (Rules(proposer=FloorIsNotHeard), DELETIONS, 4_000),
-    # What is accepted bears what was held; else a late holder writes over a weak write that knew of no fence.
+    # An acknowledged weak write that is displaced at the time counts as deleted.
+    "purge-ignores-kept-aside": (Rules(respects_displaced_writes=False), WEAK_DELETIONS, 4_000),
+    # A late accept brings a deleted value back.
+    "purge-forgets-the-floor": (Rules(records_watermark=False), DELETIONS, 4_000),
+    # A strong read finds a value expired, and a later read finds it again.
+    "expiry-is-not-settled": (Rules(commits_expiry=False), EXPIRING, 4_000),
+    # A conditional write finds a value expired, and a later read finds it again.
+    "expired-base-is-not-settled": (Rules(proposer=ExpiryIsNotCommitted), EXPIRING, 4_000),
+    # A retry repeats a write that was applied, deleted and purged.
+    "floor-is-not-heard": (Rules(proposer=IgnoresWatermark), DELETIONS, 4_000),
+    # A former lock holder overwrites a weak write that carried no fencing token.
     "fences-lost-on-weak-write": (Rules(acceptor=FencesLostOnWeakWrite()), WEAK_FENCED, 4_000),
-    # Fences of all that promised are joined; else the same, where only one replica has the weak write.
+    # A former lock holder's write succeeds because the newest promised record lacks the fencing token.
     "fences-not-joined-from-promises": (Rules(proposer=FencesNotJoinedFromPromises), MISSED_FENCE, 4_000),
-    # An accept that is here already brings its fences; else replicas never agree on them, and amnesia may lose one.
+    # Replicas never agree on the fencing tokens, so state loss can erase one.
     "same-ballot-brings-no-fences": (Rules(acceptor=SameBallotBringsNoFences()), WEAK_FENCED, 4_000),
-    # A refusal for a fence waits until that is on a majority; else a write under a lower one succeeds after it.
-    "seen-fence-is-not-settled": (Rules(proposer=SeenFenceIsNotSettled), LOSSY_FENCED, 16_000),
-    # A tombstone keeps the fences; else a late holder writes to the key that was deleted after it.
+    # A write succeeds with a lower fencing token than one that a rejection has reported.
+    "seen-fence-is-not-settled": (Rules(proposer=SeenFenceIsNotCommitted), LOSSY_FENCED, 16_000),
+    # A former lock holder writes to a key that a later holder has deleted.
     "fence-dropped-on-delete": (Rules(acceptor=DeletesFences(), put=PutThatDeletesFences), FENCED_DELETES, 4_000),
-    # And no floor takes that tombstone; else the same, some minutes later.
+    # A former lock holder writes to a deleted key after its tombstone was purged.
     "fenced-tombstone-is-purged": (Rules(keeps_fenced_tombstones=False), PURGED_FENCES, 4_000),
-    # A fenced read makes the key remember the fence; else an earlier holder writes after it, and is not seen.
-    "fenced-read-marks-nobody": (Rules(proposer=FencedReadMarksNobody), READ_FENCED, 4_000),
-    # And only then the reader is told; else the same.
-    "fenced-read-is-told-at-once": (Rules(proposer=FencedReadIsToldAtOnce), READ_FENCED, 4_000),
-    # A fenced read keeps the origin of what it reads; else an acknowledged weak write gives way to what nobody wrote.
-    "mark-supersedes-weak-writes": (Rules(settle=MarkIsAWrite), WEAK_READ_FENCED, 4_000),
-    # And where there is nothing to read it has the lowest one; else the same.
-    "mark-of-nothing-is-a-deletion": (Rules(settle=MarkOfNothingIsADeletion), PURGED_READ_FENCED, 4_000),
-    # Or the floor, if there is one; else what was deleted for good may come back over it.
-    "mark-is-older-than-the-floor": (Rules(settle=MarkIsOlderThanTheFloor), PURGED_READ_FENCED, 4_000),
-    # Fences that a majority merely shows are not settled; else a write under a lower one follows.
+    # A former lock holder writes after a fenced read, and the reader misses the write.
+    "fenced-read-marks-nobody": (Rules(proposer=FencedReadStoresNoFence), READ_FENCED, 4_000),
+    # A former lock holder writes before the reader's fencing token reaches a majority.
+    "fenced-read-is-told-at-once": (Rules(proposer=FencedReadReturnsEarly), READ_FENCED, 4_000),
+    # A fenced read, which writes no value, supersedes an acknowledged weak write.
+    "mark-supersedes-weak-writes": (Rules(read_back=FencedReadTakesNewVersion), WEAK_READ_FENCED, 4_000),
+    # A fenced read of an absent key supersedes an acknowledged weak write.
+    "mark-of-nothing-is-a-deletion": (Rules(read_back=FencedReadOfAbsentKeyDeletes), PURGED_READ_FENCED, 4_000),
+    # A purged value comes back over the tombstone that a fenced read has stored.
+    "mark-is-older-than-the-floor": (Rules(read_back=FencedReadIgnoresWatermark), PURGED_READ_FENCED, 4_000),
+    # A write with a lower fencing token succeeds, because the higher token was never committed.
     "prepared-under-other-fences": (Rules(prepared=PreparedUnderOtherFences), MISSED_READ_FENCED, 8_000),
 }
-"""Mutant -> what it breaks, the preset that shows it soonest, and the seeds within which it must be caught."""
-LATE = {
+"""The rules of each mutant, the preset that shows it soonest, and the seed before which it must be caught.
+
+The comment above a mutant says what goes wrong.
+"""
+FIRST_SEEDS = {
     "same-ballot-brings-no-fences": 1_000,
     "prepared-under-other-fences": 1_200,
     "duplicate-drops-promise": 1_250,
     "seen-fence-is-not-settled": 550,
     "mark-of-nothing-is-a-deletion": 500,
 }
-"""Seeds before these are known to show nothing of the mutant, so the search begins here."""
+"""The seed at which the search for a mutant starts. Lower seeds are known not to catch it."""
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_each_mutant_is_caught(mutant: str) -> None:
+def test_schedules_catch_protocol_mutant(mutant: str) -> None:
     rules, options, seeds = MUTANTS[mutant]
 
-    search = range(LATE.get(mutant, 0), seeds)
-    assert any(not holds(seed, options, rules) for seed in search), f"{mutant} went unnoticed in {seeds} seeds"
+    search = range(FIRST_SEEDS.get(mutant, 0), seeds)
+    assert any(not is_correct(seed, options, rules) for seed in search), f"{mutant} was not caught in {seeds} seeds"

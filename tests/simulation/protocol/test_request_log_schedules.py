@@ -1,4 +1,4 @@
-"""Retry-safe writes under random schedules (request_logs.py), and a mutant for each rule that makes them safe."""
+"""Tests retry-safe writes under random schedules, with a mutant for each rule that makes retries safe."""
 
 from __future__ import annotations
 
@@ -15,30 +15,22 @@ from kvstore.cluster.protocol.proposer import Proposer
 from kvstore.storage import record
 from kvstore.storage.ballot import NONE
 from kvstore.storage.request_log import RequestLog, inherit_requests
-from tests.simulation.protocol.request_log_model import Node, Options, Violation, World
+from tests.simulation.protocol.request_log_model import (
+    PRESETS,
+    RequestLogModel,
+    RequestLogNode,
+    is_correct,
+)
 
-PRESETS = {
-    "request logs, all kinds of writes": Options(),
-    "request logs, puts": Options(kinds=("put", "put", "plain put"), loss=0.25, pauses_ms=(1, 5, 30, 150), restart=0.3),
-    "request logs, conditions": Options(kinds=("create", "delete", "swap"), loss=0.25, timeout=0.5),
-    "request logs, trimmed": Options(pauses_ms=(1, 30, 61_000, 601_000)),
-    "request logs, purged": Options(kinds=("delete", "delete", "incr", "create"), retry=1, purge=1),
-}
 ALL, PUTS, CONDITIONS, TRIMMED, PURGED = PRESETS.values()
 SEEDS = 100
 MUTANT_SEEDS = 3_000
 
 
-def holds(seed, options):
-    try:
-        World(seed, options).run()
-    except Violation:
-        return False
-    return True
-
-
 def test_no_schedule_applies_a_write_twice_or_reports_a_wrong_result() -> None:
-    counts = sum((World(seed, options).run() for options in PRESETS.values() for seed in range(SEEDS)), Counter())
+    counts = sum(
+        (RequestLogModel(seed, options).run() for options in PRESETS.values() for seed in range(SEEDS)), Counter()
+    )
     assert min(counts[case] for case in ("replays", "refusals", "unknown", "skipped prepares", "purges")) >= 50, counts
 
 
@@ -57,11 +49,11 @@ def apply_without_looking(self, base, ballot):
         return apply_once(self, base, ballot)
 
 
-def ignore_finished_below(base, request, floor=NONE):
+def ignore_finished_below(base, request, watermark=NONE):
     if base is not None and base.requests is not None:
         entries = tuple(entry for entry in base.requests.entries if entry.id.finished_below <= request.number)
         base = replace(base, requests=replace(base.requests, entries=entries))
-    return look_up(base, request, floor)
+    return look_up(base, request, watermark)
 
 
 def inherit_results(log, earlier):
@@ -96,12 +88,12 @@ def admit_without_lead(self, key, change, request, topology):
 
 
 def accept_without_noting(self, *arguments):
-    was = self.may_be_applied
+    was_maybe_applied = self.may_be_applied
     steps = accept(self, *arguments)
-    ask = next(steps)
-    self.may_be_applied = was
+    step = next(steps)
+    self.may_be_applied = was_maybe_applied
     try:
-        steps.send((yield ask))
+        steps.send((yield step))
     except StopIteration as stop:
         return stop.value
 
@@ -112,10 +104,13 @@ MUTANTS = {
     "a timeout after an accept is not applied": (CONDITIONS, [(Proposer, "_accept", accept_without_noting)]),
     "a finished request counts as new": (ALL, [(retries, "look_up", ignore_finished_below)]),
     "a trimmed request counts as new": (TRIMMED, [(retries, "is_forgotten", lambda *_: False)]),
-    "the floor is ignored": (PURGED, [(retries, "look_up", lambda base, request, floor=NONE: look_up(base, request))]),
+    "the floor is ignored": (
+        PURGED,
+        [(retries, "look_up", lambda base, request, watermark=NONE: look_up(base, request))],
+    ),
     "a restarted node ignores floors from before": (
         PURGED,
-        [(Node, "known_floor", lambda self: max(self.floor, self.seal))],
+        [(RequestLogNode, "known_floor", lambda self: max(self.watermark, self.committed_barrier))],
     ),
     "replicas do not inherit ids": (PUTS, [(Acceptor, "with_requests_of", lambda self, new, earlier: new)]),
     "proposers do not inherit ids": (
@@ -142,8 +137,8 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_a_schedule_finds_the_missing_rule(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_schedules_catch_request_log_mutant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     options, replacements = MUTANTS[name]
     for replacement in replacements:
         monkeypatch.setattr(*replacement)
-    assert not all(holds(seed, options) for seed in range(MUTANT_SEEDS))
+    assert not all(is_correct(seed, options) for seed in range(MUTANT_SEEDS))

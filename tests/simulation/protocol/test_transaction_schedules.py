@@ -1,4 +1,4 @@
-"""Transactions are strictly serializable in the model, and each rule that is left out is noticed."""
+"""Tests that transactions are strictly serializable in the model, and that the schedules catch each mutant."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent, TxnAttem
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.transactions import transaction, write_batcher
 from kvstore.cluster.transactions.transaction import Propose, Transaction
-from tests.simulation.protocol.transaction_model import World
+from tests.simulation.protocol.transaction_model import TransactionModel
 
-_record = TxnRecord.record
-_decide = CommitOrAbort.apply
+_original_record = TxnRecord.record
+_original_apply = CommitOrAbort.apply
 
 
 async def _confirm_nothing(self: Transaction) -> None:
@@ -20,7 +20,7 @@ async def _confirm_nothing(self: Transaction) -> None:
 
 
 async def _drop_read_locks(self: Transaction, in_order: bool) -> object:
-    """Each as soon as it has been read."""
+    """Release the lock on each key that is only read, as soon as the key has been read."""
     propose = self._propose
 
     async def dropping(steps: list) -> list:
@@ -29,12 +29,12 @@ async def _drop_read_locks(self: Transaction, in_order: bool) -> object:
         return outcomes
 
     self._propose = dropping
-    obstacle = await _lock_all(self, in_order)
+    obstacle = await _original_lock_all(self, in_order)
     self._propose = propose
     return obstacle or self._compute_result()
 
 
-_lock_all = Transaction._lock_all
+_original_lock_all = Transaction._lock_all
 
 
 async def _presume_abort(attempt: TxnAttempt, key: bytes, propose: Propose) -> None:
@@ -45,7 +45,7 @@ async def _close_at_once(self: Transaction) -> None:
     self.may_expire_record = True
 
 
-MISTAKES = {
+MUTANTS = {
     "a read lock is dropped early": (Transaction, "_lock_all", _drop_read_locks),
     "intents are not confirmed": (Transaction, "confirm", _confirm_nothing),
     "the decision is closed before the late unlock": (Transaction, "finish", _close_at_once),
@@ -53,7 +53,7 @@ MISTAKES = {
     "the decision expires while it is needed": (
         TxnRecord,
         "record",
-        lambda self, ballot: _record(replace(self, has_open_intents=False), ballot),
+        lambda self, ballot: _original_record(replace(self, has_open_intents=False), ballot),
     ),
     "a late prepare counts as committed": (ResolveIntent, "commits", lambda self, intent: bool(self.committed)),
     "a group goes over a verdict": (write_batcher, "RECORD_ABSENT", ALWAYS),
@@ -61,16 +61,16 @@ MISTAKES = {
     "an abort is not noted": (
         CommitOrAbort,
         "apply",
-        lambda self, base, ballot: self.outcome and _decide(self, base, ballot),
+        lambda self, base, ballot: self.outcome and _original_apply(self, base, ballot),
     ),
 }
 
 
-def test_one_order_explains_every_schedule() -> None:
-    assert [seed for seed in range(3_000) if not World(seed).is_serializable()] == []
+def test_transaction_schedules_are_strictly_serializable() -> None:
+    assert [seed for seed in range(3_000) if not TransactionModel(seed).is_serializable()] == []
 
 
-@pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_is_caught(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(*MISTAKES[mistake])
-    assert not all(World(seed).is_serializable() for seed in range(30_000))
+@pytest.mark.parametrize("mistake", MUTANTS)
+def test_schedules_catch_transaction_mutant(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*MUTANTS[mutant])
+    assert not all(TransactionModel(seed).is_serializable() for seed in range(30_000))

@@ -1,0 +1,266 @@
+"""The broken replacements for product functions that the mutants in faults.py patch in.
+
+Each replacement has the signature of the function that it replaces.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Generator, Sequence
+from typing import Any
+
+from msgspec import structs
+
+from kvstore.cluster.coordination.hints import HintedHandoff
+from kvstore.cluster.coordination.reading.key_reader import _ReadRun
+from kvstore.cluster.coordination.writing.batch import ChangeBatch
+from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
+from kvstore.cluster.coordination.writing.primary import Primary
+from kvstore.cluster.membership.epochs import abort_change
+from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
+from kvstore.cluster.model.changes import PutChange
+from kvstore.cluster.model.intents import ResolveIntent, TxnAttempt, TxnRecord, WriteIntent, txn_record_of
+from kvstore.cluster.model.locks.state import LockState, after_acquire, after_release
+from kvstore.cluster.model.requests import ReplicasUnavailable
+from kvstore.cluster.protocol.acceptor import Acceptor, newest
+from kvstore.cluster.protocol.messages import Accept, Accepted, NoReply, PeerResult
+from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots, prepared_from
+from kvstore.cluster.protocol.proposer import Proposer
+from kvstore.cluster.protocol.quorum import JointVotes
+from kvstore.cluster.protocol.reader import Agreed, StrongRead
+from kvstore.cluster.protocol.steps import Replies
+from kvstore.cluster.rebalancing.topology_register import RegisterValue, TopologyRegister
+from kvstore.cluster.recovery.startup_check import StartupCheck
+from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
+from kvstore.cluster.replica.key_filter import KeyFilter
+from kvstore.cluster.replica.partition_operations import PartitionOperations
+from kvstore.cluster.replica.replica import Replica
+from kvstore.cluster.runtime.ballot_clock import BallotClock
+from kvstore.cluster.transactions.outcomes import TransactionRequest
+from kvstore.cluster.transactions.service import TXN_RECORD_PREFIX, TransactionService
+from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
+from kvstore.storage.ballot import NONE
+from kvstore.storage.record import Record, ReplicaState
+from tests.simulation.loop import WALL_START_MS
+
+# -- the acceptor ------------------------------------------------------------------------------------------------
+
+
+def accept_ignoring_promise(self: Acceptor, state: ReplicaState, message: Accept) -> bool:
+    return message.record.ballot > state.ballot
+
+
+def relay_ignoring_promise(self: Acceptor, state: ReplicaState, message: Accept) -> bool:
+    ballot = message.record.ballot
+    is_relay = message.next_ballot == NONE and not message.yielding
+    return ballot > state.ballot and (is_relay or (ballot >= state.promised and not message.yielding))
+
+
+def never_displace(self: Acceptor, held: Record | None, record: Record) -> bool:
+    return False
+
+
+def reply_before_commit(self: Replica, ticket: int, respond: Callable[..., None], token: int, reply: Any) -> None:
+    respond(token, reply)
+
+
+# -- the proposer ------------------------------------------------------------------------------------------------
+
+
+def skip_write_back(self: StrongRead, held: dict[int, Record | None]) -> Generator[Any, Any, Agreed]:
+    return Agreed(newest(list(held.values())), tuple(held))
+    yield
+
+
+def never_own_value(self: Proposer, base: Record | None) -> bool:
+    return False
+
+
+def treat_refusals_as_not_applied(self: Proposer, replies: Replies) -> None:
+    self._note_higher_ballots(replies)
+    if all(type(reply) is not Accepted for _, reply in replies):
+        self.sent = None
+
+
+def submit_without_queueing(
+    self: Primary, batch: ChangeBatch, indexes: Sequence[int] = (0,), *, from_cas_queue: bool = False
+) -> None:
+    for index in indexes:
+        self.queues.setdefault(batch.changes[index][0])
+        self._tick_batch.add(batch.pending(index))
+
+
+def skip_release(self: Primary, key: bytes) -> None:
+    return None
+
+
+def is_put_ignoring_condition(change: Any) -> bool:
+    return type(change) is PutChange and change.condition.holds(None) and change.fence is None
+
+
+def take_without_removing(self: PreparedBallots, key: bytes, expired_up_to: int | None = None) -> PreparedBallot | None:
+    found = self._ballots.get(key)
+    state = self.own_state(key)
+    return PreparedBallot(found[0], state.record) if found and state and state.record else None
+
+
+# -- clocks, state loss, expiry and hints --------------------------------------------------------------------------
+
+_original_clock_init = BallotClock.__init__
+
+
+def init_without_ceiling(
+    self: BallotClock, clock: Any, node_id: int, ceiling_ms: int, reserve: Callable[..., None]
+) -> None:
+    _original_clock_init(self, clock, node_id, 0, reserve)
+
+
+def always_durable(self: BallotClock) -> bool:
+    return True
+
+
+def frozen_time(self: BallotClock) -> int:
+    """Stop the clock, so that the time that a restart takes does not hide a reused ballot."""
+    return WALL_START_MS
+
+
+async def skip_filling_filter(self: KeyFilter, engine: Any) -> None:
+    self.is_complete = True
+
+
+def never_detect_loss(self: StartupCheck, node_id: int, remembered: Any) -> None:
+    return None
+
+
+async def skip_comparison(self: TombstoneCollector, node_id: int, partition: int, watermark: int) -> None:
+    return None
+
+
+def never_read_back(context: Any, record: Record | None) -> bool:
+    return False
+
+
+def hide_expired_value(self: _ReadRun, result: Any) -> None:
+    """Hide an expired value from the reader without committing its deletion."""
+    if isinstance(result, Agreed):
+        result = Agreed(self._reader.visible_record(self._request.key, result.record), result.node_ids)
+    _original_on_result(self, result)
+
+
+_original_on_result = _ReadRun._on_result
+
+
+def drop_hint(self: HintedHandoff, number: int) -> None:
+    entry = self._entries.get(number)
+    if entry is not None:
+        self._remove(number)
+
+
+# -- forwarding --------------------------------------------------------------------------------------------------
+
+
+def treat_lost_reply_as_not_sent(self: ForwardedWrites, node_id: int, reply: PeerResult) -> None:
+    _original_on_reply(self, node_id, NoReply(sent=False) if isinstance(reply, NoReply) else reply)
+
+
+_original_on_reply = ForwardedWrites._on_reply
+
+
+def report_unknown_as_not_applied(self: ForwardedWrites, indexes: list[int]) -> None:
+    for index in indexes:
+        self._batch.pending(index).report(ReplicasUnavailable(self._batch.needed, 0, ()))
+
+
+# -- locks -------------------------------------------------------------------------------------------------------
+
+
+def release_and_reset_fence(state: LockState, token: bytes, only: Any = None) -> LockState | None:
+    after = after_release(state, token, only)
+    return None if after is None else LockState(0, after.permits, after.grants, after.recent)
+
+
+def acquire_without_clock(state: LockState, request: Any, expired: Any, now_ms: int) -> LockState | None:
+    return after_acquire(state, request, expired, 0)
+
+
+def early_expiry(since_s: float, grant: Any) -> float:
+    return float(since_s + grant.ttl_ms / 1000 * 0.4)
+
+
+def ignore_seen_fences(base: Record | None, fence: Any) -> int:
+    return 0
+
+
+# -- membership changes --------------------------------------------------------------------------------------------
+
+
+def count_only_old_replicas(self: JointVotes, node_ids: Collection[int]) -> int:
+    return len(self.sets[0].intersection(node_ids))
+
+
+async def adopt_topology_without_vote(
+    self: TopologyRegister, topology: Topology, function: Any = lambda current: current
+) -> RegisterValue:
+    if topology.change is None and (following := function(await _original_update(self, topology)).following):
+        self._adopt_topology(following)
+    return await _original_update(self, topology, function)
+
+
+_original_update = TopologyRegister.update
+
+
+def may_abort_until_done(self: MembershipChange) -> bool:
+    return self.phase not in (ChangePhase.DONE, ChangePhase.RETURNING, ChangePhase.ABORTED)
+
+
+def abort_even_after_switch(topology: Topology) -> Topology:
+    change = topology.change
+    if change.phase is ChangePhase.SWITCHED:
+        voters = tuple(node_id for node_id in topology.by_node_id if node_id not in change.joining)
+        before = structs.replace(change, placement=topology.owners, voters=voters)
+        topology = structs.replace(topology, placement=change.placement, last_change=before)
+    return abort_change(topology)
+
+
+async def skip_drop(self: PartitionOperations, partition: int, limit: int) -> int:
+    return 0
+
+
+# -- transactions ------------------------------------------------------------------------------------------------
+
+
+class TransactionThatDropsReadLocks(Transaction):
+    def __init__(self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check) -> None:
+        written = {key for key, operation in request.operations if operation.writes}
+
+        async def propose_and_drop(steps: Any) -> Any:
+            outcomes = await propose(steps)
+            await propose(
+                [
+                    (key, ResolveIntent(attempt))
+                    for key, step in steps
+                    if type(step) is WriteIntent and key not in written
+                ]
+            )
+            return outcomes
+
+        super().__init__(request, attempt, propose_and_drop, check)
+
+    async def confirm(self) -> None:
+        """Skip the confirmation, which would detect the dropped read locks."""
+
+
+async def presume_abort(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
+    await propose([(key, ResolveIntent(attempt))])
+    return True
+
+
+def prepared_ignoring_summaries(ballot: int, own: ReplicaState | None, _: object) -> PreparedBallot | None:
+    return prepared_from(ballot, own, [])
+
+
+def txn_record_without_aborts(record: Record | None) -> TxnRecord:
+    return structs.replace(txn_record_of(record), aborted=())
+
+
+def random_record_key(self: TransactionService, request: TransactionRequest) -> bytes:
+    return TXN_RECORD_PREFIX + self._context.random.randbytes(16).hex().encode()
