@@ -1,5 +1,5 @@
 # A three-node cluster for trying out kvstore. After `docker compose up --build`, the nodes listen on
-# http://127.0.0.1:7001, :7002 and :7003. See docs/operations.md#containers.
+# http://127.0.0.1:7001, :7002 and :7003. See docs/guides/containers.md.
 #
 #     --profile grow             adds n4 and n5 on :7004 and :7005, ready to join (docs/guides/change-a-cluster.md)
 #     --profile loadtest         adds a Locust master on http://127.0.0.1:8089, and two workers

@@ -195,7 +195,7 @@ groups:
         annotations:
           summary: "Certificate expiring: a TLS certificate of {{ $labels.instance }} expires within 30 days"
           description: After the certificate expires, clients or peers will refuse to connect.
-          action: Replace the certificate files as described in docs/guides/encryption.md#renew. No restart is needed.
+          action: Replace the certificate files as described in docs/guides/encryption.md#renew-certificates. No restart is needed.
 
       # A restarted node reports 0, so the rule uses the highest value of the last 26 hours. A cluster that has never
       # had a backup gets 26 hours for its first.

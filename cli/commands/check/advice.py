@@ -106,7 +106,8 @@ def _full_recovery_steps(diagnosis: Diagnosis, others: OtherReplicas) -> Iterato
     if unavailable := _unavailable_members(diagnosis, others):
         yield RemedyStep(
             f"First make sure that these members are running and ready, with nothing quarantined: {unavailable}. If "
-            'one of them has lost its data too, stop here and read "A node that lost its memory" in docs/operations.md.'
+            "one of them has lost its data too, stop here and read "
+            "docs/guides/troubleshooting.md#startup-or-recovery-does-not-finish."
         )
     yield from _move_files_steps(diagnosis.data_dir)
     start = _start_step(diagnosis)

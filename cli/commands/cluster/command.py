@@ -71,7 +71,7 @@ def cluster_command() -> None:
     First stage one or more steps, then review them with `plan`, and then apply them with `commit`. No data moves before
     the commit. The exit code is 4 if the cluster rejects the request or the change was aborted.
 
-    See docs/change-a-cluster.md for a step-by-step guide.
+    See docs/guides/change-a-cluster.md for a step-by-step guide.
     """
 
 

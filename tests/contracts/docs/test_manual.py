@@ -1,9 +1,10 @@
-"""The pages say what the program does: settings, commands, metrics and limits are compared with the code."""
+"""Checks the manual against the code: settings, commands, metrics, limits, quoted messages, links and file paths."""
 
 from __future__ import annotations
 
 import importlib
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,83 +15,131 @@ from kvstore.server.config.settings import SETTINGS, Setting
 from tests.support.repository import ROOT
 
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/DESIGN.md")])
-OPERATIONS = (ROOT / "docs" / "operations.md").read_text("utf-8")
-SOURCES = ("cli", "cluster", "deploy", "kvstore", "loadtests", "storage", "tests")
-TEXTS = {".py", ".toml", ".json", ".yml", ".html"}
-UNITS = {"KiB": 1 << 10, "MiB": 1 << 20}
+DIRECTORIES = ("cli", "cluster", "deploy", "docs", "examples", "kvstore", "loadtests", "storage", "tests")
+FILES = sorted(
+    path
+    for path in (*ROOT.glob("*"), *(path for name in DIRECTORIES for path in (ROOT / name).rglob("*")))
+    if path.is_file() and "__pycache__" not in path.parts
+)
+SOURCE_SUFFIXES = {".py", ".js", ".toml", ".json", ".yml", ".html", ".sh", ".cfg", ".conf", ".service", ".timer"}
+SOURCES = [
+    path for path in FILES if path.suffix in SOURCE_SUFFIXES or path.name in ("Dockerfile", "Makefile", "install")
+]
+UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+
+COMMENT = re.compile(r'^ *r?""".*?"""|^ */\*.*?\*/|(?:^|(?<= ))(?:#|//) [^\n]*', re.MULTILINE | re.DOTALL)
+"""Matches a docstring, or a comment in Python, JavaScript or a configuration file."""
+PATH = re.compile(
+    r"(?<![\w./*$~<>{}-])(?:\.\./)*[\w-]+(?:/[\w-]+)*(?:\.(?:py|md|js|yml|sh)\b|(?:/[\w-]+)+/?(?![\w./*-]))"
+)
+"""Matches a relative path that has the suffix of a source file, or that has no suffix and at least one slash."""
+EXAMPLE_PATHS: set[str] = set()
+"""Paths that stand for a user's own files or keys, and so are not in the repository."""
 
 
-def rows_of(page: str) -> list[list[str]]:
-    """The cells of every row of every table."""
-    lines = [line for line in page.splitlines() if line.startswith("| ")]
+def read_page(name: str) -> str:
+    return (ROOT / "docs" / name).read_text("utf-8")
+
+
+def table_rows(text: str) -> list[list[str]]:
+    """Return the cells of every row of every table in a page."""
+    lines = [line for line in text.splitlines() if line.startswith("| ")]
     return [[cell.strip() for cell in line.strip("|").split(" | ")] for line in lines]
 
 
-def anchor_of(heading: str) -> str:
-    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+def anchors(page: Path) -> set[str]:
+    """Return the link anchors of a page's headings."""
+    text = re.sub(r"^```.*?^```", "", page.read_text("utf-8"), flags=re.MULTILINE | re.DOTALL)
+    headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def parse_number(text: str) -> float:
+    """Convert a table cell such as `1,000`, `4 MiB` or `0.1 s` to a count, to bytes or to seconds."""
+    parts = re.fullmatch(r"([0-9.,]+) ?(\w*)", text)
+    assert parts is not None, text
+    return float(parts[1].replace(",", "")) * UNITS.get(parts[2], 1)
+
+
+def python_source(*directories: str) -> str:
+    """Return the Python code in the directories, with string literals that continue on the next line joined."""
+    files = [file for name in directories for file in (ROOT / name).rglob("*.py")]
+    return re.sub(r'"\n *f?"', "", "".join(file.read_text("utf-8") for file in files))
+
+
+def named_paths() -> Iterator[tuple[Path, str]]:
+    """Yield each repository path that a page, comment or docstring names, with the file that names it."""
+    for file in (*PAGES, *SOURCES):
+        text = file.read_text("utf-8")
+        for path in PATH.findall(text if file in PAGES else "\n".join(COMMENT.findall(text))):
+            if "." in path.rpartition("/")[2] or path.partition("/")[0] in DIRECTORIES:
+                yield file, path
 
 
 @pytest.mark.parametrize("setting", SETTINGS, ids=lambda setting: setting.name)
-def test_every_setting_stands_in_the_table_as_it_is(setting: Setting) -> None:
-    default = "must be given" if setting.default is None else f"`{setting.default}`" if setting.default else "none"
+def test_every_setting_is_listed_with_its_default_and_help_text(setting: Setting) -> None:
+    default = "required" if setting.default is None else f"`{setting.default}`" if setting.default else "none"
     flag = f"`{setting.flag} {setting.metavar}`" if setting.metavar else f"`{setting.flag}`"
 
-    assert [flag, f"`{setting.variable}`", default, setting.help] in rows_of(OPERATIONS)
+    assert [flag, f"`{setting.variable}`", default, setting.help] in table_rows(read_page("reference/settings.md"))
 
 
-def test_the_table_has_no_setting_that_is_gone() -> None:
-    told = set(re.findall(r"\| `(KVSTORE_\w+)` \|", OPERATIONS))
+def test_only_existing_settings_are_listed() -> None:
+    listed = set(re.findall(r"\| `(KVSTORE_\w+)` \|", read_page("reference/settings.md")))
 
-    assert told == {setting.variable for setting in SETTINGS}
+    assert listed == {setting.variable for setting in SETTINGS}
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-def test_every_command_is_named_to_newcomers(command: str) -> None:
-    told = (ROOT / "README.md").read_text("utf-8") + OPERATIONS
+def test_every_command_is_listed() -> None:
+    listed = set(re.findall(r"^\| \[?`kvstore (\w+)`", read_page("reference/cli.md"), re.MULTILINE))
 
-    assert re.search(rf"kvstore {command}\b|`{command}`", told)
+    assert listed == set(COMMANDS)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_pages_name_no_command_that_is_not_there(page: Path) -> None:
-    shown = re.findall(r"(?:^\$ |[`;] ?)kvstore ([a-z]+)", page.read_text("utf-8"), re.MULTILINE)
+def test_pages_name_only_existing_commands(page: Path) -> None:
+    named = re.findall(r"(?:^ *\$ |`|; ?)kvstore ([a-z]+)", page.read_text("utf-8"), re.MULTILINE)
 
-    assert set(shown) <= set(COMMANDS)
-
-
-def test_every_exit_code_is_explained() -> None:
-    told = {int(cells[0]) for cells in rows_of(OPERATIONS) if cells[0].isdigit()}
-
-    assert told == set(map(int, ExitCode))
+    assert set(named) <= set(COMMANDS)
 
 
-def test_every_metric_of_ours_is_explained() -> None:
-    sources = [
-        (ROOT / "kvstore" / name).read_text("utf-8") for name in ("node/measures.py", "metrics.py", "http/server.py")
-    ]
-    ours = set(re.findall(r'"(kvstore_\w+)"', "".join(sources)))
-    told = {name.removesuffix("_total") for name in re.findall(r"`(kvstore_\w+)`", OPERATIONS)}
+def test_every_exit_code_is_listed() -> None:
+    listed = {int(cells[0]) for cells in table_rows(read_page("reference/cli.md")) if cells[0].isdigit()}
 
-    assert told == ours
+    assert listed == set(map(int, ExitCode))
 
 
-def test_limits_are_what_the_code_says() -> None:
-    """Each row of the table of limits: the names in its first column have, in that module, the values in its second."""
-    page = (ROOT / "docs/design/architecture.md").read_text("utf-8")
-    checked = 0
-    for names, values, where in (cells for cells in rows_of(page) if len(cells) == 3 and cells[2].endswith(".py")):
-        module = importlib.import_module(where.removesuffix(".py").replace("/", "."))
-        for name, value in zip(re.findall(r"`(\w+)`", names), values.split(";"), strict=False):
-            assert getattr(module, name) == number_of(value), f"{name} in {where}"
-            checked += 1
-    assert checked > 10
+def test_every_metric_is_listed() -> None:
+    exported = set(re.findall(r'"(kvstore_\w+)"', python_source("kvstore/server")))
+    listed = re.findall(r"^\| `(kvstore_\w+)`", read_page("reference/metrics.md"), re.MULTILINE)
+
+    assert {name.removesuffix("_total") for name in listed} == exported
 
 
-def test_the_way_of_a_request_is_that_of_the_code() -> None:
-    """Each function in the second column of a table is in one of the files that the first one links."""
+def test_listed_limits_match_their_constants() -> None:
+    rows = [cells for cells in table_rows(read_page("reference/limits.md")) if cells[0] != "Limit"]
+
+    assert len(rows) > 10
+    for _, value, constant in rows:
+        name, path = re.findall(r"`(.*?)`", constant)
+        module = path.removeprefix("kvstore/").removesuffix(".py").replace("/", ".")
+        assert getattr(importlib.import_module(f"kvstore.{module}"), name) == parse_number(value), constant
+
+
+def test_troubleshooting_guide_quotes_existing_messages() -> None:
+    """The guide quotes one message per line in its `text` blocks, with `...` for the parts that vary."""
+    blocks = re.findall(r"^```text\n(.*?)^```", read_page("guides/troubleshooting.md"), re.MULTILINE | re.DOTALL)
+    fragments = [fragment.strip() for block in blocks for fragment in re.split(r"\n|\.\.\.", block)]
+    source = python_source("cli", "cluster", "kvstore/server", "storage")
+
+    assert len(blocks) > 10
+    assert [fragment for fragment in fragments if fragment not in source] == []
+
+
+def test_functions_in_the_architecture_tables_are_in_the_linked_files() -> None:
     page = ROOT / "docs/design/architecture.md"
     checked = 0
-    for files, functions, *_ in (cells for cells in rows_of(page.read_text("utf-8")) if "](" in cells[0]):
+    for files, functions, *_ in (cells for cells in table_rows(page.read_text("utf-8")) if "](" in cells[0]):
         sources = "".join((page.parent / file).read_text("utf-8") for file in re.findall(r"\((.*?\.py)\)", files))
         for function in re.findall(r"`(\w+)`", functions) if sources else ():
             assert f"def {function}(" in sources, f"{function} in {files}"
@@ -98,33 +147,37 @@ def test_the_way_of_a_request_is_that_of_the_code() -> None:
     assert checked > 10
 
 
-def number_of(text: str) -> float:
-    """The number that a cell begins with, in bytes or seconds: `8,190`, `4 MiB`, `0.1 s`, `1,000 per key`."""
-    parts = re.match(r" *([0-9.,]+) ?(\w*)", text)
-    assert parts is not None, text
-    return float(parts[1].replace(",", "")) * UNITS.get(parts[2], 1)
-
-
-def headings_of(page: Path) -> set[str]:
-    """What a link into the page may name. Blocks of code have none."""
-    text = re.sub(r"^```.*?^```", "", page.read_text("utf-8"), flags=re.MULTILINE | re.DOTALL)
-    return {anchor_of(heading) for heading in re.findall(r"^#+ (.*)$", text, re.MULTILINE)}
-
-
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere(page: Path) -> None:
+def test_links_point_to_existing_files_and_headings(page: Path) -> None:
     for target, anchor in re.findall(r"\]\((?!https?:)([^)#]*)(?:#([^)]*))?\)", page.read_text("utf-8")):
         file = (page.parent / target) if target else page
         assert file.exists(), f"{target} in {page.name}"
-        assert not anchor or anchor in headings_of(file), f"{target}#{anchor} in {page.name}"
+        assert not anchor or anchor in anchors(file), f"{target}#{anchor} in {page.name}"
 
 
-def test_pages_that_code_and_messages_name_are_there() -> None:
+def test_pages_and_headings_named_in_source_files_exist() -> None:
     named = 0
-    files = [path for folder in SOURCES for path in sorted((ROOT / folder).rglob("*")) if path.suffix in TEXTS]
-    for file in [*files, *(ROOT / name for name in ("CHANGELOG.md", "Dockerfile", "Makefile", "docker-compose.yml"))]:
+    for file in SOURCES:
         for name, anchor in re.findall(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", file.read_text("utf-8")):
             named += 1
             assert (ROOT / name).exists(), f"{name} in {file}"
-            assert not anchor or anchor in headings_of(ROOT / name), f"{name}#{anchor} in {file}"
+            assert not anchor or anchor in anchors(ROOT / name), f"{name}#{anchor} in {file}"
     assert named > 5
+
+
+def test_paths_named_in_pages_and_comments_exist() -> None:
+    """A path may be relative to the file that names it, or may omit its leading directories."""
+    known = set(EXAMPLE_PATHS)
+    for file in FILES:
+        parts = file.relative_to(ROOT).parts
+        known.update("/".join(parts[start:end]) for end in range(len(parts) + 1) for start in range(end))
+    named = list(named_paths())
+
+    missing = [
+        f"{file.relative_to(ROOT)}: {path}"
+        for file, path in named
+        if path.rstrip("/") not in known and not (file.parent / path).exists() and not (ROOT / path).exists()
+    ]
+
+    assert len(named) > 100
+    assert not missing, "\n".join(missing)

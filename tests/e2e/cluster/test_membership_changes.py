@@ -1,4 +1,4 @@
-"""docs/change-a-cluster.md on real nodes, through the command line."""
+"""docs/guides/change-a-cluster.md on real nodes, through the command line."""
 
 from __future__ import annotations
 

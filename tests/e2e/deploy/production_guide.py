@@ -1,4 +1,4 @@
-"""The commands of docs/production.md, and a shell to type them into."""
+"""The commands of docs/guides/production.md, and a shell to type them into."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ ADDRESSES = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 """Of the nodes, on the page and in the samples."""
 FIRST_STEPS = ("The command line", "The root token")
 APPLICATION = "A token for each application"
-RESTORE = "Bring a backup back"
-ON_MACHINES = ("Three machines", "Install", "Start", APPLICATION, "Monitoring", "Backups", "New certificates")
+RESTORE = "Restore a backup"
+ON_MACHINES = ("Three machines", "Install", "Start", APPLICATION, "Monitoring", "Backups", "Renew the certificates")
 BLOCKS = {
     section.partition("\n")[0]: re.findall(r"^```\w*\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
     for section in re.split(r"^##+ ", (ROOT / "docs/guides/production.md").read_text("utf-8"), flags=re.MULTILINE)

@@ -1,4 +1,4 @@
-"""docs/production.md, typed into a shell, with real nodes on the stand-in machines of machines.sh.
+"""docs/guides/production.md, typed into a shell, with real nodes on the stand-in machines of machines.sh.
 
 `make production-test` runs all of it, with systemd, ssh, Prometheus and Compose.
 """

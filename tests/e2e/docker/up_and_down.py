@@ -192,7 +192,7 @@ def found(prometheus: str, query: Query) -> list[Any]:
 
 
 def test_services_are_added_and_taken_away_under_load(compose: Compose, cli: Cli) -> None:
-    """As docs/change-a-cluster.md has it; the way back from outside, where the nodes' own names mean nothing."""
+    """As docs/guides/change-a-cluster.md has it; the way back from outside, where the nodes' own names mean nothing."""
     first = [compose.containers(node) for node in NODES]
     addresses = [compose.endpoint(node).removeprefix("http://") for node in NODES]
     assert cli("put", "moved", "6").code == 0

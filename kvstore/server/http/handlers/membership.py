@@ -1,7 +1,7 @@
 """Handles membership changes under /v1/cluster: stage, plan, commit, abort and recover.
 
 This module validates only the form of a request. cluster/rebalancing/ decides whether the change is possible. See
-docs/change-a-cluster.md.
+docs/guides/change-a-cluster.md.
 """
 
 from __future__ import annotations

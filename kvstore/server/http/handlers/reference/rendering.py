@@ -1,4 +1,4 @@
-"""Formats the HTTP reference as Markdown for docs/http.md, and as HTML for the home page of a node."""
+"""Formats the HTTP reference as Markdown for docs/reference/http.md, and as HTML for the home page of a node."""
 
 from __future__ import annotations
 

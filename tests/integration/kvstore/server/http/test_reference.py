@@ -1,4 +1,4 @@
-"""The reference of the HTTP interface: what a node says at `/`, docs/http.md, and every command on it."""
+"""The reference of the HTTP interface: what a node says at `/`, docs/reference/http.md, and every command on it."""
 
 from __future__ import annotations
 
