@@ -27,14 +27,20 @@ SOURCES = [
 ]
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 
-COMMENT = re.compile(r'^ *r?""".*?"""|^ */\*.*?\*/|(?:^|(?<= ))(?:#|//) [^\n]*', re.MULTILINE | re.DOTALL)
-"""Matches a docstring, or a comment in Python, JavaScript or a configuration file."""
+COMMENT = re.compile(r'"{3}.*?"{3}|^ */\*.*?\*/|(?:^|(?<= ))(?:#|//) [^\n]*', re.MULTILINE | re.DOTALL)
+"""Matches a triple-quoted string such as a docstring, or a comment in Python, JavaScript or a configuration file."""
 PATH = re.compile(
     r"(?<![\w./*$~<>{}-])(?:\.\./)*[\w-]+(?:/[\w-]+)*(?:\.(?:py|md|js|yml|sh)\b|(?:/[\w-]+)+/?(?![\w./*-]))"
 )
 """Matches a relative path that has the suffix of a source file, or that has no suffix and at least one slash."""
-EXAMPLE_PATHS: set[str] = set()
-"""Paths that stand for a user's own files or keys, and so are not in the repository."""
+EXAMPLE_PATHS = {
+    "examples/NAME.py",
+    "kvstore-alerts.yml",
+    "kvstore/deploy/systemd/install",
+    "kvstore_mine.py",
+    "matrix.md",
+}
+"""Placeholders, and files that the reader creates by following an example. They are not in the repository."""
 
 
 def read_page(name: str) -> str:

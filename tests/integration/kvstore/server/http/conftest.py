@@ -54,7 +54,7 @@ class Node:
     metrics: Metrics
     session: aiohttp.ClientSession
     knows_heads: bool = False
-    """Whether the usual heads were sent to it; see test_straight.py."""
+    """Whether the usual heads were sent to it; see test_fast_path.py."""
 
     @property
     def port(self) -> int:

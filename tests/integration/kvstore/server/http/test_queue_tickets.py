@@ -1,4 +1,4 @@
-"""Who was refused because another wrote first is told his turn, and brings it along: see cluster's contests.py."""
+"""Who was refused because another wrote first is told his turn, and brings it along: see cas_queue.py."""
 
 from __future__ import annotations
 
