@@ -3,10 +3,10 @@
 When many clients read a key and then write it on the condition that it is unchanged, one wins and all others retry. If
 they all retry at once, each success costs more work as clients are added, and a client with higher latency never wins.
 
-So a client that loses gets a queue ticket (the `KV-Turn` header, see docs/reference/http.md) and sends the ticket with its retry.
-If the client loses again, or arrives while others are waiting, the primary delays the conflict response. The primary
-responds only to the client with the oldest ticket, and gives that client a grace period to read and write again. Other
-conditional writes of the key wait until the grace period ends.
+So a client that loses gets a queue ticket (the `KV-Turn` header, see docs/reference/http.md) and sends the ticket with
+its retry. If the client loses again, or arrives while others are waiting, the primary delays the conflict response. The
+primary responds only to the client with the oldest ticket, and gives that client a grace period to read and write
+again. Other conditional writes of the key wait until the grace period ends.
 
 This module decides only the order of the writes and the time of each response. Every write still gets either its own
 proposal, or a conflict that was true at some moment while the write waited.

@@ -1,4 +1,4 @@
-"""Every command of docs/guides/production.md, in a clone of what is committed; only addresses, ports and names are our own.
+"""Runs every command of docs/guides/production.md in a fresh clone, with test addresses, ports and names.
 
 `make production-test` names this file; `make test` does not find it, since it installs everything and takes minutes.
 """
