@@ -70,7 +70,7 @@ def test_transaction_schedules_are_strictly_serializable() -> None:
     assert [seed for seed in range(3_000) if not TransactionModel(seed).is_serializable()] == []
 
 
-@pytest.mark.parametrize("mistake", MUTANTS)
+@pytest.mark.parametrize("mutant", MUTANTS)
 def test_schedules_catch_transaction_mutant(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*MUTANTS[mutant])
     assert not all(TransactionModel(seed).is_serializable() for seed in range(30_000))
