@@ -1,4 +1,4 @@
-"""Fixtures of the tests with real node processes."""
+"""Fixtures and pytest hooks for the end-to-end tests, which start real node processes."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ import pytest
 
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.dev_runner import Dev
-from tests.support.http_client import Client
+from tests.support.http_client import Client, clients_for
 from tests.support.ports import PortBlock
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Give every end-to-end test the `cluster` marker."""
     for item in items:
         if "tests/e2e/" in item.path.as_posix():
             item.add_marker(pytest.mark.cluster)
@@ -22,7 +23,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
-    """Adds the nodes' last log lines to a failed test's report."""
+    """Add the last log lines of each node to the report of a failed test."""
     report: Any = yield
     if report.failed:
         for value in getattr(item, "funcargs", {}).values():
@@ -33,23 +34,21 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def cluster3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
-    """Three nodes, shared by the tests of a module: leave all of them running and ready."""
+    """Start three nodes that the tests of one module share. Each test must leave all nodes running and ready."""
     with ClusterHarness(tmp_path_factory.mktemp("cluster3")) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def clients(cluster3: ClusterHarness) -> Iterator[dict[str, Client]]:
-    """A client for each node, by its name."""
-    opened = {name: Client(cluster3.http_address(name)) for name in cluster3.names}
-    yield opened
-    for client in opened.values():
-        client.close()
+    """Yield an HTTP client for each node of `cluster3`, by node name."""
+    with clients_for(cluster3) as opened:
+        yield opened
 
 
 @pytest.fixture
 def ports() -> Iterator[PortBlock]:
-    """A block of ports for a test that starts its own processes."""
+    """Reserve a block of ports for a test that starts its own processes."""
     block = PortBlock()
     yield block
     block.release()
@@ -57,7 +56,7 @@ def ports() -> Iterator[PortBlock]:
 
 @pytest.fixture
 def dev(tmp_path: Path, ports: PortBlock) -> Iterator[Dev]:
-    """A `kvstore dev` that the test starts itself; nothing of it outlives the test."""
+    """Yield a `kvstore dev` runner for the test to start, and kill all its processes after the test."""
     dev = Dev(tmp_path / "data", ports.base)
     yield dev
     dev.close()

@@ -1,4 +1,4 @@
-"""Runs the command line as a person or a script would: a process with arguments, pipes and an exit code."""
+"""Runs `kvstore` commands as separate processes, and captures their output and exit code."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ COMMAND_TIMEOUT_S = 240.0
 
 @dataclass(frozen=True)
 class CommandResult:
-    """How a command ended and what it wrote."""
+    """The exit code, standard output and standard error of a finished command."""
 
     code: int
     out: bytes
     err: str
 
     def json(self) -> Any:
-        """What it wrote to stdout."""
+        """Parse the command's standard output as JSON."""
         return json.loads(self.out)
 
 
 @dataclass(frozen=True)
 class Cli:
-    """The program, told which nodes to ask."""
+    """Runs `kvstore` commands against a list of node endpoints."""
 
     endpoints: Sequence[str]
     settings: Mapping[str, str] = field(default_factory=dict)
-    """Variables that each of its commands finds."""
+    """Environment variables that are set for every command."""
 
     def __call__(self, *arguments: str | bytes, stdin: bytes = b"", **variables: str) -> CommandResult:
-        """Runs one command to its end."""
-        with TemporaryFile() as given, TemporaryFile() as out, TemporaryFile() as err:
-            given.write(stdin)
-            given.seek(0)
-            process = ForkedProcess(arguments, self.environment(**variables), given, out, err)
+        """Run one command with these extra environment variables, and wait for it to exit."""
+        with TemporaryFile() as stdin_file, TemporaryFile() as out, TemporaryFile() as err:
+            stdin_file.write(stdin)
+            stdin_file.seek(0)
+            process = ForkedProcess(arguments, self.environment(**variables), stdin_file, out, err)
             try:
                 code = process.wait(COMMAND_TIMEOUT_S)
             finally:
@@ -52,7 +52,7 @@ class Cli:
             return CommandResult(code, out.read(), err.read().decode())
 
     def started(self, *arguments: str, **variables: str) -> subprocess.Popen[bytes]:
-        """Starts one command and does not wait for it."""
+        """Start one command in the background, with pipes for its standard output and standard error."""
         return subprocess.Popen(
             [*kvstore_command(), *arguments],
             stdin=subprocess.DEVNULL,
@@ -63,23 +63,24 @@ class Cli:
         )
 
     def environment(self, **variables: str) -> dict[str, str]:
-        """What the command finds in its environment."""
+        """Return the environment variables for a command."""
         return clean_environment(**{"KVSTORE_ENDPOINTS": ",".join(self.endpoints), **self.settings, **variables})
 
 
 def run_cluster_commands(cli: Cli, *commands: str) -> Any:
-    """What the last of these commands of `kvstore cluster` shows; all end well."""
+    """Run `kvstore cluster` subcommands, assert that each succeeds, and return the JSON output of the last one."""
     for command in commands:
-        ended = cli("cluster", *command.split())
-        assert ended.code == 0, f"{command}: {ended.err}"
-    return ended.json()
+        result = cli("cluster", *command.split())
+        assert result.code == 0, f"{command}: {result.err}"
+    return result.json()
 
 
 def wait_for_stderr(process: subprocess.Popen[bytes], words: bytes) -> None:
+    """Read the process's standard error until a line contains the words. Fail if the process exits first."""
     assert process.stderr is not None
     assert any(words in line for line in process.stderr)
 
 
 def _restore_sigint() -> None:
-    """A shell's background job, such as `make test &`, hands down that SIGINT is ignored; a person's does not."""
+    """Restore the default SIGINT handler, because a background job such as `make test &` starts with SIGINT ignored."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)

@@ -1,4 +1,4 @@
-"""Real `kvstore serve` processes for tests: started on free ports, killed, stopped and started again by their pid."""
+"""Starts real `kvstore serve` processes on free ports, and lets tests kill, pause and restart them."""
 
 from __future__ import annotations
 
@@ -17,46 +17,47 @@ from tests.support.forked import ForkedProcess
 from tests.support.ports import BLOCK, PortBlock
 
 READY_TIMEOUT_S = 60.0
-"""Generous: other tests share the machine, and time never decides a test."""
+"""The timeout is long because other tests share the machine, and no test may fail because the machine is slow."""
 POLL_INTERVAL_MAX_S = 0.25
 LOG_LINES = 30
 
 
 class WaitTimeout(AssertionError):
-    """A condition did not come true while a test waited for it."""
+    """A condition did not become true before the timeout."""
 
 
 def wait_until(
     condition: Callable[[], object], what: str, timeout_s: float = READY_TIMEOUT_S, interval_s: float = 0.02
 ) -> None:
-    """Waits until the condition is true. Raises WaitTimeout, naming what was waited for.
+    """Poll until the condition is true, or raise WaitTimeout with `what` in its message.
 
-    interval_s: between the first looks; who waits long looks more rarely, for each look costs the nodes something.
+    The polling interval starts at `interval_s` and then grows, because each poll puts load on the nodes.
     """
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
-            raise WaitTimeout(f"waited {timeout_s:g} s in vain for: {what}")
+            raise WaitTimeout(f"Timeout after {timeout_s:g} s while waiting for: {what}")
         time.sleep(interval_s)
         interval_s = max(interval_s, min(1.2 * interval_s, POLL_INTERVAL_MAX_S))
 
 
 def kvstore_command(*arguments: str) -> list[str]:
-    """The command line of the program under test."""
+    """Return the command line that runs `kvstore` with these arguments."""
     return [sys.executable, "-P", "-m", "kvstore", *arguments]
 
 
 def clean_environment(*, certificates: bool = False, **more: str) -> dict[str, str]:
-    """Ours, without any KVSTORE_ variable of the person who runs the tests.
+    """Return this process's environment without any KVSTORE_ variables, and with the variables in `more`.
 
-    certificates: the machine's, for who downloads something. aiohttp reads them all when it is imported, in 0.2 s.
+    The system's CA certificates are hidden, because aiohttp spends 0.2 s loading them when it is imported. Pass
+    `certificates=True` for a process that downloads something.
     """
-    ours = {name: value for name, value in os.environ.items() if not name.startswith("KVSTORE_")}
-    return ours | ({} if certificates else {"SSL_CERT_FILE": os.devnull}) | more
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("KVSTORE_")}
+    return inherited | ({} if certificates else {"SSL_CERT_FILE": os.devnull}) | more
 
 
 def is_running(pid: int) -> bool:
-    """Whether a process with this id runs; one that has ended and waits to be reaped does not."""
+    """Return whether the process with this pid is running. A zombie process does not count as running."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):
@@ -65,15 +66,15 @@ def is_running(pid: int) -> bool:
 
 
 class ClusterHarness:
-    """Nodes n1, n2, ... of one cluster. A context manager; start() and stop() work without `with`, too.
+    """A cluster of real node processes named n1, n2 and so on. Use it in a `with` block, or call start() and close().
 
-    `flags` go to every node and `node_flags` to the one of that name, `environment` is added to theirs and
-    `node_environment` to that of the one of that name; all may be changed before a restart.
+    `flags` and `environment` apply to every node. `node_flags` and `node_environment` apply to single nodes, by node
+    name. A test may change all four before it restarts a node.
     """
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         nodes: int = 3,
         *,
         replicas: int = 3,
@@ -82,7 +83,7 @@ class ClusterHarness:
         node_flags: Mapping[str, Sequence[str]] | None = None,
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        self.directory = folder
+        self.directory = directory
         self.names = [f"n{number}" for number in range(1, nodes + 1)]
         self._joins: dict[str, str] = {}
         self.flags = list(flags)
@@ -90,7 +91,7 @@ class ClusterHarness:
         self.environment = dict(environment or {})
         self.node_environment: dict[str, dict[str, str]] = {}
         self.tls: ssl.SSLContext | None = None
-        """How nodes are asked that serve HTTPS."""
+        """The TLS context for requests to the nodes, or None if the nodes serve plain HTTP."""
         self._replicas = replicas
         self._zones = dict(zip(self.names, zones, strict=True)) if zones else {}
         self._ports = PortBlock()
@@ -108,7 +109,7 @@ class ClusterHarness:
         self.close()
 
     def start(self) -> None:
-        """Starts every node and waits until all are ready."""
+        """Start every node and wait until all are ready."""
         try:
             for name in self.names:
                 self.spawn(name)
@@ -118,115 +119,115 @@ class ClusterHarness:
             raise
 
     def close(self) -> None:
-        """Kills what still runs and gives the ports back."""
+        """Kill all running nodes and release their ports."""
         for process in self._processes.values():
             process.kill()
             process.wait()
         self._ports.release()
 
-    # -- where things are --------------------------------------------------------------------------------------
+    # -- addresses and paths ---------------------------------------------------------------------------------
 
     def http_address(self, name: str) -> str:
-        """HOST:PORT where applications reach it."""
+        """Return the HOST:PORT on which the node serves clients."""
         return f"127.0.0.1:{self._ports.base + self.names.index(name)}"
 
     def peer_address(self, name: str) -> str:
-        """HOST:PORT where the other nodes reach it."""
+        """Return the HOST:PORT at which the other nodes reach the node."""
         return f"127.0.0.1:{self._ports.base + BLOCK // 2 + self.names.index(name)}"
 
     def url(self, name: str, path: str = "") -> str:
-        """The node's HTTP address with a path behind it."""
+        """Return the URL of a path on the node."""
         return f"{'https' if self.tls else 'http'}://{self.http_address(name)}{path}"
 
     @property
     def endpoints(self) -> list[str]:
-        """All HTTP addresses, in order."""
+        """The base URLs of all nodes, in the order of `names`."""
         return [self.url(name) for name in self.names]
 
     def others(self, *names: str) -> list[str]:
-        """All nodes but these."""
+        """Return the names of all nodes except the given ones."""
         return [name for name in self.names if name not in names]
 
     def data(self, name: str) -> Path:
-        """The node's data folder."""
+        """Return the node's data directory."""
         return self.directory / name
 
     def exit_code(self, name: str, timeout_s: float = READY_TIMEOUT_S) -> int:
-        """Waits for the node to end by itself."""
+        """Wait for the node to exit by itself, and return its exit code."""
         return self._processes[name].wait(timeout_s)
 
     def pid(self, name: str) -> int:
-        """The id of its latest process."""
+        """Return the pid of the node's most recent process."""
         return self._processes[name].pid
 
-    # -- what happens to nodes ---------------------------------------------------------------------------------
+    # -- starting and stopping nodes -------------------------------------------------------------------------
 
     def spawn(self, name: str) -> None:
-        """Starts one node and does not wait for it."""
+        """Start one node without waiting for it to become ready."""
         self.data(name).mkdir(parents=True, exist_ok=True)
         environment = clean_environment(**self.environment, **self.node_environment.get(name, {}))
-        with open(os.devnull, "rb") as nothing, self._log(name).open("ab") as log:
-            self._processes[name] = ForkedProcess(["serve", *self._arguments(name)], environment, nothing, log, log)
+        with open(os.devnull, "rb") as devnull, self._log(name).open("ab") as log:
+            self._processes[name] = ForkedProcess(["serve", *self._arguments(name)], environment, devnull, log, log)
 
     def add(self, via: str = "n1", *flags: str) -> str:
-        """Starts one more node, which asks that member to be admitted, and waits until it answers. Returns its name."""
+        """Start a new node that asks to join through the member `via`, wait until it responds, and return its name."""
         name = f"n{len(self.names) + 1}"
         self.names.append(name)
         self._joins[name] = self.peer_address(via)
         self.node_flags[name] = flags
         self.spawn(name)
-        wait_until(lambda: "no response yet" not in str(self.unready_reason(name)), f"{name} to answer")
+        wait_until(lambda: "no response yet" not in str(self.unready_reason(name)), f"{name} to respond")
         return name
 
     def unready_reason(self, name: str) -> str | None:
-        """None where it is ready. Fails when it has ended."""
+        """Return why the node is not ready, or None if it is ready. Fail the test if the node has exited."""
         code = self._processes[name].poll()
-        assert code is None, f"{name} ended with {code} instead of becoming ready\n{self.logs()}"
+        assert code is None, f"{name} exited with code {code} instead of becoming ready\n{self.logs()}"
         host, _, port = self.http_address(name).partition(":")
         return unready_reason(host, int(port), tls=self.tls)
 
     def wait_ready(self, *names: str) -> None:
-        """Waits until these nodes, or all, are ready. Fails at once when one of them has ended."""
+        """Wait until the named nodes (by default all) are ready. Fail immediately if one of them has exited."""
         for name in names or self.names:
             try:
-                wait_until(lambda name=name: self._is_ready(name), f"{name} to be ready")  # type: ignore[misc]
+                wait_until(lambda name=name: self._is_ready(name), f"{name} to be ready")
             except WaitTimeout as error:
                 raise WaitTimeout(f"{error}\n{self.logs()}") from None
 
     def kill(self, *names: str) -> None:
-        """SIGKILL, to all of these at the same moment: what a power cut is to a process."""
+        """Crash all the named nodes at the same moment, with SIGKILL."""
         for name in names:
             self._processes[name].kill()
         for name in names:
             self._processes[name].wait()
 
     def terminate(self, name: str, timeout_s: float = 30.0) -> int:
-        """SIGTERM, and the exit code of the drained node."""
+        """Shut the node down gracefully with SIGTERM, and return its exit code."""
         self._processes[name].terminate()
         return self._processes[name].wait(timeout_s)
 
     def restart(self, name: str) -> None:
-        """Starts a node that has ended, on its data and ports, and waits until it is ready."""
+        """Start a stopped node again with the same data directory and ports, and wait until it is ready."""
         self.spawn(name)
         self.wait_ready(name)
 
     def pause(self, name: str) -> None:
-        """SIGSTOP: it holds its connections and says nothing."""
+        """Pause the node with SIGSTOP. Its connections stay open, but it does not respond."""
         self._processes[name].send_signal(signal.SIGSTOP)
 
     def resume(self, name: str) -> None:
-        """SIGCONT: it goes on as if no time had passed."""
+        """Resume a paused node with SIGCONT."""
         self._processes[name].send_signal(signal.SIGCONT)
 
-    # -- logs --------------------------------------------------------------------------------------------------
+    # -- logs ------------------------------------------------------------------------------------------------
 
     def log(self, name: str) -> str:
-        """All that the node wrote to its log."""
+        """Return the node's whole log, including the output of its earlier processes."""
         path = self._log(name)
         return path.read_text(errors="replace") if path.exists() else ""
 
     def logs(self) -> str:
-        """The last lines of every node's log, for people who read a failure."""
+        """Return the last lines of every node's log, for a failure report."""
         return "\n".join(
             f"--- {name} ---\n" + "\n".join(self.log(name).splitlines()[-LOG_LINES:]) for name in self.names
         )
@@ -236,11 +237,11 @@ class ClusterHarness:
 
     def _arguments(self, name: str) -> list[str]:
         members = ",".join(self._member(member) for member in self.others(*self._joins))
-        first = ("--members", members, "--replicas", str(self._replicas))
+        bootstrap_flags = ("--members", members, "--replicas", str(self._replicas))
         return [
             *("--name", name, "--data", str(self.data(name))),
             *("--http", self.http_address(name), "--peer", self.peer_address(name)),
-            *(("--join", self._joins[name]) if name in self._joins else first),
+            *(("--join", self._joins[name]) if name in self._joins else bootstrap_flags),
             *self.flags,
             *self.node_flags.get(name, ()),
         ]

@@ -1,4 +1,4 @@
-"""Runs `kvstore dev` and looks at it from outside, as a person would."""
+"""Runs `kvstore dev` as a subprocess, and observes it through its output and its cluster.json file."""
 
 from __future__ import annotations
 
@@ -15,30 +15,30 @@ from tests.support.cluster_harness import clean_environment, is_running, kvstore
 
 
 class Dev:
-    """One `kvstore dev` and what can be seen of it."""
+    """One `kvstore dev` process, with its output files and the nodes that it has started."""
 
-    def __init__(self, folder: Path, base_port: int) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, base_port: int) -> None:
+        self.directory = directory
         self.base_port = base_port
-        self.out = folder.with_suffix(".out")
-        self.err = folder.with_suffix(".err")
-        self._seen: set[int] = set()
+        self.out = directory.with_suffix(".out")
+        self.err = directory.with_suffix(".err")
+        self._node_pids: set[int] = set()
         self.process: subprocess.Popen[bytes]
 
     def start(self, *arguments: str) -> None:
-        """Starts it and waits until cluster.json is there."""
+        """Start `kvstore dev` and wait until it has written cluster.json."""
         self.spawn(*arguments)
-        began = time.monotonic()
-        wait_until(lambda: self._stands() or self.process.poll() is not None, "cluster.json")
+        started = time.monotonic()
+        wait_until(lambda: self._has_cluster_file() or self.process.poll() is not None, "cluster.json")
         assert self.process.poll() is None, self.err.read_text()
-        print(f"dev was ready after {time.monotonic() - began:.2f} s")
+        print(f"dev was ready after {time.monotonic() - started:.2f} s")
 
     def spawn(self, *arguments: str) -> None:
-        """Starts it and does not wait."""
+        """Start `kvstore dev` without waiting for it."""
         ports = ("--base-port", str(self.base_port))
         with self.out.open("ab") as out, self.err.open("ab") as err:
             self.process = subprocess.Popen(
-                kvstore_command("dev", "--data", str(self.folder), *ports, *arguments),
+                kvstore_command("dev", "--data", str(self.directory), *ports, *arguments),
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=err,
@@ -46,26 +46,26 @@ class Dev:
             )
 
     def nodes(self) -> dict[str, dict[str, Any]]:
-        """What cluster.json says of each node."""
-        nodes = json.loads((self.folder / "cluster.json").read_text())["nodes"]
-        self._seen |= {node["pid"] for node in nodes if node["pid"]}
+        """Return the entries of cluster.json, by node name."""
+        nodes = json.loads((self.directory / "cluster.json").read_text())["nodes"]
+        self._node_pids |= {node["pid"] for node in nodes if node["pid"]}
         return {node["name"]: node for node in nodes}
 
     def cli(self) -> Cli:
-        """The command line for this cluster."""
+        """Return a command runner that uses this cluster's endpoints."""
         return Cli([node["http"] for node in self.nodes().values()])
 
     def end(self, number: signal.Signals) -> int:
-        """Sends the signal and returns the exit code."""
+        """Send a signal to `kvstore dev`, and return its exit code."""
         self.process.send_signal(number)
         return self.process.wait(60)
 
     def close(self) -> None:
-        """Leaves nothing behind, however the test went."""
+        """Kill `kvstore dev` and every node process that nodes() has reported."""
         self.process.kill()
         self.process.wait()
-        for pid in filter(is_running, self._seen):
+        for pid in filter(is_running, self._node_pids):
             os.kill(pid, signal.SIGKILL)
 
-    def _stands(self) -> bool:
-        return (self.folder / "cluster.json").exists()
+    def _has_cluster_file(self) -> bool:
+        return (self.directory / "cluster.json").exists()

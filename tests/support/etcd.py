@@ -1,4 +1,4 @@
-"""A real etcd on free ports, whose members can be killed, paused and started again."""
+"""Starts a real etcd cluster on free ports, and lets tests kill, pause and restart its members."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ READY_TIMEOUT_S = 60.0
 
 
 def to_base64(text: str) -> str:
-    """Encode a key or a value for the gateway. Each character stands for one byte."""
+    """Encode a key or a value for etcd's JSON gateway. Each character of the text stands for one byte."""
     return b64encode(text.encode("latin-1")).decode()
 
 
 class EtcdCluster:
-    """`with EtcdCluster(folder) as etcd`. Members are numbered from 0. Skips the test where etcd is not installed."""
+    """An etcd cluster for use in a `with` block, with members numbered from 0. Skips the test if etcd is missing."""
 
-    def __init__(self, folder: Path, size: int = 3, flags: Sequence[str] = ()) -> None:
-        """flags: for each member, behind the usual ones."""
+    def __init__(self, directory: Path, size: int = 3, flags: Sequence[str] = ()) -> None:
+        """Reserve ports for `size` members. Each member gets `flags` after its default flags."""
         if shutil.which("etcd") is None:
             pytest.skip("etcd is not installed (Debian: etcd-server)")
-        self._directory = folder
+        self._directory = directory
         self._flags = flags
         self._ports = PortBlock()
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -58,36 +58,36 @@ class EtcdCluster:
         self._ports.release()
 
     def start(self, *members: int) -> None:
-        """Starts them with the data they had, and waits until they serve."""
+        """Start the members on their existing data, and wait until they are healthy."""
         for member in members:
             with (self._directory / f"m{member}.log").open("ab") as log:
                 self._processes[member] = subprocess.Popen(self._command(member), stdout=log, stderr=log)
         self._wait_for(*members)
 
     def kill(self, *members: int) -> None:
-        """As a crash does."""
+        """Crash the members with SIGKILL."""
         for process in map(self._processes.pop, members):
             process.kill()
             process.wait()
 
     def restart(self, *members: int) -> None:
-        """Kills those of them that run, and starts all of them."""
+        """Kill the given members if they are running, and start them again."""
         self.kill(*self._processes.keys() & set(members))
         self.start(*members)
 
     def pause(self, member: int) -> None:
-        """SIGSTOP: it takes connections and answers nothing."""
+        """Pause a member with SIGSTOP, so that it accepts connections but does not respond."""
         self._processes[member].send_signal(signal.SIGSTOP)
         os.waitpid(self._processes[member].pid, os.WUNTRACED)
 
     def resume(self, member: int) -> None:
-        """Lets it go on, and waits until it serves."""
+        """Resume a paused member, and wait until it is healthy."""
         self._processes[member].send_signal(signal.SIGCONT)
         self._wait_for(member)
 
     def leader(self) -> int:
-        """The member that leads. None may be paused."""
-        while True:  # a busy machine may have them elect at any time
+        """Return the number of the leader. No member may be paused during this call."""
+        while True:  # On a busy machine, an election can happen at any time.
             self._wait_for(*self._processes)
             for member in self._processes:
                 status = self.call("maintenance/status", member=member)
@@ -95,7 +95,7 @@ class EtcdCluster:
                     return member
 
     def call(self, call: str, /, member: int = 0, **request: Any) -> Any:
-        """A call of the JSON gateway, such as `kv/range`, as another program would make it: again after an election."""
+        """Call a method of etcd's JSON gateway, such as `kv/range`. Retry once if a leader election interferes."""
         try:
             return self._fetch(member, f"v3/{call}", orjson.dumps(request))
         except HTTPError as error:
@@ -120,20 +120,22 @@ class EtcdCluster:
         return self.address.replace("://", f"://{name}:secret@")
 
     def enable_auth(self) -> None:
-        """Require a login from now on. ask() has none, so it no longer works."""
+        """Require a login from now on. call() does not log in, so it stops working."""
         self.add_user("root", {})
         self.call("auth/enable")
 
     def _fetch(self, member: int, path: str, body: bytes | None = None) -> Any:
-        with build_opener(ProxyHandler({})).open(f"http://{self.hosts[member]}/{path}", body, 10) as answer:
-            return orjson.loads(answer.read())
+        with build_opener(ProxyHandler({})).open(f"http://{self.hosts[member]}/{path}", body, 10) as response:
+            return orjson.loads(response.read())
 
     def _wait_for(self, *members: int) -> None:
         deadline = time.monotonic() + READY_TIMEOUT_S
         for member in members:
             while not self._is_healthy(member):
                 if self._processes[member].poll() is not None or time.monotonic() > deadline:
-                    pytest.fail(f"etcd does not serve:\n{(self._directory / f'm{member}.log').read_text()[-2000:]}")
+                    pytest.fail(
+                        f"etcd did not become healthy:\n{(self._directory / f'm{member}.log').read_text()[-2000:]}"
+                    )
                 time.sleep(0.02)
 
     def _is_healthy(self, member: int) -> bool:
@@ -142,7 +144,7 @@ class EtcdCluster:
         return False
 
     def _command(self, member: int) -> list[str]:
-        peers = [f"http://127.0.0.1:{self._ports.base + BLOCK // 2 + one}" for one in self.members]
+        peers = [f"http://127.0.0.1:{self._ports.base + BLOCK // 2 + index}" for index in self.members]
         flags = {
             "name": f"m{member}",
             "data-dir": self._directory / f"m{member}",
@@ -150,9 +152,9 @@ class EtcdCluster:
             "advertise-client-urls": f"http://{self.hosts[member]}",
             "listen-peer-urls": peers[member],
             "initial-advertise-peer-urls": peers[member],
-            "initial-cluster": ",".join(f"m{one}={peer}" for one, peer in enumerate(peers)),
+            "initial-cluster": ",".join(f"m{index}={peer}" for index, peer in enumerate(peers)),
             "heartbeat-interval": 50,
-            "election-timeout": 500,  # so the shortest lease is one second
+            "election-timeout": 500,  # This allows leases as short as one second.
             "pre-vote": "true",
         }
         return ["etcd", *(f"--{name}={value}" for name, value in flags.items()), *self._flags]

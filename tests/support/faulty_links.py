@@ -1,6 +1,6 @@
-"""A cluster whose peer links a test can cut and disturb, from its own thread: the proxies of kvstore/verify/faults.
+"""A cluster whose peer connections go through proxies, so that tests can partition or degrade the network.
 
-They run on an event loop in a thread of their own.
+The proxies come from kvstore.tools.verify.faults.links. They run on an event loop in a background thread.
 """
 
 from __future__ import annotations
@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterable
-from types import TracebackType
 from typing import Any
 
 from kvstore.api.addresses import parse_address
@@ -18,7 +17,7 @@ from tests.support.ports import BLOCK
 
 
 class ProxiedCluster(ClusterHarness):
-    """A cluster behind proxies. `cut`, `change` and `heal` may be called at any time from the test's thread."""
+    """A cluster with a proxy in front of each peer port. The test's thread may change the links at any time."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -45,29 +44,24 @@ class ProxiedCluster(ClusterHarness):
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        super().__exit__(kind, error, trace)
-
     def cut(self, sources: Iterable[str], targets: Iterable[str]) -> None:
-        """From now on nobody of the one group reaches anybody of the other, in either direction."""
+        """Partition the network between two groups of nodes, in both directions."""
         self._on_loop(self.proxies.cut, list(sources), list(targets))
 
     def cut_one_way(self, source: str, target: str) -> None:
-        """`source` can't open a connection to `target`; requests of `target` still reach it, and its answers return."""
+        """Block connections from `source` to `target`. Requests from `target`, and their replies, still get through."""
         self._on_loop(self.proxies.cut_pairs, [(source, target)])
 
-    def change(self, pairs: Iterable[proxies.Link], **weather: Any) -> None:
-        """From now on the weather on these links is like this (Weather)."""
-        self._on_loop(lambda: self.proxies.change(pairs, **weather))
+    def change(self, pairs: Iterable[proxies.Link], **conditions: Any) -> None:
+        """Set network conditions, such as `delay_s`, on the links between these pairs of nodes."""
+        self._on_loop(lambda: self.proxies.change(pairs, **conditions))
 
     def heal(self) -> None:
-        """All links work again."""
+        """Remove all partitions and other network faults."""
         self._on_loop(self.proxies.heal)
 
     def listen_address(self, name: str) -> str:
-        """Where the node itself listens, behind the proxy."""
+        """Return the HOST:PORT on which the node itself listens for peers, behind its proxy."""
         return f"127.0.0.1:{self._ports.base + 3 * BLOCK // 4 + self.names.index(name)}"
 
     def _arguments(self, name: str) -> list[str]:

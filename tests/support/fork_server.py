@@ -1,7 +1,7 @@
-"""Becomes one `kvstore ...` after another: reads from the socket that is its stdin what to run, and forks.
+"""A server that imports kvstore once, and then forks a child process for each `kvstore` command that a test runs.
 
-It has imported the program already, which costs a node more of a processor than all that it does until it is ready.
-See forked.py for who asks.
+Forking saves processor time, because the imports cost more than all the rest of a node's startup. The server's standard
+input is a socket, on which it receives requests from forked.py.
 """
 
 from __future__ import annotations
@@ -24,51 +24,56 @@ import kvstore.server.node.process
 from kvstore.tools.local.node_process import die_with_parent_hook
 
 REQUEST_BYTES_MAX = 1 << 18
-OF_TERMINALS = (signal.SIGINT, signal.SIGHUP)
-"""Ignored here: they are for what we have become."""
+TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGHUP)
+"""The signals that a terminal sends. The server ignores them, and restores their handlers in each child."""
 
 
 def main() -> None:
-    """Answers a request to start with the process's id, and such an id with its exit code, until nobody can ask."""
+    """Serve requests until the socket closes.
+
+    A request with file descriptors starts a command, and the reply is the child's pid. A request without file
+    descriptors contains a pid, and the reply is the exit code of that child.
+    """
     for module in pkgutil.walk_packages(kvstore.cli.__path__, "kvstore.cli."):
         importlib.import_module(module.name)
-    gc.freeze()  # a collection would write to all memory that the forks share
-    before = {number: signal.signal(number, signal.SIG_IGN) for number in OF_TERMINALS}
-    die_with_us = die_with_parent_hook(os.getpid())
+    gc.freeze()  # A garbage collection would write to all the memory that the children share.
+    previous_handlers = {number: signal.signal(number, signal.SIG_IGN) for number in TERMINAL_SIGNALS}
+    die_with_server = die_with_parent_hook(os.getpid())
     requests = socket.socket(fileno=os.dup(0))
     while True:
         request, files, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 4, socket.MSG_CMSG_CLOEXEC)
         if not request:
             return
         if not files:
-            answer = os.waitstatus_to_exitcode(os.waitpid(int(request), 0)[1])
-        elif (answer := os.fork()) == 0:
-            if die_with_us is not None:
-                die_with_us()
+            reply = os.waitstatus_to_exitcode(os.waitpid(int(request), 0)[1])
+        elif (reply := os.fork()) == 0:
+            if die_with_server is not None:
+                die_with_server()
             requests.close()
-            for number, handler in before.items():
+            for number, handler in previous_handlers.items():
                 signal.signal(number, handler)
-            end(become(json.loads(request), files[:3]))  # the fourth is open for as long as we live
+            # The fourth file stays open until the child exits, which is how the test detects the exit.
+            exit_quickly(run_command(json.loads(request), files[:3]))
         for file in files:
             os.close(file)
-        requests.send(str(answer).encode())
+        requests.send(str(reply).encode())
 
 
-def become(request: dict[str, Any], streams: list[int]) -> int:
-    """Runs the program as a new process would find itself, and returns its exit code."""
+def run_command(request: dict[str, Any], streams: list[int]) -> int:
+    """Run `kvstore` with the requested streams, environment, directory and arguments, and return its exit code."""
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
-    sys.stdin = open(0)  # noqa: SIM115 - for as long as the process lives
+    sys.stdin = open(0)  # noqa: SIM115 - stays open until the process exits
     os.environ.clear()
     os.environ.update(request["environment"])
-    os.chdir(request["folder"])
+    os.chdir(request["directory"])
     sys.argv = ["kvstore", *request["arguments"]]
     return kvstore.cli.main.main()
 
 
-def end(exit_code: int) -> NoReturn:
-    """Ends as Python does, but leaves what was imported to the system: to take it apart costs more than a command."""
+def exit_quickly(exit_code: int) -> NoReturn:
+    """Exit as Python normally does, but skip the teardown of modules, which takes longer than a typical command."""
     threading._shutdown()
     atexit._run_exitfuncs()
     sys.stdout.flush()

@@ -1,7 +1,7 @@
-"""`kvstore ...` as a process of its own that begins where its imports are done.
+"""Runs a `kvstore` command in a process that is forked from fork_server.py, so that it skips the slow imports.
 
-The tests start it by the hundred. From there on it is like any other: it has its own arguments, environment and files,
-and is killed and waited for. How a new one begins is shown by tests that start it as people do, with subprocess.
+The tests start hundreds of processes. A forked process has its own arguments, environment and files, and can be killed
+and waited for like any other. Tests of the program's startup use the subprocess module instead.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ _server_lock = threading.Lock()
 
 
 class ForkedProcess:
-    """The process, with what subprocess.Popen has for it."""
+    """A forked `kvstore` process, with the most common methods of subprocess.Popen."""
 
     def __init__(self, arguments: Sequence[str | bytes], environment: Mapping[str, str], *streams: IO[bytes]) -> None:
-        """streams: its stdin, stdout and stderr."""
-        life, theirs = os.pipe()
+        """Start the process. `streams` are its standard input, standard output and standard error."""
+        read_end, write_end = os.pipe()
         request = {
             "arguments": [os.fsdecode(argument) for argument in arguments],
             "environment": dict(environment),
-            "folder": os.getcwd(),
+            "directory": os.getcwd(),
         }
         try:
-            self.pid = _call_server(json.dumps(request), *(stream.fileno() for stream in streams), theirs)
+            self.pid = _call_server(json.dumps(request), *(stream.fileno() for stream in streams), write_end)
         finally:
-            os.close(theirs)
-        self._exit_pipe = open(life, "rb", buffering=0)  # noqa: SIM115 - ends when the process does
+            os.close(write_end)
+        self._exit_pipe = open(read_end, "rb", buffering=0)  # noqa: SIM115 - closed in wait()
         self.returncode: int | None = None
 
     def wait(self, timeout_s: float | None = None) -> int:
-        """Its exit code, less than 0 when a signal ended it. Raises subprocess.TimeoutExpired."""
+        """Wait for the exit code, which is negative after a fatal signal, or raise subprocess.TimeoutExpired."""
         if self.returncode is None:
             if not select.select([self._exit_pipe], [], [], timeout_s)[0]:
                 raise subprocess.TimeoutExpired(f"kvstore, process {self.pid}", timeout_s or 0)
@@ -53,28 +53,28 @@ class ForkedProcess:
         return self.returncode
 
     def poll(self) -> int | None:
-        """Its exit code, or None while it runs."""
+        """Return the exit code, or None if the process is still running."""
         with suppress(subprocess.TimeoutExpired):
             self.wait(0)
         return self.returncode
 
     def send_signal(self, number: int) -> None:
-        """Sends a signal, if it still runs."""
+        """Send a signal to the process if it is still running."""
         if self.poll() is None:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
     def terminate(self) -> None:
-        """SIGTERM."""
+        """Send SIGTERM to the process."""
         self.send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """SIGKILL."""
+        """Send SIGKILL to the process."""
         self.send_signal(signal.SIGKILL)
 
 
 def _call_server(request: str, *files: int) -> int:
-    """What the server of forks answers."""
+    """Send a request and file descriptors to the fork server, and return its reply."""
     with _server_lock:
         server = _server()
         socket.send_fds(server, [request.encode()], files)
@@ -83,16 +83,16 @@ def _call_server(request: str, *files: int) -> int:
 
 @cache
 def _server() -> socket.socket:
-    """The socket of our own server, which ends with us."""
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    """Start the fork server on first use, and return its socket. The server exits when this process does."""
+    client_end, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     program = [sys.executable, "-P", str(Path(__file__).with_name("fork_server.py"))]
     environment = os.environ | {"SSL_CERT_FILE": os.devnull}
-    server = subprocess.Popen(program, stdin=theirs, stdout=subprocess.DEVNULL, env=environment)
-    theirs.close()
+    server = subprocess.Popen(program, stdin=server_end, stdout=subprocess.DEVNULL, env=environment)
+    server_end.close()
 
     @atexit.register
-    def end() -> None:
-        ours.close()
+    def stop_server() -> None:
+        client_end.close()
         server.wait()
 
-    return ours
+    return client_end

@@ -1,4 +1,4 @@
-"""Clients that wait for locks, many at once, each on a connection of its own, and who the keeper of a lock is."""
+"""Helpers for tests in which many clients wait for a lock, each on its own HTTP connection."""
 
 from __future__ import annotations
 
@@ -19,23 +19,25 @@ PARTITIONS = 64
 
 
 def lock_managers_of(cluster: ClusterHarness, lock: str) -> tuple[str, ...]:
-    """The nodes that keep the lock, in order of preference: the first that lives is its keeper."""
+    """Return the lock's preference list. The first live node in the list is the lock manager."""
     return replica_set(partition_of(lock_key(lock), PARTITIONS), dict.fromkeys(cluster.names, ""), 3)
 
 
 async def until(condition: Any, what: str) -> None:
-    """Waits until the asynchronous condition is true. Raises WaitTimeout."""
+    """Poll until the asynchronous condition is true, or raise WaitTimeout with `what` in its message."""
     try:
         async with asyncio.timeout(READY_TIMEOUT_S):
-            while not await condition():  # noqa: ASYNC110 - what happens in other processes sets no event here
+            while not await condition():  # noqa: ASYNC110 - other processes cannot set an event
                 await asyncio.sleep(0.02)
     except TimeoutError:
-        raise WaitTimeout(f"waited {READY_TIMEOUT_S:g} s in vain for: {what}") from None
+        raise WaitTimeout(f"Timeout after {READY_TIMEOUT_S:g} s while waiting for: {what}") from None
 
 
 @dataclass
 class LockClients:
-    """Asks for locks through any node. `granted` tells who was granted one, in the order in which it was heard."""
+    """Sends lock requests through any node. `granted` lists the owners that acquire_and_release() got a lock for, in
+    order.
+    """
 
     cluster: ClusterHarness
     granted: list[str] = field(default_factory=list)
@@ -54,58 +56,58 @@ class LockClients:
         await self._session.close()
 
     async def acquire(self, node: str, lock: str, owner: str, ttl: str = "30s", wait: str = "0s") -> Any:
-        """The grant, or the problem; with `status`."""
-        wish = {"owner": owner, "ttl": ttl, "wait": wait}
-        async with self._session.post(self._url(node, lock), json=wish) as answer:
-            return {"status": answer.status, **await answer.json(content_type=None)}
+        """Request the lock, and return the JSON response with the HTTP status added as `status`."""
+        lock_request = {"owner": owner, "ttl": ttl, "wait": wait}
+        async with self._session.post(self._url(node, lock), json=lock_request) as response:
+            return {"status": response.status, **await response.json(content_type=None)}
 
     async def release(self, node: str, lock: str, token: str) -> int:
-        """The status."""
-        async with self._session.delete(self._url(node, lock), headers={"KV-Lock-Token": token}) as answer:
-            return answer.status
+        """Release the lock, and return the HTTP status."""
+        async with self._session.delete(self._url(node, lock), headers={"KV-Lock-Token": token}) as response:
+            return response.status
 
     async def renew(self, node: str, lock: str, token: str) -> int:
-        """The status."""
-        async with self._session.put(self._url(node, lock), json={"token": token}) as answer:
-            return answer.status
+        """Renew the lease, and return the HTTP status."""
+        async with self._session.put(self._url(node, lock), json={"token": token}) as response:
+            return response.status
 
     async def waiters(self, node: str, lock: str) -> int:
-        """How many wait, as this node tells it."""
-        async with self._session.get(self._url(node, lock)) as answer:
-            return int((await answer.json(content_type=None)).get("waiters", 0))
+        """Return the number of waiters for the lock, as the node reports it."""
+        async with self._session.get(self._url(node, lock)) as response:
+            return int((await response.json(content_type=None)).get("waiters", 0))
 
     def acquire_and_release(
         self, node: str, lock: str, owner: str, ttl: str = "30s", wait: str = "120s"
     ) -> asyncio.Task[Any]:
-        """Waits for the lock, notes that it was granted, and releases it at once, all in the background."""
+        """Start a task that waits for the lock, records the grant in `granted`, and releases the lock immediately."""
 
-        async def turn() -> Any:
+        async def run() -> Any:
             grant = await self.acquire(node, lock, owner, ttl, wait)
             if grant["status"] == 201:
                 self.granted.append(owner)
                 await self.release(node, lock, grant["token"])
             return grant
 
-        task = asyncio.get_running_loop().create_task(turn())
+        task = asyncio.get_running_loop().create_task(run())
         self._waiting.add(task)
         task.add_done_callback(self._waiting.discard)
         return task
 
     async def wait_for_waiters(self, node: str, lock: str, count: int) -> None:
-        """Waits until so many stand in the line."""
+        """Wait until the lock's queue has exactly `count` waiters."""
 
-        async def are_there() -> bool:
+        async def has_waiters() -> bool:
             return await self.waiters(node, lock) == count
 
-        await until(are_there, f"{count} to wait for {lock}")
+        await until(has_waiters, f"{count} waiters for {lock}")
 
     async def wait_for_grants(self, count: int) -> None:
-        """Waits until so many have had their turn."""
+        """Wait until `granted` has at least `count` entries."""
 
-        async def are_through() -> bool:
+        async def has_grants() -> bool:
             return len(self.granted) >= count
 
-        await until(are_through, f"{count} to be granted the lock")
+        await until(has_grants, f"{count} grants of the lock")
 
     def _url(self, node: str, lock: str) -> str:
         return self.cluster.url(node, "/v1/locks/" + quote(lock, safe=""))

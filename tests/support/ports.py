@@ -1,8 +1,8 @@
-"""Blocks of free ports that no other test run on this machine uses at the same time.
+"""Reserves blocks of free ports, so that concurrent test runs on one machine never use the same port.
 
-A node must find its ports free again after it was killed, minutes later, so asking the kernel for any free port
-and closing it is not enough. Blocks lie below the range that the kernel itself deals out from, and each is held by
-a lock on a small file for as long as the process lives that claimed it, however it ends.
+A killed node must find its ports free when it restarts, perhaps minutes later, so an ephemeral port from the kernel is
+not enough. The blocks lie below the kernel's ephemeral range. Each block is reserved by a lock on a small file, which
+the kernel releases when the process exits.
 """
 
 from __future__ import annotations
@@ -16,28 +16,28 @@ from typing import IO
 from kvstore.tools.local.cluster import is_free
 
 BLOCK = 200
-"""Room for HTTP ports at the start of the block and peer ports a hundred above."""
-# the kernel deals out from 32768 on
+"""The number of ports in a block. HTTP ports begin at the start of the block, and peer ports in its middle."""
+# The kernel's ephemeral ports start at 32768.
 FIRST = 14_000
 END = 32_000
 
 
 class PortBlock:
-    """A block of ports, ours until release()."""
+    """A block of ports that starts at `base`, and is reserved until release() is called."""
 
     def __init__(self) -> None:
         self._lock, self.base = _claim()
 
     def release(self) -> None:
-        """Gives the block back."""
+        """Make the block available to other tests."""
         self._lock.close()
 
 
 def _claim() -> tuple[IO[bytes], int]:
-    folder = Path(tempfile.gettempdir()) / f"kvstore-test-ports-{os.getuid()}"
-    folder.mkdir(exist_ok=True)
+    directory = Path(tempfile.gettempdir()) / f"kvstore-test-ports-{os.getuid()}"
+    directory.mkdir(exist_ok=True)
     for base in range(FIRST, END, BLOCK):
-        lock = (folder / str(base)).open("wb")
+        lock = (directory / str(base)).open("wb")
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

@@ -1,4 +1,4 @@
-"""For tests of what the product itself times, where a busy machine can spoil any single try."""
+"""A retry loop for tests of timing measurements, in which a busy machine can spoil any single attempt."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.cluster_harness import POLL_INTERVAL_MAX_S, READY_TIMEOUT_S
 
 
 def until_it_passes(attempt: Callable[[], object]) -> None:
-    """Repeats it while one of its assertions fails. The last try fails the test with its own words."""
+    """Repeat `attempt` until its assertions pass. After the timeout, the last attempt's error fails the test."""
     deadline_s = time.monotonic() + READY_TIMEOUT_S
     while time.monotonic() < deadline_s:
         with suppress(AssertionError):

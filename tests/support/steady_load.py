@@ -1,4 +1,4 @@
-"""Users of every kind who go on while nodes are restarted, and remember what they were told."""
+"""A mixed workload that runs while nodes restart, and records its acknowledged writes and its errors."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from tests.support.http_client import Client, NoResponse
 
 LEVELS: tuple[Consistency, ...] = ("strong", "weak", "eventual")
 HOT_KEYS = 6
-"""Enough for each of three nodes to be the primary of some."""
+"""The number of keys that are written repeatedly. Six are enough for each of three nodes to be the primary of some."""
 PAUSE_S = 0.01
-"""Between two steps of a user: other tests share the machine."""
+"""The pause between two steps of a worker, which leaves processor time for other tests."""
 TIMEOUT_S = 30.0
 
 Step = Callable[[int], object]
 
 
 class RequestFailed(Exception):
-    """A plain request was answered with an error."""
+    """A plain HTTP request got an error response."""
 
 
 class SteadyLoad:
-    """The library with all endpoints, and plain HTTP at each node for as long as that says that it is ready."""
+    """Runs workers that use the Python client, and workers that send plain HTTP to one node while it is ready."""
 
     def __init__(self, cluster: ClusterHarness, lease_s: float = 60.0) -> None:
         self._cluster = cluster
@@ -43,39 +43,39 @@ class SteadyLoad:
         self._written: dict[str, bytes] = {}
         self._counted: list[int] = []
         self.errors: list[tuple[str, Exception]] = []
-        """Which user met what."""
+        """The errors so far, each with the name of the worker that got it."""
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """The users are at work while the block lasts."""
+        """Run the workers for the duration of the `with` block."""
         with kvstore.connect(self._cluster.endpoints, timeout=TIMEOUT_S) as client, contextlib.ExitStack() as opened:
-            users: dict[str, Step] = {level: partial(self._write_new, client, level) for level in LEVELS}
-            for twin in "ab":
-                users[f"hot {twin}"] = partial(self._write_hot, client)
-                users[f"count {twin}"] = partial(self._count, client)
-                users[f"lock {twin}"] = partial(self._lock, client)
+            workers: dict[str, Step] = {level: partial(self._write_new, client, level) for level in LEVELS}
+            for suffix in "ab":
+                workers[f"hot {suffix}"] = partial(self._write_hot, client)
+                workers[f"count {suffix}"] = partial(self._count, client)
+                workers[f"lock {suffix}"] = partial(self._lock, client)
             for name in self._cluster.names:
                 plain = opened.enter_context(contextlib.closing(Client(self._cluster.http_address(name))))
-                users[f"plain {name}"] = partial(self._send_plain_http, plain)
-            self._steps = Counter(dict.fromkeys(users, 0))
-            with ThreadPoolExecutor(len(users)) as pool:
-                running = [pool.submit(self._run, *user) for user in users.items()]
+                workers[f"plain {name}"] = partial(self._send_plain_http, plain)
+            self._steps = Counter(dict.fromkeys(workers, 0))
+            with ThreadPoolExecutor(len(workers)) as pool:
+                running = [pool.submit(self._run, *worker) for worker in workers.items()]
                 try:
                     self.wait_for_steps()
                     yield
                     self.wait_for_steps()
                 finally:
                     self._stopped.set()
-                    for each in running:
-                        each.result()
+                    for future in running:
+                        future.result()
 
     def wait_for_steps(self, steps: int = 5) -> None:
-        """Waits until every user has made so many more steps."""
-        goal = {user: made + steps for user, made in self._steps.items()}
-        wait_until(lambda: all(self._steps[user] >= goal[user] for user in goal), "all users to go on")
+        """Wait until every worker has completed this many more steps."""
+        goal = {worker: completed + steps for worker, completed in self._steps.items()}
+        wait_until(lambda: all(self._steps[worker] >= goal[worker] for worker in goal), "all workers to make progress")
 
     def assert_nothing_is_lost(self) -> None:
-        """All that was acknowledged is there, and nothing was counted twice."""
+        """Assert that every acknowledged write is readable, and that no increment was applied twice."""
         with kvstore.connect(self._cluster.endpoints, timeout=TIMEOUT_S) as client:
             for level in LEVELS:
                 keys = [key for key in self._written if key.startswith(f"new/{level}/")]
@@ -83,18 +83,20 @@ class SteadyLoad:
                 for start in range(0, len(keys), 1_000):
                     some = keys[start : start + 1_000]
                     found = client.batch([kvstore.Get(key) for key in some], consistency="weak", r="all")
-                    assert [getattr(one, "value", one) for one in found] == [self._written[key] for key in some]
-            total = sum(_number(client.get(f"count/{place}")) for place in range(HOT_KEYS))
-        unknown = sum(user.startswith("count") for user, _ in self.errors)
+                    assert [getattr(result, "value", result) for result in found] == [
+                        self._written[key] for key in some
+                    ]
+            total = sum(_number(client.get(f"count/{index}")) for index in range(HOT_KEYS))
+        unknown = sum(worker.startswith("count") for worker, _ in self.errors)
         assert len(self._counted) <= total <= len(self._counted) + unknown
 
-    def _run(self, user: str, step: Step) -> None:
+    def _run(self, worker: str, step: Step) -> None:
         while not self._stopped.wait(PAUSE_S):
             try:
                 step(next(self._numbers))
             except (kvstore.KvstoreError, NoResponse, RequestFailed) as error:
-                self.errors.append((user, error))
-            self._steps[user] += 1
+                self.errors.append((worker, error))
+            self._steps[worker] += 1
 
     def _write_new(self, client: kvstore.Client, level: Consistency, number: int) -> None:
         key = f"new/{level}/{number}"
@@ -118,18 +120,18 @@ class SteadyLoad:
     def _send_plain_http(self, client: Client, number: int) -> None:
         for level in LEVELS:
             key = f"hot/{level}/{number % HOT_KEYS}"
-            for ask in (partial(client.put, key, b"plain"), partial(client.get, key)):
-                looked_s = time.monotonic()
+            for send in (partial(client.put, key, b"plain"), partial(client.get, key)):
+                checked_s = time.monotonic()
                 if not _is_ready(client):
                     return
                 try:
-                    answer = ask(consistency=level, timeout=f"{TIMEOUT_S:g}s")
+                    response = send(consistency=level, timeout=f"{TIMEOUT_S:g}s")
                 except NoResponse:
-                    if time.monotonic() - looked_s > NOTICE_S:  # a busy machine: what it had heard was too old
+                    if time.monotonic() - checked_s > NOTICE_S:  # The readiness check is outdated on a busy machine.
                         return
                     raise
-                if answer.status not in {200, 404}:
-                    raise RequestFailed(f"{key}: {answer}")
+                if response.status not in {200, 404}:
+                    raise RequestFailed(f"{key}: {response}")
 
 
 def _is_ready(client: Client) -> bool:

@@ -1,4 +1,4 @@
-"""Streams of writes that go on while nodes are killed and paused, and what their writers were told."""
+"""Writers that keep writing while nodes are killed or paused, and checks that no acknowledged write was lost."""
 
 from __future__ import annotations
 
@@ -13,47 +13,47 @@ from tests.support.http_client import Client, HttpResponse, NoResponse, kv_path,
 
 REQUEST_TIMEOUT = "2s"
 PAUSE_S = 0.02
-"""After a write that was not acknowledged, so that a writer whose nodes are all dead does not spin."""
+"""The pause after a failed write, so that a writer does not spin while all its nodes are down."""
 
 
 @dataclass
 class WriteHistory:
-    """What the only writer of one key was told of its writes, each with a value of its own."""
+    """The outcomes of one writer's writes to one key. Each write has a unique value."""
 
     key: str
     acknowledged: dict[str, bytes] = field(default_factory=dict)
-    """Version -> value."""
+    """The value of each acknowledged write, by version."""
     last: bytes | None = None
-    """The value that was acknowledged last."""
+    """The value of the most recent acknowledged write."""
     unknown: set[bytes] = field(default_factory=set)
     rejected: set[bytes] = field(default_factory=set)
     unexpected: list[str] = field(default_factory=list)
-    """Answers that no fault excuses."""
+    """Error responses that a crash, pause or partition does not explain."""
 
-    def record(self, value: bytes, answer: HttpResponse) -> None:
-        """Takes down one answer."""
-        if answer.status == 200:
-            self.acknowledged[answer.version] = value
+    def record(self, value: bytes, response: HttpResponse) -> None:
+        """Record the response to the write of this value."""
+        if response.status == 200:
+            self.acknowledged[response.version] = value
             self.last = value
-        elif answer.status == 504 and answer.json()["outcome"] == "unknown":
+        elif response.status == 504 and response.json()["outcome"] == "unknown":
             self.unknown.add(value)
-        elif answer.status == 503 and answer.json()["outcome"] == "not-applied":
+        elif response.status == 503 and response.json()["outcome"] == "not-applied":
             self.rejected.add(value)
         else:
-            self.unexpected.append(str(answer))
+            self.unexpected.append(str(response))
 
     def may_be_read(self, value: bytes) -> bool:
-        """Whether a strong read may find this value once the writer of strong writes has ended."""
+        """Return whether a strong read may return this value after a writer of strong writes has stopped."""
         return value == self.last or value in self.unknown
 
     @property
     def newest(self) -> str:
-        """The highest version that was acknowledged."""
+        """The highest acknowledged version."""
         return max(self.acknowledged, default="")
 
 
 class WriteStream:
-    """One writer per key, each writing without end, each time through the next node. A context manager."""
+    """A context manager that runs one writer thread per key. Each writer sends its writes to the nodes in rotation."""
 
     def __init__(self, addresses: Sequence[str], keys: Iterable[str], **query: str | int) -> None:
         self._addresses = addresses
@@ -61,8 +61,8 @@ class WriteStream:
         self._stopped = threading.Event()
         self.histories = {key: WriteHistory(key) for key in keys}
         self._threads = [
-            threading.Thread(target=self._write, args=(told, number), daemon=True)
-            for number, told in enumerate(self.histories.values())
+            threading.Thread(target=self._write, args=(history, number), daemon=True)
+            for number, history in enumerate(self.histories.values())
         ]
 
     def __enter__(self) -> WriteStream:
@@ -78,45 +78,47 @@ class WriteStream:
             thread.join()
 
     def wait_acknowledged(self, count: int) -> None:
-        """Waits until every writer has had that many more writes acknowledged."""
-        goals = {key: len(told.acknowledged) + count for key, told in self.histories.items()}
+        """Wait until every writer has had `count` more writes acknowledged."""
+        goals = {key: len(history.acknowledged) + count for key, history in self.histories.items()}
         wait_until(
             lambda: all(len(self.histories[key].acknowledged) >= goal for key, goal in goals.items()),
             f"{count} more acknowledged writes on each of {', '.join(goals)}",
         )
 
-    def _write(self, told: WriteHistory, first: int) -> None:
+    def _write(self, history: WriteHistory, first: int) -> None:
         clients = [Client(address) for address in self._addresses]
         for number in itertools.count():
             if self._stopped.is_set():
                 break
-            value = f"{told.key} #{number}".encode()
+            value = f"{history.key} #{number}".encode()
             try:
-                answer = clients[(first + number) % len(clients)].call("PUT", kv_path(told.key, **self._query), value)
+                response = clients[(first + number) % len(clients)].call(
+                    "PUT", kv_path(history.key, **self._query), value
+                )
             except NoResponse as error:
-                (told.unknown if error.sent else told.rejected).add(value)
+                (history.unknown if error.sent else history.rejected).add(value)
                 self._stopped.wait(PAUSE_S)
                 continue
-            told.record(value, answer)
-            if answer.status != 200:
+            history.record(value, response)
+            if response.status != 200:
                 self._stopped.wait(PAUSE_S)
         for client in clients:
             client.close()
 
 
-def check_strong(client: Client, told: WriteHistory) -> None:
-    """A strong read through this node shows what was acknowledged last, or what nobody knows of; nothing refused."""
-    assert not told.unexpected, told.unexpected[0]
-    read = until_ok(lambda: client.get(told.key))
-    assert told.may_be_read(read.body), (read.body, told.last, sorted(told.unknown)[-3:])
-    assert read.body not in told.rejected
-    assert read.version >= told.newest
+def check_strong(client: Client, history: WriteHistory) -> None:
+    """Assert that a strong read returns the last acknowledged write, or a write whose outcome is unknown."""
+    assert not history.unexpected, history.unexpected[0]
+    read = until_ok(lambda: client.get(history.key))
+    assert history.may_be_read(read.body), (read.body, history.last, sorted(history.unknown)[-3:])
+    assert read.body not in history.rejected
+    assert read.version >= history.newest
 
 
-def check_weak(client: Client, told: WriteHistory) -> None:
-    """The newest of what all replicas hold is nothing older than what was acknowledged."""
-    assert not told.unexpected, told.unexpected[0]
-    read = until_ok(lambda: client.get(told.key, consistency="weak", r="all"))
-    assert read.version >= told.newest, (told.key, read.version, told.newest, read.body, told.last)
-    assert read.body == told.acknowledged.get(read.version, read.body)
-    assert read.body not in told.rejected
+def check_weak(client: Client, history: WriteHistory) -> None:
+    """Assert that a weak read of all replicas returns nothing older than the newest acknowledged write."""
+    assert not history.unexpected, history.unexpected[0]
+    read = until_ok(lambda: client.get(history.key, consistency="weak", r="all"))
+    assert read.version >= history.newest, (history.key, read.version, history.newest, read.body, history.last)
+    assert read.body == history.acknowledged.get(read.version, read.body)
+    assert read.body not in history.rejected

@@ -27,7 +27,7 @@ def test_dev_comes_up_says_how_to_talk_to_it_and_keeps_its_data(dev: Dev) -> Non
     nodes = dev.nodes()
     assert [node["http"] for node in nodes.values()] == [f"http://127.0.0.1:{dev.base_port + i}" for i in range(3)]
     assert [node["peer"] for node in nodes.values()] == [f"127.0.0.1:{dev.base_port + 100 + i}" for i in range(3)]
-    assert [Path(node["data"]) for node in nodes.values()] == [dev.folder / name for name in ("n1", "n2", "n3")]
+    assert [Path(node["data"]) for node in nodes.values()] == [dev.directory / name for name in ("n1", "n2", "n3")]
     wait_until(lambda: dev.out.read_text().count("curl") == 3, "three curls")
     for node in nodes.values():
         single = Cli([node["http"]])
@@ -38,7 +38,7 @@ def test_dev_comes_up_says_how_to_talk_to_it_and_keeps_its_data(dev: Dev) -> Non
 
     assert dev.end(signal.SIGINT) == 0, dev.err.read_text()
     assert all_gone(pids)
-    assert not (dev.folder / "cluster.json").exists()
+    assert not (dev.directory / "cluster.json").exists()
 
     dev.start()
     keys = dev.cli()("list", "via/", "--values").json()["keys"]
@@ -78,19 +78,19 @@ def test_a_data_folder_that_vanishes_ends_dev_with_one_line(dev: Dev) -> None:
     assert "One node is ready after" in dev.out.read_text()
     assert "Its data is in" in dev.out.read_text()
     pids = [node["pid"] for node in dev.nodes().values()]
-    shutil.rmtree(dev.folder)
+    shutil.rmtree(dev.directory)
     os.kill(pids[0], signal.SIGKILL)
     assert dev.process.wait(60) == 1
     last = dev.err.read_text().splitlines()[-1]
     assert "Cannot restart n1" in last
     assert "The other nodes were stopped" in last
-    assert str(dev.folder) in last
+    assert str(dev.directory) in last
     assert "unexpected" not in dev.err.read_text().lower()
 
 
 def test_a_start_that_is_interrupted_ends_quietly(dev: Dev) -> None:
     dev.spawn()
-    wait_until((dev.folder / "n3" / "node.log").exists, "the nodes to be started")
+    wait_until((dev.directory / "n3" / "node.log").exists, "the nodes to be started")
     assert dev.end(signal.SIGINT) == 0, dev.err.read_text()
     assert dev.err.read_text() == "kvstore dev: stopping the nodes\n"
 
@@ -103,13 +103,13 @@ def test_a_port_in_use_is_told_and_nothing_is_left_running(dev: Dev) -> None:
     assert f"port {dev.base_port + 101}" in said
     assert "Nothing was started" in said
     assert "Traceback" not in said
-    assert not dev.folder.exists()
+    assert not dev.directory.exists()
 
 
 def test_a_node_that_can_not_start_ends_all_and_its_last_words_are_shown(dev: Dev) -> None:
-    dev.folder.mkdir()
-    (dev.folder / "n2").mkdir()
-    with contextlib.closing(sqlite3.connect(dev.folder / "n2" / "kvstore.db")) as database:
+    dev.directory.mkdir()
+    (dev.directory / "n2").mkdir()
+    with contextlib.closing(sqlite3.connect(dev.directory / "n2" / "kvstore.db")) as database:
         database.execute(f"PRAGMA application_id = {APPLICATION_ID}")
         database.execute(f"PRAGMA user_version = {MEMBERS_CHANGED_VERSION + 1}")
         database.execute("CREATE TABLE of_tomorrow (anything)")
@@ -137,8 +137,8 @@ def test_a_folder_keeps_its_layout(dev: Dev) -> None:
 def test_a_copy_becomes_a_cluster_of_its_own_beside_the_first(dev: Dev) -> None:
     dev.start()
     assert dev.cli()("put", "k", "old").code == 0
-    copy = Dev(dev.folder.with_name("copy"), dev.base_port + 20)
-    shutil.copytree(dev.folder, copy.folder, ignore=shutil.ignore_patterns("cluster.json"))
+    copy = Dev(dev.directory.with_name("copy"), dev.base_port + 20)
+    shutil.copytree(dev.directory, copy.directory, ignore=shutil.ignore_patterns("cluster.json"))
     try:
         copy.spawn()
         assert copy.process.wait(60) == 2

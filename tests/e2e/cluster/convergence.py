@@ -1,10 +1,12 @@
-"""Two stories that must end with equal databases, at any size.
+"""Two failure scenarios after which the databases of all replicas must become equal.
 
-    away         a node is killed; keys are written and deleted at all levels through the others; it returns
-    partitioned  one node is cut off; both sides take eventual writes to the same keys; the link heals
+Node outage: a node is killed, keys are written and deleted at all consistency levels through the other nodes, and the
+node restarts.
 
-Nobody reads through the cluster while it converges: the databases themselves are looked at. `make convergence` tells
-both at their full size; the tests tell them smaller.
+Network partition: one node is cut off, both sides accept eventual writes to the same keys, and the network heals.
+
+No client reads while the cluster converges, so read repair cannot help. The database files are compared directly. `make
+convergence` runs both scenarios at full size, and test_convergence.py runs them with fewer keys.
 """
 
 from __future__ import annotations
@@ -26,139 +28,141 @@ import msgspec
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
-from tests.support.http_client import Client
+from tests.support.http_client import JSON, LEVELS, Client
 
 BATCH = 500
-LEVELS = ("strong", "weak", "eventual")
 VALUE_BYTES = 255
-JSON = {"Content-Type": "application/json"}
-Say = Callable[[str], None]
+Report = Callable[[str], None]
 
 
 @dataclass(frozen=True)
-class Result:
-    """How a story ended."""
+class ConvergenceResult:
+    """The outcome of a scenario. `keys` counts all records, and `live` counts those that are not tombstones."""
 
     seconds: float
-    """From the moment at which all nodes could talk again to equal databases."""
+    """The time from the end of the fault until the databases were equal."""
     keys: int
     live: int
 
 
-def dump(folder: Path) -> Iterator[tuple[bytes, int, bytes | None]]:
-    """(key, version, value) of every record of a node, tombstones too, in order; read beside the living node."""
-    with sqlite3.connect(f"file:{folder / 'kvstore.db'}?mode=ro", uri=True) as database:
+def read_records(directory: Path) -> Iterator[tuple[bytes, int, bytes | None]]:
+    """Yield (key, version, value) for each record in a running node's database, including tombstones."""
+    with sqlite3.connect(f"file:{directory / 'kvstore.db'}?mode=ro", uri=True) as database:
         database.execute("PRAGMA query_only = 1")
         yield from database.execute("SELECT key, origin, value FROM records WHERE ballot > 0 ORDER BY key")
     database.close()
 
 
-def digest(folder: Path) -> str:
-    """One word for a whole dump."""
-    whole = sha256()
-    for row in dump(folder):
-        whole.update(repr(row).encode())
-    return whole.hexdigest()
+def digest(directory: Path) -> str:
+    """Return a hash of all records in a node's database."""
+    hasher = sha256()
+    for row in read_records(directory):
+        hasher.update(repr(row).encode())
+    return hasher.hexdigest()
 
 
-def is_written_out(folder: Path) -> bool:
-    """Whether the table holds all that the node does."""
-    with closing(sqlite3.connect(f"file:{folder / 'kvstore.db'}?mode=ro", uri=True)) as connection:
+def is_journal_empty(directory: Path) -> bool:
+    """Return whether the node's state journal is empty, so that the records table has all of the node's data."""
+    with closing(sqlite3.connect(f"file:{directory / 'kvstore.db'}?mode=ro", uri=True)) as connection:
         return bool(connection.execute("SELECT NOT EXISTS (SELECT 1 FROM state_journal)").fetchone()[0])
 
 
 def are_equal(cluster: ClusterHarness) -> bool:
-    """Whether all nodes hold the same. A row in the journal of states would be a row that nobody sees."""
-    if not all(is_written_out(cluster.data(name)) for name in cluster.names):
+    """Return whether all nodes store the same records. dump() cannot see the state journal, so that must be empty."""
+    if not all(is_journal_empty(cluster.data(name)) for name in cluster.names):
         return False
     return len({digest(cluster.data(name)) for name in cluster.names}) == 1
 
 
 def write_all(client: Client, operations: Sequence[dict[str, Any]], level: str, **query: str | int) -> None:
-    """Sends the operations in batches; what is not acknowledged is tried again, for 503 and 504 are honest answers."""
+    """Send the operations in batches, and retry each operation that fails with 503 or 504."""
     todo = list(operations)
     deadline = time.monotonic() + 120
     while todo:
-        some = todo[:BATCH]
+        batch = todo[:BATCH]
         todo = todo[BATCH:]
-        body = msgspec.json.encode({"operations": some})
-        asked = urlencode({"consistency": level, "timeout": "10s", **query})
-        answer = client.call("POST", f"/v1/batch?{asked}", body, JSON)
-        assert answer.status == 200, answer
-        results = answer.json()["results"]
-        refused = [operation for operation, result in zip(some, results, strict=True) if result["status"] != 200]
+        body = msgspec.json.encode({"operations": batch})
+        query_string = urlencode({"consistency": level, "timeout": "10s", **query})
+        response = client.call("POST", f"/v1/batch?{query_string}", body, JSON)
+        assert response.status == 200, response
+        results = response.json()["results"]
+        failed = [operation for operation, result in zip(batch, results, strict=True) if result["status"] != 200]
         assert all(result["status"] in (200, 503, 504) for result in results), results
-        assert time.monotonic() < deadline, f"still refused: {results}"
-        todo += refused
-        time.sleep(0.05 if refused else 0)
+        assert time.monotonic() < deadline, f"writes are still failing: {results}"
+        todo += failed
+        time.sleep(0.05 if failed else 0)
 
 
-def fill(cluster: ClusterHarness, keys: Sequence[str], chance: random.Random) -> None:
-    """Every key is written strongly, through all nodes in turn."""
+def fill(cluster: ClusterHarness, keys: Sequence[str], rng: random.Random) -> None:
+    """Write every key at the strong level, sending the batches to the nodes in rotation."""
     clients = [Client(cluster.http_address(name)) for name in cluster.names]
     for start in range(0, len(keys), BATCH):
-        some = keys[start : start + BATCH]
-        write_all(clients[start // BATCH % len(clients)], [_put(key, chance) for key in some], "strong")
+        batch = keys[start : start + BATCH]
+        write_all(clients[start // BATCH % len(clients)], [_put(key, rng) for key in batch], "strong")
     for client in clients:
         client.close()
 
 
-def away(cluster: ClusterHarness, keys: int, changes: int, *, seed: int, limit_s: float, say: Say) -> Result:
-    """Kills the last node, changes keys at all levels through the others, starts it again."""
-    chance = random.Random(seed)
+def node_outage(
+    cluster: ClusterHarness, keys: int, changes: int, *, seed: int, limit_s: float, report: Report
+) -> ConvergenceResult:
+    """Kill the last node, change keys at all levels through the others, restart it, and wait for convergence."""
+    rng = random.Random(seed)
     names = [f"key/{number:07d}" for number in range(keys)]
-    say(f"writing {keys} keys")
-    fill(cluster, names, chance)
+    report(f"writing {keys} keys")
+    fill(cluster, names, rng)
     victim = cluster.names[-1]
-    say(f"killing {victim}, changing {changes} keys through the others")
+    report(f"killing {victim}, changing {changes} keys through the others")
     cluster.kill(victim)
-    changed = chance.sample(names, changes - changes // 4) + [f"new/{number}" for number in range(changes // 4)]
+    changed = rng.sample(names, changes - changes // 4) + [f"new/{number}" for number in range(changes // 4)]
     clients = [Client(cluster.http_address(name)) for name in cluster.others(victim)]
     for number, start in enumerate(range(0, len(changed), BATCH)):
-        some = [_delete(key) if chance.random() < 0.3 else _put(key, chance) for key in changed[start : start + BATCH]]
-        write_all(clients[number % len(clients)], some, LEVELS[number % len(LEVELS)])
+        batch = [_delete(key) if rng.random() < 0.3 else _put(key, rng) for key in changed[start : start + BATCH]]
+        write_all(clients[number % len(clients)], batch, LEVELS[number % len(LEVELS)])
     for client in clients:
         client.close()
-    say(f"starting {victim}")
-    began = time.monotonic()
+    report(f"starting {victim}")
+    started = time.monotonic()
     cluster.restart(victim)
-    return _equal(cluster, began, limit_s)
+    return _wait_until_equal(cluster, started, limit_s)
 
 
-def partitioned(cluster: ProxiedCluster, keys: int, changes: int, *, seed: int, limit_s: float, say: Say) -> Result:
-    """Cuts the first node off, writes the same keys eventually on both sides, heals."""
-    chance = random.Random(seed)
+def network_partition(
+    cluster: ProxiedCluster, keys: int, changes: int, *, seed: int, limit_s: float, report: Report
+) -> ConvergenceResult:
+    """Cut off the first node, send eventual writes of the same keys to both sides, heal, and wait for convergence."""
+    rng = random.Random(seed)
     names = [f"key/{number:07d}" for number in range(keys)]
-    say(f"writing {keys} keys")
-    fill(cluster, names, chance)
-    alone = cluster.names[0]
+    report(f"writing {keys} keys")
+    fill(cluster, names, rng)
+    isolated = cluster.names[0]
     others = cluster.names[1:]
-    say(f"cutting {alone} off, writing {changes} keys on both sides")
-    cluster.cut([alone], others)
-    changed = chance.sample(names, changes)
-    sides = [Client(cluster.http_address(name)) for name in (alone, others[0])]
+    report(f"cutting {isolated} off, writing {changes} keys on both sides")
+    cluster.cut([isolated], others)
+    changed = rng.sample(names, changes)
+    sides = [Client(cluster.http_address(name)) for name in (isolated, others[0])]
     for start in range(0, len(changed), BATCH):
         for side in sides:
-            some = changed[start : start + BATCH]
-            operations = [_delete(key) if chance.random() < 0.3 else _put(key, chance) for key in some]
+            batch = changed[start : start + BATCH]
+            operations = [_delete(key) if rng.random() < 0.3 else _put(key, rng) for key in batch]
             write_all(side, operations, "eventual")
     for side in sides:
         side.close()
-    say("healing")
-    began = time.monotonic()
+    report("healing")
+    started = time.monotonic()
     cluster.heal()
-    return _equal(cluster, began, limit_s)
+    return _wait_until_equal(cluster, started, limit_s)
 
 
-def _equal(cluster: ClusterHarness, began: float, limit_s: float) -> Result:
+def _wait_until_equal(cluster: ClusterHarness, started: float, limit_s: float) -> ConvergenceResult:
     wait_until(lambda: are_equal(cluster), "equal databases", limit_s)
-    seconds = time.monotonic() - began
-    rows = list(dump(cluster.data(cluster.names[0])))
-    return Result(seconds, len(rows), sum(value is not None for _, _, value in rows))
+    seconds = time.monotonic() - started
+    rows = list(read_records(cluster.data(cluster.names[0])))
+    return ConvergenceResult(seconds, len(rows), sum(value is not None for _, _, value in rows))
 
 
-def _put(key: str, chance: random.Random) -> dict[str, Any]:
-    return {"op": "put", "key": key, "value": chance.randbytes(VALUE_BYTES // 2).hex()}
+def _put(key: str, rng: random.Random) -> dict[str, Any]:
+    return {"op": "put", "key": key, "value": rng.randbytes(VALUE_BYTES // 2).hex()}
 
 
 def _delete(key: str) -> dict[str, Any]:
@@ -166,7 +170,7 @@ def _delete(key: str) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Both stories at full size."""
+    """Run both scenarios at full size."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--changes", type=int, default=20_000)
@@ -174,16 +178,16 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000)
     arguments = parser.parse_args()
     print(f"seed {arguments.seed}")
-    for story, kind in ((away, ClusterHarness), (partitioned, ProxiedCluster)):
-        print(f"-- {story.__name__}", flush=True)
-        with tempfile.TemporaryDirectory() as folder, kind(Path(folder)) as cluster:
-            result = story(  # type: ignore[operator]
+    for scenario, cluster_class in ((node_outage, ClusterHarness), (network_partition, ProxiedCluster)):
+        print(f"-- {scenario.__name__}", flush=True)
+        with tempfile.TemporaryDirectory() as directory, cluster_class(Path(directory)) as cluster:
+            result = scenario(
                 cluster,
                 arguments.keys,
                 arguments.changes,
                 seed=arguments.seed,
                 limit_s=arguments.limit,
-                say=lambda text: print(f"   {text}", flush=True),
+                report=lambda text: print(f"   {text}", flush=True),
             )
         print(f"   equal after {result.seconds:.1f} s: {result.keys} records, {result.live} of them values", flush=True)
 

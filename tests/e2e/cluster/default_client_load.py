@@ -1,8 +1,8 @@
-"""A program that loads a cluster through the Python client with its defaults. Its arguments are the endpoints.
+"""A program that puts load on a cluster through the Python client with default settings. Its arguments are endpoints.
 
-It uses only what commit 4ccdb3c has, so that tests can run it with that client too. For each line on its input, it
-waits until every user has made some more calls, and prints the errors so far as one line of JSON. When its input ends,
-it checks that no write was lost or applied twice.
+The program uses only the client API of commit 4ccdb3c, so that tests can also run it with that older client. For each
+line on standard input, it waits until every worker has made some more calls, and prints the errors so far as one line
+of JSON. When its input ends, it checks that no write was lost or applied twice.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from concurrent.futures import ThreadPoolExecutor
 import kvstore
 
 KEYS = 6
+"""Six keys are enough for each of three nodes to be the primary of some."""
 CALLS = 6
 PAUSE_S = 0.01
-"""Six keys are enough for each of three nodes to be the primary of some."""
 
 
-class Load:
-    """Each user has a thread, and all share one client."""
+class ClientLoad:
+    """A workload with one worker thread for each kind of operation. All workers share one client."""
 
     def __init__(self, client):
         self.client = client
         self.prefix = secrets.token_hex(4)
-        self.users = (self.put, self.incr, self.getset, self.transaction, self.lock)
-        self.calls = dict.fromkeys((user.__name__ for user in self.users), 0)
+        self.workers = (self.put, self.incr, self.getset, self.transaction, self.lock)
+        self.calls = dict.fromkeys((worker.__name__ for worker in self.workers), 0)
         self.errors = []
         self.changed = threading.Condition()
-        self.over = threading.Event()
+        self.stopped = threading.Event()
 
     def key(self, name, number):
         return f"{self.prefix}/{name}/{number % KEYS}"
@@ -54,11 +54,11 @@ class Load:
         with self.client.lock(self.key("lock", number), ttl=60, wait=30):
             pass
 
-    def run(self, user):
-        name = user.__name__
-        while not self.over.wait(PAUSE_S):
+    def run(self, worker):
+        name = worker.__name__
+        while not self.stopped.wait(PAUSE_S):
             try:
-                user(self.calls[name])
+                worker(self.calls[name])
             except (kvstore.KvstoreError, AssertionError) as error:
                 self.errors.append((name, type(error).__name__, str(error)))
             with self.changed:
@@ -78,23 +78,23 @@ class Load:
         assert self.total("transaction") == self.total("copy")
         assert "AssertionError" not in [kind for _, kind, _ in self.errors], self.errors
         for name in ("incr", "transaction"):
-            failed = [kind for user, kind, _ in self.errors if user == name]
+            failed = [kind for worker, kind, _ in self.errors if worker == name]
             acknowledged = self.calls[name] - len(failed)
             assert acknowledged <= self.total(name) <= acknowledged + failed.count("OutcomeUnknown")
 
 
 def main(endpoints):
     with kvstore.connect(endpoints, timeout=30) as client, ThreadPoolExecutor(8) as pool:
-        load = Load(client)
-        running = [pool.submit(load.run, user) for user in load.users]
+        load = ClientLoad(client)
+        running = [pool.submit(load.run, worker) for worker in load.workers]
         try:
             for _ in sys.stdin:
                 load.wait_for_calls()
                 print(json.dumps(load.errors), flush=True)
         finally:
-            load.over.set()
-        for user in running:
-            user.result()
+            load.stopped.set()
+        for worker in running:
+            worker.result()
         load.check()
 
 

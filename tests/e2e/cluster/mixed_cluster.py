@@ -15,15 +15,15 @@ import pytest
 from kvstore.tools.local.node_process import die_with_parent_hook
 from tests.support.cluster_harness import ClusterHarness, clean_environment
 from tests.support.forked import ForkedProcess
-from tests.support.http_client import Client, HttpResponse, wait_all_alive
+from tests.support.http_client import JSON, Client, HttpResponse, wait_all_alive
 from tests.support.repository import ROOT
 
 
 class MixedCluster(ClusterHarness):
-    """Those that are in `old` start as the released program."""
+    """A cluster in which the nodes named in `old` start from the source of an older release. At first, all nodes do."""
 
-    def __init__(self, folder: Path, source: Path, module: str = "cli") -> None:
-        super().__init__(folder)
+    def __init__(self, directory: Path, source: Path, module: str = "cli") -> None:
+        super().__init__(directory)
         self._source = source
         self._module = module
         self.old = set(self.names)
@@ -43,7 +43,7 @@ class MixedCluster(ClusterHarness):
         self._processes[name] = cast(ForkedProcess, process)
 
     def switch_release(self, name: str) -> None:
-        """Restarts the node as the other program."""
+        """Restart the node, upgrading it if it ran the older release and downgrading it otherwise."""
         assert self.terminate(name) == 0
         self.old ^= {name}
         self.restart(name)
@@ -51,21 +51,21 @@ class MixedCluster(ClusterHarness):
             with closing(Client(self.http_address(observer))) as client:
                 wait_all_alive({observer: client})
 
-    def call_cluster_api(self, method: str, what: str, **body: object) -> HttpResponse:
-        """Asks n1 about a change of members."""
+    def call_cluster_api(self, method: str, endpoint: str, **body: object) -> HttpResponse:
+        """Send a request for /v1/cluster/ENDPOINT to n1. The keyword arguments become the JSON body."""
         with closing(Client(self.http_address("n1"))) as client:
             content = json.dumps(body).encode() if body else None
-            return client.call(method, f"/v1/cluster/{what}", content, {"Content-Type": "application/json"})
+            return client.call(method, f"/v1/cluster/{endpoint}", content, JSON)
 
 
-def unpack_release(release: str, folder: Path) -> Path:
-    """Unpack the source of that commit below the folder, or skip the test."""
+def unpack_release(release: str, directory: Path) -> Path:
+    """Unpack the source of a commit under the directory, and return its path. Skip the test if git lacks the commit."""
     git = ["git", "-C", str(ROOT)]
-    source = folder / "release"
+    source = directory / "release"
     try:
         subprocess.run([*git, "cat-file", "-e", f"{release}^{{commit}}"], check=True)
     except (FileNotFoundError, subprocess.CalledProcessError):
-        pytest.skip(f"git has no commit {release} here, which is the released program")
+        pytest.skip(f"this git checkout does not have the older release, commit {release}")
     source.mkdir()
     archive = subprocess.check_output([*git, "archive", release, "cli", "cluster", "kvstore", "storage"])
     subprocess.run(["tar", "-x", "-C", str(source)], input=archive, check=True)

@@ -6,6 +6,7 @@ from tests.support.http_client import Client, NoResponse
 
 
 def is_up(client: Client) -> bool:
+    """Return whether the node responds to its liveness probe."""
     try:
         return client.call("GET", "/livez").status == 200
     except NoResponse:
@@ -13,14 +14,14 @@ def is_up(client: Client) -> bool:
 
 
 def unready_reasons(client: Client) -> str:
-    """Why the node is not ready; empty when it is."""
-    answer = client.call("GET", "/readyz")
-    assert answer.status == (503 if answer.json()["reasons"] else 200)
-    return "; ".join(answer.json()["reasons"])
+    """Return the reasons why the node is not ready, or an empty string if it is ready."""
+    response = client.call("GET", "/readyz")
+    assert response.status == (503 if response.json()["reasons"] else 200)
+    return "; ".join(response.json()["reasons"])
 
 
 def health_flags(client: Client, name: str) -> str:
-    """What stands against a member, as this node sees it."""
+    """Return the named member's health flags as the client's node sees them, joined into one string."""
     members = client.call("GET", "/v1/cluster").json()["members"]
     return "; ".join(next(member["unfit"] for member in members if member["name"] == name))
 

@@ -1,4 +1,4 @@
-"""Nodes whose wall clock is wrong (bent by a file), among others whose clock is right."""
+"""Tests of a cluster in which one node's wall clock is wrong."""
 
 from __future__ import annotations
 
@@ -10,53 +10,54 @@ import pytest
 from tests.e2e.cluster.node_status import health_flags, is_up, metric, unready_reasons
 from tests.e2e.cluster.skewed_cluster import SkewedCluster
 from tests.support.cluster_harness import wait_until
-from tests.support.http_client import Client, until_ok, wait_all_alive
+from tests.support.http_client import JSON, LEVELS, Client, until_ok, wait_all_alive
 from tests.support.write_stream import WriteStream, check_strong, check_weak
 
 HOUR_MS = 3_600_000
-LEVELS = ("strong", "weak", "eventual")
 TIMEOUT = "20s"
-"""Of requests that must not fail: far above what they take, so that a busy machine decides nothing."""
+"""The timeout for requests that must succeed. It is long so that a busy machine cannot fail a test."""
 
 
 @pytest.fixture(scope="module")
 def cluster3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SkewedCluster]:
-    """Three nodes, shared by the tests of this module: leave all of them running, ready and with the right time."""
+    """Start three nodes that this module's tests share. Each test must leave them ready and with correct clocks."""
     with SkewedCluster(tmp_path_factory.mktemp("clocks")) as cluster:
         yield cluster
 
 
-def wait_well(clients: dict[str, Client]) -> None:
-    """Waits until nothing stands against anybody."""
+def wait_all_healthy(clients: dict[str, Client]) -> None:
+    """Wait until every node is ready and sees all members as alive and healthy."""
     wait_all_alive(clients)
     for name, client in clients.items():
-        wait_until(lambda client=client: not unready_reasons(client), f"{name} to be ready")  # type: ignore[misc]
+        wait_until(lambda client=client: not unready_reasons(client), f"{name} to be ready")
         for other in clients:
-            wait_until(lambda client=client, other=other: not health_flags(client, other), f"{name} to trust {other}")  # type: ignore[misc]
+            wait_until(
+                lambda client=client, other=other: not health_flags(client, other), f"{name} to see {other} as healthy"
+            )
 
 
-def check_refused(clients: dict[str, Client], words: str) -> None:
-    """n1 refuses writes, says why, and still reads; the others say so of it, too."""
+def check_n1_rejects_writes(clients: dict[str, Client], words: str) -> None:
+    """Assert that n1 rejects writes because of its clock but still serves reads, and that its peers report the skew."""
     n1 = clients["n1"]
     wait_until(lambda: words in unready_reasons(n1), "n1 to say that its clock is off")
     for level in LEVELS:
-        for refused in (n1.put("refused", b"x", consistency=level), n1.delete("refused", consistency=level)):
-            problem = refused.json()
-            assert (refused.status, problem["code"], problem["outcome"]) == (503, "quorum-unavailable", "not-applied")
+        for rejected in (n1.put("refused", b"x", consistency=level), n1.delete("refused", consistency=level)):
+            problem = rejected.json()
+            assert (rejected.status, problem["code"], problem["outcome"]) == (503, "quorum-unavailable", "not-applied")
             assert words in problem["detail"]
     batch = n1.call(
         "POST", "/v1/batch", b'{"operations": [{"op": "put", "key": "refused", "value": "x"}]}',
-        {"Content-Type": "application/json"},
+        JSON,
     )  # fmt: skip
     assert (batch.json()["results"][0]["status"], batch.json()["results"][0]["outcome"]) == (503, "not-applied")
     assert metric(n1, "kvstore_clock_refused") == 1
     for name in ("n2", "n3"):
-        wait_until(lambda name=name: "n1 is off" in health_flags(clients[name], "n1"), f"{name} to see it")  # type: ignore[misc]
+        wait_until(lambda name=name: "n1 is off" in health_flags(clients[name], "n1"), f"{name} to see the skew")
         assert abs(metric(clients[name], 'kvstore_clock_offset_seconds{peer="n1"}')) > 5
-        written = until_ok(lambda name=name: clients[name].put("seen", name.encode(), timeout=TIMEOUT))  # type: ignore[misc]
+        written = until_ok(lambda name=name: clients[name].put("seen", name.encode(), timeout=TIMEOUT))
         assert written.replicas == ["n2", "n3"]
         for level in LEVELS:
-            read = until_ok(lambda level=level: n1.get("seen", consistency=level, r=2, timeout=TIMEOUT))  # type: ignore[misc]
+            read = until_ok(lambda level=level: n1.get("seen", consistency=level, r=2, timeout=TIMEOUT))
             assert (read.body, read.replicas) == (name.encode(), ["n2", "n3"])
     assert clients["n2"].get("refused").status == 404
 
@@ -64,10 +65,10 @@ def check_refused(clients: dict[str, Client], words: str) -> None:
 @pytest.mark.parametrize(
     ("offset_ms", "words"), [(HOUR_MS, "s ahead of n2"), (-HOUR_MS, "s behind n2")], ids=["ahead", "behind"]
 )
-def test_an_hour_off_while_it_runs(
+def test_node_rejects_writes_while_its_clock_is_an_hour_off(
     cluster3: SkewedCluster, clients: dict[str, Client], offset_ms: int, words: str
 ) -> None:
-    wait_well(clients)
+    wait_all_healthy(clients)
     good = [cluster3.http_address(name) for name in ("n2", "n3")]
     keys = [f"good/{offset_ms}/{number}" for number in range(3)]
     with (
@@ -76,51 +77,55 @@ def test_an_hour_off_while_it_runs(
     ):
         strong.wait_acknowledged(3)
         cluster3.set_clock_offset("n1", offset_ms)
-        check_refused(clients, words)
+        check_n1_rejects_writes(clients, words)
         strong.wait_acknowledged(20)
         weak.wait_acknowledged(20)
         cluster3.set_clock_offset("n1", 0)
-        wait_well(clients)
+        wait_all_healthy(clients)
         strong.wait_acknowledged(3)
         weak.wait_acknowledged(3)
     for level in LEVELS:
         until_ok(
             lambda level=level: clients["n1"].put("again", level.encode(), consistency=level, w=3, timeout=TIMEOUT)
-        )  # type: ignore[misc]
-    for told in strong.histories.values():
+        )
+    for history in strong.histories.values():
         for client in clients.values():
-            check_strong(client, told)
-    for told in weak.histories.values():
-        check_weak(clients["n1"], told)
+            check_strong(client, history)
+    for history in weak.histories.values():
+        check_weak(clients["n1"], history)
     log = cluster3.log("n1")
     assert "this node's wall clock is off, so it rejects writes" in log
     assert "this node's wall clock is right again" in log
     assert "a peer's wall clock is off, so its writes are rejected" in cluster3.log("n2")
 
 
-def test_an_hour_off_at_the_start(cluster3: SkewedCluster, clients: dict[str, Client]) -> None:
-    wait_well(clients)
+def test_node_that_starts_an_hour_ahead_rejects_writes_until_its_clock_is_corrected(
+    cluster3: SkewedCluster, clients: dict[str, Client]
+) -> None:
+    wait_all_healthy(clients)
     cluster3.kill("n1")
     cluster3.set_clock_offset("n1", HOUR_MS)
     cluster3.spawn("n1")
-    wait_until(lambda: is_up(clients["n1"]), "n1 to answer")
-    check_refused(clients, "s ahead of n2")
+    wait_until(lambda: is_up(clients["n1"]), "n1 to respond")
+    check_n1_rejects_writes(clients, "s ahead of n2")
     assert "clock skew is being injected for a test" in cluster3.log("n1")
     cluster3.set_clock_offset("n1", 0)
-    wait_well(clients)
+    wait_all_healthy(clients)
     written = clients["n1"].put("fresh", b"sane", w=3, timeout=TIMEOUT)
     assert written.status == 200
     n2 = clients["n2"].put("fresh/2", b"sane", consistency="weak", w=3, timeout=TIMEOUT)
-    assert int(written.version, 16) >> 22 < (int(n2.version, 16) >> 22) + HOUR_MS // 2, "its ballots follow its clock"
+    assert int(written.version, 16) >> 22 < (int(n2.version, 16) >> 22) + HOUR_MS // 2, "n1's versions are still ahead"
 
 
-def test_a_step_that_is_allowed_loses_and_stops_nothing(cluster3: SkewedCluster, clients: dict[str, Client]) -> None:
-    wait_well(clients)
-    everybody = [cluster3.http_address(name) for name in cluster3.names]
+def test_clock_jump_within_the_allowed_skew_causes_no_error_and_no_data_loss(
+    cluster3: SkewedCluster, clients: dict[str, Client]
+) -> None:
+    wait_all_healthy(clients)
+    addresses = [cluster3.http_address(name) for name in cluster3.names]
     with (
-        WriteStream(everybody, [f"step/strong/{number}" for number in range(3)], timeout=TIMEOUT) as strong,
+        WriteStream(addresses, [f"step/strong/{number}" for number in range(3)], timeout=TIMEOUT) as strong,
         WriteStream(
-            everybody, [f"step/weak/{number}" for number in range(3)], timeout=TIMEOUT, consistency="weak"
+            addresses, [f"step/weak/{number}" for number in range(3)], timeout=TIMEOUT, consistency="weak"
         ) as weak,
     ):
         for offset_ms in (3_000, -1_000, 0):
@@ -128,18 +133,20 @@ def test_a_step_that_is_allowed_loses_and_stops_nothing(cluster3: SkewedCluster,
             strong.wait_acknowledged(15)
             weak.wait_acknowledged(15)
             assert unready_reasons(clients["n1"]) == ""
-    for told in (*strong.histories.values(), *weak.histories.values()):
-        assert (told.rejected, told.unknown, told.unexpected) == (set(), set(), [])
-    for told in strong.histories.values():
+    for history in (*strong.histories.values(), *weak.histories.values()):
+        assert (history.rejected, history.unknown, history.unexpected) == (set(), set(), [])
+    for history in strong.histories.values():
         for client in clients.values():
-            check_strong(client, told)
-    for told in weak.histories.values():
-        check_weak(clients["n2"], told)
+            check_strong(client, history)
+    for history in weak.histories.values():
+        check_weak(clients["n2"], history)
 
 
-@pytest.mark.parametrize("all_end", [False, True], ids=["they go on", "all are killed"])
-def test_what_was_acknowledged_with_a_wrong_clock_stays_readable_and_writable(tmp_path: Path, all_end: bool) -> None:
-    """Two of three start, an hour apart: nobody can tell who is right, and both take writes. Then the third comes."""
+@pytest.mark.parametrize("restart_all", [False, True], ids=["no restart", "all nodes restart"])
+def test_writes_acknowledged_with_a_wrong_clock_stay_readable_and_can_be_overwritten(
+    tmp_path: Path, restart_all: bool
+) -> None:
+    """Two nodes start an hour apart. Neither can tell which clock is wrong, so both accept writes until n3 starts."""
     cluster = SkewedCluster(tmp_path)
     clients = {name: Client(cluster.http_address(name)) for name in cluster.names}
     try:
@@ -149,7 +156,7 @@ def test_what_was_acknowledged_with_a_wrong_clock_stays_readable_and_writable(tm
         cluster.wait_ready("n1", "n2")
         versions = {
             f"{level}/{number}": until_ok(
-                lambda level=level, number=number: clients["n1"].put(  # type: ignore[misc]
+                lambda level=level, number=number: clients["n1"].put(
                     f"{level}/{number}", b"afar", consistency=level, timeout=TIMEOUT
                 )
             ).version
@@ -157,18 +164,18 @@ def test_what_was_acknowledged_with_a_wrong_clock_stays_readable_and_writable(tm
             for number in range(4)
         }
         cluster.spawn("n3")
-        wait_until(lambda: is_up(clients["n3"]), "n3 to answer")
-        wait_until(lambda: "wall clock is off" in unready_reasons(clients["n1"]), "n1 to be refused")
+        wait_until(lambda: is_up(clients["n3"]), "n3 to respond")
+        wait_until(lambda: "wall clock is off" in unready_reasons(clients["n1"]), "n1 to detect its clock skew")
         cluster.set_clock_offset("n1", 0)
-        if all_end:
+        if restart_all:
             cluster.kill(*cluster.names)
             for name in cluster.names:
                 cluster.spawn(name)
-            wait_until(lambda: all(map(is_up, clients.values())), "all to answer")
-        wait_well(clients)
+            wait_until(lambda: all(map(is_up, clients.values())), "all to respond")
+        wait_all_healthy(clients)
         for key, version in versions.items():
             for client in clients.values():
-                read = until_ok(lambda key=key, client=client: client.get(key, consistency="weak", r=3))  # type: ignore[misc]
+                read = until_ok(lambda key=key, client=client: client.get(key, consistency="weak", r=3))
                 assert (read.body, read.version) == (b"afar", version)
         for number, (key, version) in enumerate(versions.items()):
             newest = version
@@ -176,17 +183,17 @@ def test_what_was_acknowledged_with_a_wrong_clock_stays_readable_and_writable(tm
                 client = clients[cluster.names[(number + step) % 3]]
                 value = f"{key} {step}".encode()
                 written = until_ok(
-                    lambda key=key, client=client, value=value, level=level: client.put(  # type: ignore[misc]
+                    lambda key=key, client=client, value=value, level=level: client.put(
                         key, value, consistency=level, w=2, timeout=TIMEOUT
                     )
                 )
                 assert written.version > newest
                 newest = written.version
                 for reader in clients.values():
-                    read = until_ok(lambda key=key, reader=reader: reader.get(key, timeout=TIMEOUT))  # type: ignore[misc]
+                    read = until_ok(lambda key=key, reader=reader: reader.get(key, timeout=TIMEOUT))
                     assert (read.body, read.version) == (value, newest)
             client = clients[cluster.names[number % 3]]
-            until_ok(lambda key=key, client=client: client.delete(key, consistency=key.split("/")[0], w=2))  # type: ignore[misc]
+            until_ok(lambda key=key, client=client: client.delete(key, consistency=key.split("/")[0], w=2))
             assert [reader.get(key, timeout=TIMEOUT).status for reader in clients.values()] == [404] * 3
     except BaseException:
         print(cluster.logs())

@@ -1,4 +1,4 @@
-"""Eight worker processes increment one counter inside a lock while nodes die and holders are paused."""
+"""Eight worker processes increment one counter under a lock, while nodes crash and lock holders are paused."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from tests.support.cluster_harness import ClusterHarness, clean_environment, wai
 from tests.support.http_client import Client
 
 WORKERS = 8
-KEY_OF = {"plainly": "counter", "under-the-fence": "fenced-counter"}
-"""How the workers read, and the key that they count at."""
+COUNTER_KEYS = {"unfenced": "counter", "fenced": "fenced-counter"}
+"""The counter's key for each read mode of lock_worker.py."""
 TTL_S = 1
 PAUSED_S = 3 * TTL_S + 0.5
-"""Three leases: the one thing here that needs time to pass."""
+"""How long a lock holder stays paused: more than three leases, so that its lease certainly expires."""
 
 
-class Workers:
-    """The processes, and what they have told."""
+class LockWorkers:
+    """The worker processes and their event logs."""
 
-    def __init__(self, folder: Path, cluster: ClusterHarness, reads: str) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, cluster: ClusterHarness, reads: str) -> None:
+        self._folder = directory
         addresses = [cluster.http_address(name) for name in cluster.names]
         self.running = [
             subprocess.Popen(
-                [sys.executable, "-m", "tests.e2e.cluster.lock_worker", str(folder / f"{number}.log"), "the lock/1",
-                 KEY_OF[reads], f"{TTL_S}s", reads, *addresses],
+                [sys.executable, "-m", "tests.e2e.cluster.lock_worker", str(directory / f"{number}.log"), "the lock/1",
+                 COUNTER_KEYS[reads], f"{TTL_S}s", reads, *addresses],
                 stdin=subprocess.PIPE,
                 env=clean_environment(),
             )
@@ -42,23 +42,23 @@ class Workers:
         ]  # fmt: skip
 
     def events(self) -> list[dict[str, Any]]:
-        """All that was told, in the order of time."""
+        """Return the events of all workers in chronological order."""
         lines = [line for log in self._folder.glob("*.log") for line in log.read_text().splitlines()]
         return sorted(map(json.loads, lines), key=lambda event: event["at"])
 
-    def count(self, what: str) -> int:
-        """How often this was told."""
-        return sum(event["what"] == what for event in self.events())
+    def count(self, kind: str) -> int:
+        """Return the number of events of this kind."""
+        return sum(event["kind"] == kind for event in self.events())
 
     def pause_a_holder(self, number: int) -> int:
-        """Lets this worker stop between reading and writing, the next time it holds the lock; its process id."""
+        """Wait until the worker pauses between its read and its write while it holds the lock, and return its pid."""
         (self._folder / f"{number}.pause").touch()
         pid = self.running[number].pid
-        wait_until(lambda: _is_stopped(pid), "a holder to stop")
+        wait_until(lambda: _is_stopped(pid), "a lock holder to pause")
         return pid
 
-    def end(self) -> None:
-        """Lets each finish what it has begun."""
+    def finish(self) -> None:
+        """Let each worker finish its critical section and exit."""
         for worker in self.running:
             if worker.stdin is not None:
                 worker.stdin.close()
@@ -66,7 +66,7 @@ class Workers:
             assert worker.wait(60) == 0
 
     def close(self) -> None:
-        """Leaves nothing behind."""
+        """Kill all workers."""
         for worker in self.running:
             worker.kill()
             worker.wait()
@@ -76,57 +76,57 @@ def _is_stopped(pid: int) -> bool:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
 
 
-@pytest.fixture(params=KEY_OF)
+@pytest.fixture(params=COUNTER_KEYS)
 def reads(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
 @pytest.fixture
-def workers(tmp_path: Path, cluster3: ClusterHarness, reads: str) -> Iterator[Workers]:
-    folder = tmp_path / "workers"
-    folder.mkdir()
-    workers = Workers(folder, cluster3, reads)
+def workers(tmp_path: Path, cluster3: ClusterHarness, reads: str) -> Iterator[LockWorkers]:
+    directory = tmp_path / "workers"
+    directory.mkdir()
+    workers = LockWorkers(directory, cluster3, reads)
     yield workers
     workers.close()
 
 
-def test_no_increment_is_lost_while_nodes_die_and_holders_are_paused(
-    cluster3: ClusterHarness, workers: Workers, reads: str
+def test_no_increment_is_lost_while_nodes_crash_and_lock_holders_are_paused(
+    cluster3: ClusterHarness, workers: LockWorkers, reads: str
 ) -> None:
-    def more(count: int) -> None:
-        """Waits until so many more increments are acknowledged."""
+    def wait_for_increments(count: int) -> None:
+        """Wait until `count` more increments are acknowledged."""
         goal = workers.count("written") + count
         wait_until(lambda: workers.count("written") >= goal, f"{count} more increments", interval_s=0.1)
 
-    more(20)
-    continued = set()
+    wait_for_increments(20)
+    resumed = set()
     for number, victim in enumerate(cluster3.names):
         cluster3.kill(victim)
-        more(10)
+        wait_for_increments(10)
         cluster3.restart(victim)
-        more(10)
+        wait_for_increments(10)
         paused = workers.pause_a_holder(number)
         time.sleep(PAUSED_S)
         os.kill(paused, signal.SIGCONT)
-        continued.add(paused)
-        more(10)
-    workers.end()
+        resumed.add(paused)
+        wait_for_increments(10)
+    workers.finish()
 
     events = workers.events()
-    written = [event for event in events if event["what"] == "written"]
-    doubtful = [event for event in events if event["what"] == "unknown"]
+    written = [event for event in events if event["kind"] == "written"]
+    unknown = [event for event in events if event["kind"] == "unknown"]
     values = [event["value"] for event in written]
-    assert len(set(values)) == len(values), "two acknowledged writes took the same step: an increment was lost"
-    with_client = Client(cluster3.http_address("n1"))
-    final = int(with_client.get(KEY_OF[reads]).body)
-    with_client.close()
-    assert len(values) <= final <= len(values) + len(doubtful)
+    assert len(set(values)) == len(values), "two acknowledged writes have the same value, so an increment was lost"
+    client = Client(cluster3.http_address("n1"))
+    final = int(client.get(COUNTER_KEYS[reads]).body)
+    client.close()
+    assert len(values) <= final <= len(values) + len(unknown)
 
-    # In the order of their fences the sections follow one another: none read what a later holder had written.
+    # The values increase with the fencing tokens, so no holder read a value that a later holder had written.
     by_fence = sorted(written, key=lambda event: event["fence"])
     assert [event["value"] for event in by_fence] == sorted(values)
-    fences = [event["fence"] for event in events if event["what"] == "granted"]
-    assert len(set(fences)) == len(fences), "one fence was granted twice"
+    fences = [event["fence"] for event in events if event["kind"] == "granted"]
+    assert len(set(fences)) == len(fences), "a fencing token was granted twice"
 
-    stale = [event for event in events if event["what"] == "refused" and event.get("code") == "fenced"]
-    assert continued <= {event["pid"] for event in stale}, "a continued holder's write was not refused"
+    stale = [event for event in events if event["kind"] == "rejected" and event.get("code") == "fenced"]
+    assert resumed <= {event["pid"] for event in stale}, "a resumed holder's write was not rejected"

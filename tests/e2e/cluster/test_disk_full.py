@@ -1,4 +1,4 @@
-"""A node whose disk fills up, on a small file system of its own, and one whose disk fails."""
+"""Tests of a node whose disk is full or returns I/O errors. The full disk is a small tmpfs."""
 
 from __future__ import annotations
 
@@ -17,28 +17,27 @@ from kvstore.cli.common.errors import ExitCode
 from tests.e2e.cluster.node_status import health_flags, is_up, metric, unready_reasons
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, until_ok, wait_all_alive
+from tests.support.http_client import JSON, LEVELS, Client, clients_for, until_ok, wait_all_alive
 from tests.support.write_stream import WriteStream, check_strong
 
 DISK_BYTES = 64 << 20
-LEVELS = ("strong", "weak", "eventual")
 TIMEOUT = "20s"
 EXIT_FAILED = 1
 
 
 class SmallDiskCluster(ClusterHarness):
-    """A harness whose n1 has a small disk: a tmpfs, which is gone after close()."""
+    """A cluster in which n1's data directory is on a small tmpfs, which close() unmounts."""
 
     def mount(self) -> None:
-        """Makes the disk. Skips the test where that is not allowed."""
+        """Mount the tmpfs, or skip the test if mounting is not allowed."""
         self.data("n1").mkdir(parents=True)
         command = ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "kvstore-test", str(self.data("n1"))]
         try:
-            made = subprocess.run(command, capture_output=True, text=True, check=False)
+            result = subprocess.run(command, capture_output=True, text=True, check=False)
         except FileNotFoundError:
-            pytest.skip("there is no mount here")
-        if made.returncode:
-            pytest.skip(f"a small disk can't be mounted here: {made.stderr.strip()}")
+            pytest.skip("the mount command is not installed")
+        if result.returncode:
+            pytest.skip(f"a small disk can't be mounted here: {result.stderr.strip()}")
 
     def close(self) -> None:
         super().close()
@@ -50,15 +49,15 @@ class SmallDiskCluster(ClusterHarness):
         return self.data("n1") / "ballast"
 
     def fill(self, leave: int) -> None:
-        """Fills the disk but for about so many bytes, while the node writes, too."""
+        """Fill the disk until about `leave` bytes are free. The node may be writing at the same time."""
         descriptor = os.open(self.ballast, os.O_WRONLY | os.O_CREAT)
         try:
-            while not self._filled(descriptor, leave):
+            while not self._try_fill(descriptor, leave):
                 pass
         finally:
             os.close(descriptor)
 
-    def _filled(self, descriptor: int, leave: int) -> bool:
+    def _try_fill(self, descriptor: int, leave: int) -> bool:
         free = os.statvfs(self.data("n1"))
         more = free.f_bavail * free.f_bsize - leave
         if more <= 0:
@@ -68,17 +67,17 @@ class SmallDiskCluster(ClusterHarness):
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            return False  # the node was quicker
+            return False  # The node took some of the space first.
         return True
 
-    def empty(self) -> None:
-        """There is room again."""
+    def free_space(self) -> None:
+        """Free the disk space that fill() took."""
         self.ballast.unlink()
 
 
 @pytest.fixture
 def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[SmallDiskCluster]:
-    """Three nodes, n1 with a small disk; the parameter is what else is on their command lines."""
+    """Start three nodes, of which n1 has a small disk. An indirect parameter gives extra flags for all nodes."""
     cluster = SmallDiskCluster(tmp_path, flags=getattr(request, "param", ()))
     cluster.mount()
     with cluster:
@@ -87,48 +86,48 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[SmallDis
 
 @pytest.fixture
 def clients(cluster: SmallDiskCluster) -> Iterator[dict[str, Client]]:
-    """A client for each node, by its name."""
-    opened = {name: Client(cluster.http_address(name)) for name in cluster.names}
-    wait_all_alive(opened)
-    yield opened
-    for client in opened.values():
-        client.close()
+    """Yield an HTTP client for each node, by node name, once all nodes see each other."""
+    with clients_for(cluster) as opened:
+        wait_all_alive(opened)
+        yield opened
 
 
-def check_equal(client: Client, key: str) -> None:
-    """Waits until all replicas of the key hold the same."""
-    wait_until(lambda: len(set(client.replica_versions(key))) == 1, f"all replicas to hold the same of {key}")
+def wait_replicas_equal(client: Client, key: str) -> None:
+    """Wait until all replicas have the same version of the key."""
+    wait_until(lambda: len(set(client.replica_versions(key))) == 1, f"all replicas to have the same version of {key}")
 
 
-def test_a_full_disk_is_read_only_until_there_is_room(cluster: SmallDiskCluster, clients: dict[str, Client]) -> None:
+def test_node_with_a_full_disk_is_read_only_until_space_is_freed(
+    cluster: SmallDiskCluster, clients: dict[str, Client]
+) -> None:
     n1, n2, n3 = (clients[name] for name in cluster.names)
     pid = cluster.pid("n1")
     for number in range(10):
-        until_ok(lambda number=number: n2.put(f"key/{number}", b"before", w=3, timeout=TIMEOUT))  # type: ignore[misc]
+        until_ok(lambda number=number: n2.put(f"key/{number}", b"before", w=3, timeout=TIMEOUT))
     cluster.fill(leave=DISK_BYTES // 40)
-    wait_until(lambda: "Disk full: this node has" in unready_reasons(n1), "n1 to notice")
+    wait_until(lambda: "Disk full: this node has" in unready_reasons(n1), "n1 to report a full disk")
     for level in LEVELS:
-        refused = n1.put("key/0", b"x", consistency=level)
-        problem = refused.json()
-        assert (refused.status, problem["code"], problem["outcome"]) == (507, "disk-full", "not-applied")
+        rejected = n1.put("key/0", b"x", consistency=level)
+        problem = rejected.json()
+        assert (rejected.status, problem["code"], problem["outcome"]) == (507, "disk-full", "not-applied")
         assert "MiB free" in problem["detail"]
-        assert refused.receipt["consistency"] == level
-        assert until_ok(lambda level=level: n1.get("key/0", consistency=level)).body == b"before"  # type: ignore[misc]
+        assert rejected.receipt["consistency"] == level
+        assert until_ok(lambda level=level: n1.get("key/0", consistency=level)).body == b"before"
     batch = n1.call(
         "POST", "/v1/batch",
         b'{"operations": [{"op": "put", "key": "key/0", "value": "x"}, {"op": "get", "key": "key/0"}, '
         b'{"op": "delete", "key": "gone"}]}',
-        {"Content-Type": "application/json"},
+        JSON,
     )  # fmt: skip
     assert [result["status"] for result in batch.json()["results"]] == [507, 200, 200]
     assert metric(n1, "kvstore_disk_full") == 1
-    person = Cli([cluster.url("n1")])
-    told = person("put", "key/0", "x")
-    assert (told.code, "507 disk-full" in told.err) == (ExitCode.NOT_APPLIED, True)
-    status = person("status", "--output", "json").json()
+    cli = Cli([cluster.url("n1")])
+    result = cli("put", "key/0", "x")
+    assert (result.code, "507 disk-full" in result.err) == (ExitCode.NOT_APPLIED, True)
+    status = cli("status", "--output", "json").json()
     assert "Disk full: this node has" in str(next(row for row in status["members"] if row["name"] == "n1")["ready"])
     for client in (n2, n3):
-        wait_until(lambda client=client: "read-only" in health_flags(client, "n1"), "the others to know")  # type: ignore[misc]
+        wait_until(lambda client=client: "read-only" in health_flags(client, "n1"), "peers to see n1 as read-only")
     for number in range(10):
         for level in LEVELS:
             client = (n2, n3)[number % 2]
@@ -136,111 +135,117 @@ def test_a_full_disk_is_read_only_until_there_is_room(cluster: SmallDiskCluster,
             assert (written.status, written.replicas) == (200, ["n2", "n3"]), written
             created = client.put(f"new/{number}/{level}", level.encode(), consistency=level, w=2, timeout=TIMEOUT)
             assert created.status == 200, created
-        read = until_ok(lambda number=number: n1.get(f"key/{number}", timeout=TIMEOUT))  # type: ignore[misc]
-        assert read.body == b"eventual", "a strong read through it goes to the others"
-    cluster.empty()
-    wait_until(lambda: not unready_reasons(n1), "n1 to take writes again")
+        read = until_ok(lambda number=number: n1.get(f"key/{number}", timeout=TIMEOUT))
+        assert read.body == b"eventual", "a strong read through n1 must use the other replicas"
+    cluster.free_space()
+    wait_until(lambda: not unready_reasons(n1), "n1 to accept writes again")
     for level in LEVELS:
-        until_ok(lambda level=level: n1.put("key/again", level.encode(), consistency=level, w=3, timeout=TIMEOUT))  # type: ignore[misc]
+        until_ok(lambda level=level: n1.put("key/again", level.encode(), consistency=level, w=3, timeout=TIMEOUT))
     for number in range(10):
-        check_equal(n2, f"key/{number}")
+        wait_replicas_equal(n2, f"key/{number}")
         for level in LEVELS:
-            check_equal(n3, f"new/{number}/{level}")
+            wait_replicas_equal(n3, f"new/{number}/{level}")
     assert cluster.pid("n1") == pid
     log = cluster.log("n1")
     assert "this node is read-only until space is freed" in log
     assert "disk space is available again" in log
 
 
-def test_deletions_are_the_way_out(cluster: SmallDiskCluster, clients: dict[str, Client]) -> None:
-    """Another program has filled the disk to the last byte. They go through at every level, after restarts too; what
-    they free is given back, and then the node takes writes again."""
+def test_deletes_work_on_a_full_disk_and_free_enough_space_for_writes(
+    cluster: SmallDiskCluster, clients: dict[str, Client]
+) -> None:
+    """Another program has filled the disk completely. Deletes must work at every level, and also after a restart."""
     n1 = clients["n1"]
     n2 = clients["n2"]
     value = os.urandom(256 << 10)
     for number in range(60):
-        until_ok(lambda number=number: n2.put(f"large/{number}", value, w=3, timeout=TIMEOUT))  # type: ignore[misc]
+        until_ok(lambda number=number: n2.put(f"large/{number}", value, w=3, timeout=TIMEOUT))
     for stop in (cluster.kill, cluster.terminate):
         cluster.fill(leave=0)
-        wait_until(lambda: "Disk full: this node has" in unready_reasons(n1), "n1 to notice")
-        wait_until(lambda: "just started" not in unready_reasons(n1) + health_flags(n2, "n1"), "n1 to take part")
+        wait_until(lambda: "Disk full: this node has" in unready_reasons(n1), "n1 to report a full disk")
+        wait_until(
+            lambda: "just started" not in unready_reasons(n1) + health_flags(n2, "n1"), "n1 to finish its startup check"
+        )
         first = 0 if stop == cluster.kill else 6
         for number in range(first, first + 6):
-            through = (n1, n2)[number % 2]
-            deleted = through.delete(f"large/{number}", consistency=LEVELS[number % 3], w=3, timeout=TIMEOUT)
+            coordinator = (n1, n2)[number % 2]
+            deleted = coordinator.delete(f"large/{number}", consistency=LEVELS[number % 3], w=3, timeout=TIMEOUT)
             assert (deleted.status, deleted.replicas) == (200, ["n1", "n2", "n3"]), deleted
         stop("n1")
         cluster.fill(leave=0)
         cluster.spawn("n1")
-        wait_until(lambda: is_up(n1), "n1 to answer")
+        wait_until(lambda: is_up(n1), "n1 to respond")
     for number in range(12, 60):
-        until_ok(lambda number=number: n1.delete(f"large/{number}", w=3, timeout=TIMEOUT))  # type: ignore[misc]
-    wait_until(lambda: not unready_reasons(n1), "n1 to have room")
+        until_ok(lambda number=number: n1.delete(f"large/{number}", w=3, timeout=TIMEOUT))
+    wait_until(lambda: not unready_reasons(n1), "n1 to have free space")
     until_ok(lambda: n1.put("after", value, w=3, timeout=TIMEOUT))
 
 
-@pytest.mark.parametrize("leave", [DISK_BYTES // 40, 0], ids=["below the reserve", "none at all"])
-def test_a_node_starts_on_a_full_disk(cluster: SmallDiskCluster, clients: dict[str, Client], leave: int) -> None:
-    """It can't keep what it is told, but it can say what it has."""
+@pytest.mark.parametrize("leave", [DISK_BYTES // 40, 0], ids=["below the reserve", "no free space"])
+def test_node_starts_on_a_full_disk_and_serves_reads(
+    cluster: SmallDiskCluster, clients: dict[str, Client], leave: int
+) -> None:
     n1 = clients["n1"]
     n2 = clients["n2"]
     until_ok(lambda: n2.put("key", b"before", w=3, timeout=TIMEOUT))
     cluster.kill("n1")
     cluster.fill(leave)
     cluster.spawn("n1")
-    wait_until(lambda: is_up(n1), "n1 to answer")
-    wait_until(lambda: "Disk full: this node has" in unready_reasons(n1), "n1 to notice")
+    wait_until(lambda: is_up(n1), "n1 to respond")
+    wait_until(lambda: "Disk full: this node has" in unready_reasons(n1), "n1 to report a full disk")
     assert until_ok(lambda: n1.get("key", timeout=TIMEOUT)).body == b"before"
     assert n1.put("key", b"x").status == 507
     until_ok(lambda: n2.put("key", b"meanwhile", w=2, timeout=TIMEOUT))
-    cluster.empty()
-    wait_until(lambda: not unready_reasons(n1), "n1 to take writes")
+    cluster.free_space()
+    wait_until(lambda: not unready_reasons(n1), "n1 to accept writes")
     until_ok(lambda: n1.put("after", b"value", w=3, timeout=TIMEOUT))
-    check_equal(n2, "key")
+    wait_replicas_equal(n2, "key")
 
 
 @pytest.mark.parametrize("cluster", [("--disk-reserve-bytes", "0")], indirect=True)
-def test_not_even_room_for_a_transaction(cluster: SmallDiskCluster, clients: dict[str, Client]) -> None:
-    """Without a reserve the disk runs full in the middle of a write. Nothing that was acknowledged is lost by it."""
+def test_disk_that_fills_up_during_a_commit_loses_no_acknowledged_write(
+    cluster: SmallDiskCluster, clients: dict[str, Client]
+) -> None:
+    """The node has no disk reserve, so it runs out of space in the middle of a write."""
     pid = cluster.pid("n1")
     keys = [f"stream/{number}" for number in range(6)]
-    everybody = [cluster.http_address(name) for name in cluster.names]
+    addresses = [cluster.http_address(name) for name in cluster.names]
     value = os.urandom(64 << 10)
-    with WriteStream(everybody, keys) as stream:
+    with WriteStream(addresses, keys) as stream:
         stream.wait_acknowledged(5)
         cluster.fill(leave=256 << 10)
-        for number in range(64):  # 4 MiB: more than is left
+        for number in range(64):  # These 4 MiB exceed the free space.
             clients["n2"].put(f"large/{number}", value, timeout="1s")
-        wait_until(lambda: "Disk full: this node has" in unready_reasons(clients["n1"]), "n1 to notice")
-        refused = clients["n1"].put("refused", b"x")
-        assert (refused.status, refused.code) == (507, "disk-full")
-        for told in stream.histories.values():
-            told.unexpected.clear()  # a 507, which a stream does not expect
+        wait_until(lambda: "Disk full: this node has" in unready_reasons(clients["n1"]), "n1 to report a full disk")
+        rejected = clients["n1"].put("refused", b"x")
+        assert (rejected.status, rejected.code) == (507, "disk-full")
+        for history in stream.histories.values():
+            history.unexpected.clear()  # WriteStream records status 507 as unexpected.
         large = until_ok(lambda: clients["n3"].put("large/more", value, timeout=TIMEOUT))
         assert large.replicas == ["n2", "n3"]
-        cluster.empty()
-        wait_until(lambda: not unready_reasons(clients["n1"]), "n1 to take writes again")
+        cluster.free_space()
+        wait_until(lambda: not unready_reasons(clients["n1"]), "n1 to accept writes again")
         stream.wait_acknowledged(5)
     assert cluster.pid("n1") == pid
-    for told in stream.histories.values():
-        told.unexpected.clear()
+    for history in stream.histories.values():
+        history.unexpected.clear()
         for client in clients.values():
-            check_strong(client, told)
-        check_equal(clients["n2"], told.key)
+            check_strong(client, history)
+        wait_replicas_equal(clients["n2"], history.key)
 
 
-# -- a disk that fails -------------------------------------------------------------------------------------------------
+# -- I/O errors ----------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def whole(tmp_path: Path) -> Iterator[ClusterHarness]:
-    """Three nodes on the usual disk."""
+def normal_cluster(tmp_path: Path) -> Iterator[ClusterHarness]:
+    """Start three nodes that all have a normal disk."""
     with ClusterHarness(tmp_path) as cluster:
         yield cluster
 
 
-def check_ended(cluster: ClusterHarness, words: str) -> None:
-    """n1 has ended by itself and said why last; the others go on, and it comes back on its folder."""
+def check_n1_exited(cluster: ClusterHarness, words: str) -> None:
+    """Assert that n1 has exited with `words` in its last log line, the others still serve, and n1 restarts."""
     assert cluster.exit_code("n1") == EXIT_FAILED
     last = cluster.log("n1").splitlines()[-1]
     assert last.startswith("kvstore: ")
@@ -252,64 +257,64 @@ def check_ended(cluster: ClusterHarness, words: str) -> None:
     cluster.restart("n1")
     again = Client(cluster.http_address("n1"))
     assert until_ok(lambda: again.get("after", timeout=TIMEOUT)).body == b"value"
-    for each in (client, again):
-        each.close()
+    for future in (client, again):
+        future.close()
 
 
-def test_a_write_that_fails_ends_the_process(whole: ClusterHarness) -> None:
-    """Not for want of room: the file may not grow any more (EFBIG)."""
-    client = Client(whole.http_address("n2"))
-    resource.prlimit(whole.pid("n1"), resource.RLIMIT_FSIZE, (2 << 20, resource.RLIM_INFINITY))
+def test_node_exits_when_a_disk_write_fails(normal_cluster: ClusterHarness) -> None:
+    """The write fails because of a file size limit (EFBIG), not because the disk is full."""
+    client = Client(normal_cluster.http_address("n2"))
+    resource.prlimit(normal_cluster.pid("n1"), resource.RLIMIT_FSIZE, (2 << 20, resource.RLIM_INFINITY))
     value = os.urandom(256 << 10)
     for number in range(16):
-        until_ok(lambda number=number: client.put(f"large/{number}", value, timeout=TIMEOUT))  # type: ignore[misc]
+        until_ok(lambda number=number: client.put(f"large/{number}", value, timeout=TIMEOUT))
     client.close()
-    check_ended(whole, "disk I/O error")
+    check_n1_exited(normal_cluster, "disk I/O error")
 
 
-def test_a_write_that_fails_ends_a_process_whose_log_can_not_be_written_either(whole: ClusterHarness) -> None:
-    """Logs are often on the same disk. A node that lived on would refuse everything, and say that it is ready."""
-    client = Client(whole.http_address("n2"))
-    resource.prlimit(whole.pid("n1"), resource.RLIMIT_FSIZE, (1, resource.RLIM_INFINITY))
+def test_node_exits_when_a_disk_write_fails_even_if_it_cannot_write_its_log(normal_cluster: ClusterHarness) -> None:
+    """Logs are often on the same disk. A node that kept running would report ready but reject every request."""
+    client = Client(normal_cluster.http_address("n2"))
+    resource.prlimit(normal_cluster.pid("n1"), resource.RLIMIT_FSIZE, (1, resource.RLIM_INFINITY))
     until_ok(lambda: client.put("small", b"value", timeout=TIMEOUT))
-    assert whole.exit_code("n1") == EXIT_FAILED
-    whole.restart("n1")
-    again = Client(whole.http_address("n1"))
+    assert normal_cluster.exit_code("n1") == EXIT_FAILED
+    normal_cluster.restart("n1")
+    again = Client(normal_cluster.http_address("n1"))
     assert until_ok(lambda: again.get("small", timeout=TIMEOUT)).body == b"value"
-    for each in (client, again):
-        each.close()
+    for future in (client, again):
+        future.close()
 
 
-def test_a_sync_that_fails_ends_the_process(whole: ClusterHarness) -> None:
-    """What fsync said had failed may be gone from memory, too: to try again and be told that all is well is a lie."""
+def test_node_exits_when_fsync_fails(normal_cluster: ClusterHarness) -> None:
+    """After a failed fsync the kernel may drop the unwritten pages, so a retry could succeed although data was lost."""
     if shutil.which("strace") is None:
-        pytest.skip("there is no strace here")
-    client = Client(whole.http_address("n2"))
+        pytest.skip("strace is not installed")
+    client = Client(normal_cluster.http_address("n2"))
     until_ok(lambda: client.put("before", b"value", w=3, timeout=TIMEOUT))
     tracing = subprocess.Popen(
         [
-            *("strace", "-f", "-qq", "-o", "/dev/null", "-p", str(whole.pid("n1"))),
+            *("strace", "-f", "-qq", "-o", "/dev/null", "-p", str(normal_cluster.pid("n1"))),
             *("-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:error=EIO"),
         ],
         stderr=subprocess.PIPE,
     )
     try:
-        wait_until(lambda: tracing.poll() is not None or is_traced(whole.pid("n1")), "strace to attach")
+        wait_until(lambda: tracing.poll() is not None or is_traced(normal_cluster.pid("n1")), "strace to attach")
         if tracing.poll() is not None:
             assert tracing.stderr is not None
             pytest.skip(f"strace can't trace here: {tracing.stderr.read().decode().strip()}")
         for number in range(4):
-            until_ok(lambda number=number: client.put(f"during/{number}", b"value", timeout=TIMEOUT))  # type: ignore[misc]
-        assert whole.exit_code("n1") == EXIT_FAILED
+            until_ok(lambda number=number: client.put(f"during/{number}", b"value", timeout=TIMEOUT))
+        assert normal_cluster.exit_code("n1") == EXIT_FAILED
     finally:
         if tracing.poll() is None:
             tracing.send_signal(signal.SIGTERM)
         tracing.wait()
         client.close()
-    check_ended(whole, "disk I/O error")
+    check_n1_exited(normal_cluster, "disk I/O error")
 
 
 def is_traced(pid: int) -> bool:
-    """Whether every thread of the process is traced."""
+    """Return whether a tracer is attached to every thread of the process."""
     tasks = list(Path(f"/proc/{pid}/task").iterdir())
     return all("TracerPid:\t0\n" not in (task / "status").read_text() for task in tasks)

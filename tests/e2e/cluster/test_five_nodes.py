@@ -1,4 +1,4 @@
-"""Five nodes, three replicas of each key: any node answers for any key, and zones are kept apart."""
+"""Tests of five nodes with three replicas per key: any node serves any key, and replicas are spread over zones."""
 
 from __future__ import annotations
 
@@ -9,34 +9,31 @@ from typing import Any
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, HttpResponse, until_ok
+from tests.support.http_client import LEVELS, Client, HttpResponse, clients_for, until_ok
 
 ZONES = ["a", "a", "b", "b", "c"]
 KEYS = [f"five/{number:03}" for number in range(60)]
-LEVELS = ("strong", "weak", "eventual")
 
 
-@pytest.fixture(scope="module", params=["no zones", "zones in --members", "each node told only its own zone"])
+@pytest.fixture(scope="module", params=["no zones", "zones in --members", "--zone on each node"])
 def cluster5(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
     options: dict[str, Any] = {}
     if request.param == "zones in --members":
         options["zones"] = ZONES
-    elif request.param == "each node told only its own zone":
+    elif request.param == "--zone on each node":
         options["node_flags"] = {f"n{number}": ["--zone", zone] for number, zone in enumerate(ZONES, 1)}
-    folder: Path = tmp_path_factory.mktemp("cluster5")
-    with ClusterHarness(folder, 5, replicas=3, **options) as cluster:
+    directory: Path = tmp_path_factory.mktemp("cluster5")
+    with ClusterHarness(directory, 5, replicas=3, **options) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def clients5(cluster5: ClusterHarness) -> Iterator[dict[str, Client]]:
-    opened = {name: Client(cluster5.http_address(name)) for name in cluster5.names}
-    yield opened
-    for client in opened.values():
-        client.close()
+    with clients_for(cluster5) as opened:
+        yield opened
 
 
-def test_all_nodes_agree_on_three_replicas_in_as_many_zones(clients5: dict[str, Client]) -> None:
+def test_all_nodes_agree_on_three_replicas_in_different_zones(clients5: dict[str, Client]) -> None:
     zones = {member["name"]: member["zone"] for member in clients5["n1"].call("GET", "/v1/cluster").json()["members"]}
     sets = {key: clients5["n1"].replicas(key) for key in KEYS}
     for key, replicas in sets.items():
@@ -49,7 +46,7 @@ def test_all_nodes_agree_on_three_replicas_in_as_many_zones(clients5: dict[str, 
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_any_node_answers_for_any_key(clients5: dict[str, Client], level: str) -> None:
+def test_any_node_serves_any_key(clients5: dict[str, Client], level: str) -> None:
     for number, key in enumerate(KEYS[:10]):
         names = list(clients5)
         writer = names[number % 5]
@@ -69,28 +66,28 @@ def test_any_node_answers_for_any_key(clients5: dict[str, Client], level: str) -
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_listings_are_whole_and_in_order(clients5: dict[str, Client], level: str) -> None:
+def test_listings_are_complete_and_sorted(clients5: dict[str, Client], level: str) -> None:
     prefix = f"list/{level}/"
     keys = sorted((f"{prefix}{name}" for name in [*map(str, range(40)), "Z", "a", "ä", "€", "🦆", "_", "%", "a/b"]),
                   key=str.encode)  # fmt: skip
     for number, key in enumerate(keys):
         assert list(clients5.values())[number % 5].put(key, b"x", w=3).status == 200
-    gone = keys[7]
-    assert clients5["n4"].delete(gone, w=3).status == 200
+    deleted = keys[7]
+    assert clients5["n4"].delete(deleted, w=3).status == 200
     for client in clients5.values():
-        assert _listed(client, prefix, level, limit=7) == [key for key in keys if key != gone]
-        whole = client.page(prefix=prefix, consistency=level).json()
-        assert [entry["key"] for entry in whole["keys"]] == [key for key in keys if key != gone]
-        assert "next" not in whole
+        assert _list_keys(client, prefix, level, limit=7) == [key for key in keys if key != deleted]
+        single_page = client.page(prefix=prefix, consistency=level).json()
+        assert [entry["key"] for entry in single_page["keys"]] == [key for key in keys if key != deleted]
+        assert "next" not in single_page
 
 
-def _listed(client: Client, prefix: str, level: str, limit: int) -> list[str]:
+def _list_keys(client: Client, prefix: str, level: str, limit: int) -> list[str]:
     keys: list[str] = []
     query: dict[str, str | int] = {"prefix": prefix, "consistency": level, "limit": limit}
     while True:
-        answer = client.page(**query)
-        assert answer.status == 200, answer
-        page = answer.json()
+        response = client.page(**query)
+        assert response.status == 200, response
+        page = response.json()
         assert len(page["keys"]) <= limit
         keys += [entry["key"] for entry in page["keys"]]
         if "next" not in page:
@@ -98,39 +95,42 @@ def _listed(client: Client, prefix: str, level: str, limit: int) -> list[str]:
         query["after"] = page["next"]
 
 
-def test_with_two_nodes_dead_the_keys_that_keep_a_majority_go_on(
+def test_with_two_nodes_down_only_keys_with_a_majority_serve_strong_requests(
     cluster5: ClusterHarness, clients5: dict[str, Client]
 ) -> None:
     for key in KEYS:
         assert clients5["n3"].put(key, b"before").status == 200
     dead = {"n2", "n5"}
-    left = {key: [name for name in clients5["n1"].replicas(key) if name not in dead] for key in KEYS}
+    live_replicas = {key: [name for name in clients5["n1"].replicas(key) if name not in dead] for key in KEYS}
     for name in dead:
         clients5[name].close()
         cluster5.kill(name)
     living = [clients5[name] for name in cluster5.names if name not in dead]
     for client in living:
-        wait_until(lambda client=client: {client.states()[name] for name in dead} == {"down"}, "the dead to be seen")  # type: ignore[misc]
-    assert {len(names) for names in left.values()} >= {1, 2}
-    for number, (key, names) in enumerate(left.items()):
+        wait_until(
+            lambda client=client: {client.states()[name] for name in dead} == {"down"},
+            "the killed nodes to be seen as down",
+        )
+    assert {len(names) for names in live_replicas.values()} >= {1, 2}
+    for number, (key, names) in enumerate(live_replicas.items()):
         writer = living[number % 3]
         reader = living[(number + 1) % 3]
         if len(names) >= 2:
-            assert until_ok(lambda writer=writer, key=key: writer.put(key, b"after")).status == 200  # type: ignore[misc]
-            assert until_ok(lambda reader=reader, key=key: reader.get(key)).body == b"after"  # type: ignore[misc]
+            assert until_ok(lambda writer=writer, key=key: writer.put(key, b"after")).status == 200
+            assert until_ok(lambda reader=reader, key=key: reader.get(key)).body == b"after"
         else:
-            _check_refused(writer.put(key, b"refused"), "not-applied")
-            _check_refused(reader.get(key), "none")
+            _check_quorum_unavailable(writer.put(key, b"refused"), "not-applied")
+            _check_quorum_unavailable(reader.get(key), "none")
             assert reader.get(key, consistency="weak").body == b"before"
-    _check_refused(living[0].page(prefix="five/"), "none")
+    _check_quorum_unavailable(living[0].page(prefix="five/"), "none")
     for name in dead:
         cluster5.spawn(name)
     cluster5.wait_ready()
-    for key, names in left.items():
-        assert until_ok(lambda key=key: clients5["n5"].get(key)).body == (b"after" if len(names) > 1 else b"before")  # type: ignore[misc]
+    for key, names in live_replicas.items():
+        assert until_ok(lambda key=key: clients5["n5"].get(key)).body == (b"after" if len(names) > 1 else b"before")
 
 
-def _check_refused(answer: HttpResponse, outcome: str) -> None:
-    assert (answer.status, answer.code) == (503, "quorum-unavailable"), answer
-    problem = answer.json()
+def _check_quorum_unavailable(response: HttpResponse, outcome: str) -> None:
+    assert (response.status, response.code) == (503, "quorum-unavailable"), response
+    problem = response.json()
     assert (problem["needed"], problem["got"], problem["outcome"]) == (2, 1, outcome)

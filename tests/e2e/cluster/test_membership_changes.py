@@ -1,4 +1,4 @@
-"""docs/guides/change-a-cluster.md on real nodes, through the command line."""
+"""Tests that follow docs/guides/change-a-cluster.md on real nodes, through the command line."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 from tests.support.cli_runner import Cli, run_cluster_commands, wait_for_stderr
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.dev_runner import Dev
-from tests.support.http_client import Client, until_ok
+from tests.support.http_client import JSON, Client, until_ok
 from tests.support.write_stream import WriteStream, check_strong, check_weak
 
 VALUES = {f"kept/{number}": f"{number:04}" * 1_000 for number in range(200)}
-CRAWLING = ("--move-bytes-per-s", "1KiB")
-"""With these values no test sees the end of that."""
+SLOW_REBALANCING = ("--move-bytes-per-s", "1KiB")
+"""Flags that make rebalancing so slow that it cannot finish during a test."""
 
 
 def members(cli: Cli) -> dict[str, Any]:
@@ -31,11 +31,12 @@ def members(cli: Cli) -> dict[str, Any]:
 def fill(cluster: ClusterHarness, values: dict[str, str] = VALUES) -> None:
     batch = json.dumps({"operations": [{"op": "put", "key": key, "value": value} for key, value in values.items()]})
     with closing(Client(cluster.http_address("n1"))) as client:
-        answer = client.call("POST", "/v1/batch?w=all&timeout=1m", batch.encode(), {"Content-Type": "application/json"})
-    assert {result["status"] for result in answer.json()["results"]} == {200}
+        response = client.call("POST", "/v1/batch?w=all&timeout=1m", batch.encode(), JSON)
+    assert {result["status"] for result in response.json()["results"]} == {200}
 
 
-def kept(cluster: ClusterHarness, name: str) -> dict[str, str]:
+def read_values(cluster: ClusterHarness, name: str) -> dict[str, str]:
+    """Return the keys and values that fill() wrote, as listed through the named node."""
     with closing(Client(cluster.http_address(name))) as client:
         page = until_ok(lambda: client.page(prefix="kept/", values="true", limit=1_000))
     return {row["key"]: row["value"] for row in page.json()["keys"]}
@@ -43,7 +44,7 @@ def kept(cluster: ClusterHarness, name: str) -> dict[str, str]:
 
 @contextmanager
 def committing(cli: Cli) -> Iterator[subprocess.Popen[bytes]]:
-    """`commit` in another terminal, once it shows that something is copied."""
+    """Run `kvstore cluster commit` in the background, and yield the process once it reports that it is copying."""
     with cli.started("cluster", "commit") as process:
         try:
             wait_for_stderr(process, b"copying")
@@ -52,7 +53,7 @@ def committing(cli: Cli) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
-def test_from_one_node_to_five_and_back_to_three_while_it_is_written_to(tmp_path: Path) -> None:
+def test_cluster_grows_to_five_nodes_and_shrinks_to_three_during_writes(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1) as cluster:
         cli = Cli([cluster.url("n1")])
         first = cluster.http_address("n1")
@@ -63,7 +64,7 @@ def test_from_one_node_to_five_and_back_to_three_while_it_is_written_to(tmp_path
         cluster.add()
         assert Cli([cluster.url("n2")])("cluster", "plan").code == 5
         with closing(Client(cluster.http_address("n2"))) as waiting:
-            assert waiting.get("kept/0", r=2).status == 503, "it does not know N, and clients are to go on"
+            assert waiting.get("kept/0", r=2).status == 503, "clients must get a retryable error"
         plan = run_cluster_commands(cli, "join n2", "join n3")
         assert (plan["n_before"], plan["n_after"], plan["keys"]) == (1, 3, 2 * len(VALUES))
         assert "(added replica)  n3  64" in cli("cluster", "plan", "-o", "table").out.decode()
@@ -74,29 +75,29 @@ def test_from_one_node_to_five_and_back_to_three_while_it_is_written_to(tmp_path
         with strong, eventual:
             assert run_cluster_commands(cli, f"commit --plan {plan['id']}")["state"] == "done"
             run_cluster_commands(cli, f"join {cluster.add()}", f"join {cluster.add('n2')}", "commit")
-            assert kept(cluster, "n5") == VALUES
-            run_cluster_commands(Cli([cluster.url("n2")]), "leave n2", "leave n3", "commit")  # through one that leaves
+            assert read_values(cluster, "n5") == VALUES
+            run_cluster_commands(Cli([cluster.url("n2")]), "leave n2", "leave n3", "commit")  # n2 removes itself.
             strong.wait_acknowledged(3)
 
-        assert "another cluster" not in cluster.log("n1"), "of nodes that were just being admitted"
+        assert "another cluster" not in cluster.log("n1"), "joining nodes were logged as foreign"
         assert list(members(Cli([cluster.url("n2")]))) == ["n1", "n4", "n5"]
-        with closing(Client(cluster.http_address("n2"))) as left:
-            assert [left.call("GET", path).status for path in ("/", "/metrics", "/readyz")] == [200, 200, 503]
+        with closing(Client(cluster.http_address("n2"))) as removed:
+            assert [removed.call("GET", path).status for path in ("/", "/metrics", "/readyz")] == [200, 200, 503]
         with closing(Client(cluster.http_address("n4"))) as client:
             for stream, check in ((strong, check_strong), (eventual, check_weak)):
-                for told in stream.histories.values():
-                    assert (told.unknown, told.rejected) == (set(), set())
-                    check(client, told)
+                for history in stream.histories.values():
+                    assert (history.unknown, history.rejected) == (set(), set())
+                    check(client, history)
         cluster.kill("n1", "n2", "n3")
-        assert kept(cluster, "n4") == VALUES
+        assert read_values(cluster, "n4") == VALUES
 
 
-def test_a_change_outlives_its_terminal_and_its_nodes_until_it_is_aborted(tmp_path: Path) -> None:
+def test_membership_change_survives_ctrl_c_and_node_crashes_until_it_is_aborted(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster:
         cli = Cli(cluster.endpoints)
         only_n1 = Cli([cluster.url("n1")])
         fill(cluster)
-        run_cluster_commands(cli, f"join {cluster.add('n2', *CRAWLING)}")
+        run_cluster_commands(cli, f"join {cluster.add('n2', *SLOW_REBALANCING)}")
         with committing(cli) as interrupted:
             interrupted.send_signal(signal.SIGINT)
             wait_for_stderr(interrupted, b"the membership change continues")
@@ -106,22 +107,22 @@ def test_a_change_outlives_its_terminal_and_its_nodes_until_it_is_aborted(tmp_pa
         assert run_cluster_commands(cli, "plan")["state"] == "streaming"
         assert cli("cluster", "leave", "n2").code == 4
 
-        with committing(only_n1) as picked_up:
+        with committing(only_n1) as resumed:
             cluster.kill("n1", "n4")
-            wait_for_stderr(picked_up, b"Waiting for: n4")
+            wait_for_stderr(resumed, b"Waiting for: n4")
             assert run_cluster_commands(cli, "abort")["state"] == "aborted"
-            assert picked_up.wait() == 4
+            assert resumed.wait() == 4
         assert list(members(cli)) == ["n1", "n2", "n3"]
 
         cluster.node_flags["n4"] = ()
         cluster.spawn("n4")
         cluster.restart("n1")
-        wait_until(lambda: cli("status").json()["candidates"], "n4 to call again", interval_s=0.5)
+        wait_until(lambda: cli("status").json()["candidates"], "n4 to ask to join again", interval_s=0.5)
         run_cluster_commands(cli, "join n4", "commit")
-        assert kept(cluster, "n4") == VALUES
+        assert read_values(cluster, "n4") == VALUES
 
 
-def test_a_node_is_replaced_another_moves_and_a_lost_majority_is_given_up(tmp_path: Path) -> None:
+def test_replace_a_node_change_an_address_and_recover_from_a_lost_majority(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster:
         cli = Cli(cluster.endpoints)
         fill(cluster)
@@ -132,40 +133,44 @@ def test_a_node_is_replaced_another_moves_and_a_lost_majority_is_given_up(tmp_pa
         assert Cli([cluster.url("n3")])("put", "kept/0", "woken", "--consistency", "eventual").code == 5
 
         cluster.terminate("n4")
-        elsewhere = f"127.0.0.1:{int(cluster.peer_address('n4').rpartition(':')[2]) + 1}"
-        cluster.node_flags["n4"] = ("--peer", elsewhere)
+        new_address = f"127.0.0.1:{int(cluster.peer_address('n4').rpartition(':')[2]) + 1}"
+        cluster.node_flags["n4"] = ("--peer", new_address)
         cluster.spawn("n4")
-        run_cluster_commands(cli, f"address n4 {elsewhere}", "zone n4 east", "commit")
+        run_cluster_commands(cli, f"address n4 {new_address}", "zone n4 east", "commit")
         cluster.wait_ready("n4")
-        assert members(cli)["n4"].items() >= {"peer": elsewhere, "zone": "east"}.items()
+        assert members(cli)["n4"].items() >= {"peer": new_address, "zone": "east"}.items()
         assert cli("cluster", "recover", "--accept-data-loss").code == 4
 
         cluster.kill("n1", "n2")
         last = Cli([cluster.url("n4")])
-        looked = last("cluster", "recover", KVSTORE_ACCEPT_DATA_LOSS="true")
-        assert (looked.code, looked.json()["forgotten"]) == (2, ["n1", "n2"])
-        assert all(what in str(looked.json()["warnings"]) for what in ("transaction", "idempotency key", "tokens"))
+        preview = last("cluster", "recover", KVSTORE_ACCEPT_DATA_LOSS="true")
+        assert (preview.code, preview.json()["forgotten"]) == (2, ["n1", "n2"])
+        assert all(topic in str(preview.json()["warnings"]) for topic in ("transaction", "idempotency key", "tokens"))
         assert list(members(last)) == ["n1", "n2", "n4"]
-        assert run_cluster_commands(last, f"recover --accept-data-loss --loss {looked.json()['id']}")["is_done"]
-        assert kept(cluster, "n4") == VALUES
+        assert run_cluster_commands(last, f"recover --accept-data-loss --loss {preview.json()['id']}")["is_done"]
+        assert read_values(cluster, "n4") == VALUES
 
 
-def test_the_room_of_partitions_that_have_moved_is_given_back(tmp_path: Path) -> None:
-    """Of small rows, which share their pages with those that stay."""
+def test_disk_space_of_moved_partitions_is_freed(tmp_path: Path) -> None:
+    """The rows are small, so rows that move share database pages with rows that stay."""
     with ClusterHarness(tmp_path) as cluster:
         values = {f"kept/{number}": f"{number:04}" * 300 for number in range(1_000)}
-        for first in range(200):  # few at a time, as applications write: a bulk load is sorted by partition
+        for first in range(200):  # Small batches mix the partitions on each page. A bulk load would sort them.
             fill(cluster, dict(list(values.items())[first::200]))
         run_cluster_commands(Cli(cluster.endpoints), f"join {cluster.add()}", "commit")
         files = [tmp_path / "n1" / f"{DATABASE_NAME}{suffix}" for suffix in ("", "-wal")]
-        size = 750 // 3 * 4_096 + 330_000  # three in four rows stay, three to a page; indexes and hash trees
-        wait_until(lambda: sum(file.stat().st_size for file in files) < size, "a quarter of the room")
-        assert kept(cluster, "n1") == values
+        size = 750 // 3 * 4_096 + 330_000  # 750 rows stay, at three per page, plus indexes and hash trees.
+        wait_until(lambda: sum(file.stat().st_size for file in files) < size, "a quarter of the space to be freed")
+        assert read_values(cluster, "n1") == values
 
 
 @contextmanager
 def through_a_proxy(cluster: ClusterHarness, at_commit: Callable[[], str | None]) -> Iterator[Cli]:
-    """To n1. at_commit() is called before one is passed on, and says whether its "request" or "answer" is lost."""
+    """Yield a command runner that reaches n1 through a proxy.
+
+    The proxy calls `at_commit` before it forwards a commit. If that returns "request" or "response", the proxy drops
+    the request or the response.
+    """
 
     class Proxy(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -174,11 +179,11 @@ def through_a_proxy(cluster: ClusterHarness, at_commit: Callable[[], str | None]
             if lost == "request":
                 return
             with closing(Client(cluster.http_address("n1"))) as node:
-                answer = node.call(self.command, self.path, body, {"Content-Type": "application/json"})
+                response = node.call(self.command, self.path, body, JSON)
             if lost is None:
-                self.send_response(answer.status)
+                self.send_response(response.status)
                 self.end_headers()
-                self.wfile.write(answer.body)
+                self.wfile.write(response.body)
 
         def do_POST(self) -> None:
             self.do_GET()
@@ -191,8 +196,8 @@ def through_a_proxy(cluster: ClusterHarness, at_commit: Callable[[], str | None]
             proxy.shutdown()
 
 
-def test_a_commit_whose_request_and_then_whose_answer_is_lost_is_made_once(tmp_path: Path) -> None:
-    losses = ["request", "answer"]
+def test_commit_is_applied_once_when_its_request_and_then_its_response_are_lost(tmp_path: Path) -> None:
+    losses = ["request", "response"]
     with (
         ClusterHarness(tmp_path, 1) as cluster,
         through_a_proxy(cluster, lambda: losses.pop(0) if losses else None) as cli,
@@ -201,10 +206,10 @@ def test_a_commit_whose_request_and_then_whose_answer_is_lost_is_made_once(tmp_p
     assert (end["state"], end["change"], losses) == ("done", 2, [])
 
 
-def test_a_member_that_leaves_may_come_back_just_as_that_is_committed(tmp_path: Path) -> None:
+def test_commit_recomputes_the_plan_when_a_leaving_member_comes_back(tmp_path: Path) -> None:
     def bring_back() -> None:
         cluster.resume("n3")
-        wait_until(lambda: state_of_n3() == "alive", "n3 to be heard")
+        wait_until(lambda: state_of_n3() == "alive", "n3 to be seen as alive")
 
     def state_of_n3() -> str:
         with closing(Client(cluster.http_address("n1"))) as node:
@@ -213,12 +218,12 @@ def test_a_member_that_leaves_may_come_back_just_as_that_is_committed(tmp_path: 
     with ClusterHarness(tmp_path) as cluster, through_a_proxy(cluster, bring_back) as cli:
         run_cluster_commands(cli, "leave n3")
         cluster.pause("n3")
-        wait_until(lambda: state_of_n3() != "alive", "n3 to be missed")
-        ended = cli("cluster", "commit")
-    assert (ended.code, "the plan was recomputed" in ended.err) == (0, True), ended.err
+        wait_until(lambda: state_of_n3() != "alive", "n3 to be suspected")
+        result = cli("cluster", "commit")
+    assert (result.code, "the plan was recomputed" in result.err) == (0, True), result.err
 
 
-def test_dev_starts_again_after_one_of_its_nodes_has_left(dev: Dev) -> None:
+def test_dev_restarts_after_one_of_its_nodes_has_left(dev: Dev) -> None:
     dev.start("--nodes", "2")
     run_cluster_commands(dev.cli(), "leave n1", "commit")
     assert dev.end(signal.SIGINT) == 0

@@ -1,4 +1,4 @@
-"""A write with a request id is applied once, however often and wherever it is sent."""
+"""Tests that a write with a request id is applied once, however often it is retried and at whichever node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def send(
         return client.call(method, f"/v1/{path}", body, {"Idempotency-Key": key, **headers})
 
 
-def new_id(cluster: ClusterHarness, ahead_ms: int = 0) -> str:
+def new_request_id(cluster: ClusterHarness, ahead_ms: int = 0) -> str:
     with closing(Client(cluster.http_address("n1"))) as client:
         wait_until(lambda: "kv-time" in client.call("GET", "/livez").headers, "the node to offer request ids")
         now_ms = int(client.call("GET", "/livez").headers["kv-time"])
@@ -36,7 +36,7 @@ def test_a_retry_at_any_node_gets_the_first_result_after_other_writes(cluster3: 
     body = b"x" if line.startswith(("PUT", "POST append")) else None
     with kvstore.connect(cluster3.endpoints) as client:
         client.put(name, "1")
-        key = new_id(cluster3)
+        key = new_request_id(cluster3)
         first = send(cluster3, "n1", line, key, body)
         assert first.status == 200
         later = client.put(name, "7")
@@ -46,21 +46,21 @@ def test_a_retry_at_any_node_gets_the_first_result_after_other_writes(cluster3: 
         assert client.get(name).version == later.version
 
 
-def test_a_refused_write_stays_refused_when_its_condition_becomes_true(cluster3: ClusterHarness) -> None:
+def test_rejected_write_stays_rejected_when_its_condition_becomes_true(cluster3: ClusterHarness) -> None:
     with kvstore.connect(cluster3.endpoints) as client:
         client.put("taken", "first")
-        key = new_id(cluster3)
+        key = new_request_id(cluster3)
         assert send(cluster3, "n1", "PUT kv/taken", key, b"late", **CREATE).status == 412
         client.delete("taken")
         assert send(cluster3, "n2", "PUT kv/taken", key, b"late", **CREATE).status == 412
         assert client.get("taken") is None
 
 
-def test_an_id_from_the_future_or_for_another_value_changes_nothing(cluster3: ClusterHarness) -> None:
-    key = new_id(cluster3)
+def test_request_id_from_the_future_or_reused_for_another_value_is_rejected(cluster3: ClusterHarness) -> None:
+    key = new_request_id(cluster3)
     assert send(cluster3, "n1", "PUT kv/once", key, b"first").status == 200
     assert send(cluster3, "n1", "PUT kv/once", key, b"other").json()["code"] == "idempotency-key-reused"
-    assert send(cluster3, "n1", "PUT kv/once", new_id(cluster3, ahead_ms=3_600_000), b"future").status == 503
+    assert send(cluster3, "n1", "PUT kv/once", new_request_id(cluster3, ahead_ms=3_600_000), b"future").status == 503
     with kvstore.connect(cluster3.endpoints) as client:
         assert client.get("once").text == "first"
 
@@ -73,7 +73,7 @@ def test_a_getset_is_applied_once_and_its_retries_get_the_previous_value(
 ) -> None:
     with kvstore.connect(cluster3.endpoints) as client:
         client.put("swapped", old)
-        key = new_id(cluster3)
+        key = new_request_id(cluster3)
         first = send(cluster3, "n1", "POST getset/swapped", key, new.encode())
         assert first.json()["old"]["value"] == old
         assert client.getset("swapped", "later").text == new
@@ -85,22 +85,26 @@ def test_a_getset_is_applied_once_and_its_retries_get_the_previous_value(
         assert client.get("swapped").text == "later"
 
 
-def test_only_the_request_log_can_tell_a_retry_that_it_was_not_applied(tmp_path: Path) -> None:
-    def refusal(line: str, key: str, body: bytes | None, **headers: str) -> tuple[int, str]:
-        answer = send(cluster, "n1", line, key, body, **headers)
-        return answer.status, answer.json()["outcome"]
+def test_retry_is_reported_as_not_applied_only_if_the_request_log_proves_it(tmp_path: Path) -> None:
+    def status_and_outcome(line: str, key: str, body: bytes | None, **headers: str) -> tuple[int, str]:
+        response = send(cluster, "n1", line, key, body, **headers)
+        return response.status, response.json()["outcome"]
 
     with ClusterHarness(tmp_path) as cluster, kvstore.connect([cluster.url("n1")], timeout=0.5) as client:
-        key = new_id(cluster)
+        key = new_request_id(cluster)
         assert send(cluster, "n1", "PUT kv/k", key, b"text").status == 200
-        assert refusal("PUT kv/k", new_id(cluster), b"v", **CREATE) == (412, "not-applied")
-        assert refusal("POST incr/k", new_id(cluster), None)[1] == "not-applied"
-        assert refusal("PUT kv/k?w=9", key, b"text") == (400, "unknown")
+        assert status_and_outcome("PUT kv/k", new_request_id(cluster), b"v", **CREATE) == (412, "not-applied")
+        assert status_and_outcome("POST incr/k", new_request_id(cluster), None)[1] == "not-applied"
+        assert status_and_outcome("PUT kv/k?w=9", key, b"text") == (400, "unknown")
         cluster.kill("n2", "n3")
-        wait_until(lambda: refusal("PUT kv/k?timeout=100ms", key, b"text") == (503, "unknown"), "a refusal")
-        # A client library says `logged`, and knows by itself whether an earlier attempt may have been applied.
-        assert refusal("PUT kv/k?timeout=100ms&idempotency=logged", key, b"text") == (503, "not-applied")
-        for timeout in (0.5, 0.001):  # The second is too short to send anything.
+        wait_until(
+            lambda: status_and_outcome("PUT kv/k?timeout=100ms", key, b"text") == (503, "unknown"),
+            "n1 to reject the write",
+        )
+        # A client that sends `idempotency=logged` keeps track itself of whether an earlier attempt may have been
+        # applied.
+        assert status_and_outcome("PUT kv/k?timeout=100ms&idempotency=logged", key, b"text") == (503, "not-applied")
+        for timeout in (0.5, 0.001):  # The second timeout is too short to send anything.
             with pytest.raises(kvstore.OutcomeUnknown) as raised:
                 client.put("k", "text", idempotency_key=key, timeout=timeout)
             assert raised.value.idempotency_key == key
@@ -108,7 +112,7 @@ def test_only_the_request_log_can_tell_a_retry_that_it_was_not_applied(tmp_path:
 
 def test_results_survive_a_crash_of_all_nodes(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster:
-        key = new_id(cluster)
+        key = new_request_id(cluster)
         assert send(cluster, "n1", "POST incr/n", key).json()["value"] == 1
         cluster.kill(*cluster.names)
         for name in cluster.names:
@@ -118,7 +122,7 @@ def test_results_survive_a_crash_of_all_nodes(tmp_path: Path) -> None:
             assert (client.incr("n"), client.incr("n", idempotency_key=key), client.incr("n")) == (2, 1, 3)
 
 
-async def test_a_hot_counter_counts_each_call_once_while_its_primary_is_killed(tmp_path: Path) -> None:
+async def test_each_increment_of_a_hot_key_is_applied_once_when_its_primary_crashes(tmp_path: Path) -> None:
     async def count() -> None:
         while len(totals) < 1_500:
             totals.append(await client.incr("hot"))

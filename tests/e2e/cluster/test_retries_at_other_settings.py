@@ -1,4 +1,4 @@
-"""A retry gets the first response at any node, whatever that node's settings or release."""
+"""Tests that a retry gets the first response at any node, whatever that node's settings or release."""
 
 from __future__ import annotations
 
@@ -10,22 +10,23 @@ import pytest
 
 import kvstore
 from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
-from tests.support.http_client import Client, until_ok, wait_all_alive
+from tests.support.http_client import JSON, Client, until_ok, wait_all_alive
 
-pytestmark = pytest.mark.cluster
-
-JSON = {"Content-Type": "application/json"}
 LARGE = b"x" * 100_000
-ROOMY = ("--value-bytes-max=2MiB", "--consistency=strong")
+LARGE_STRONG_FLAGS = ("--value-bytes-max=2MiB", "--consistency=strong")
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """n1 runs the first release with idempotency keys, n2 has the same settings, and n3 has others."""
-    folder = tmp_path_factory.mktemp("settings")
-    mixed = MixedCluster(folder, unpack_release("4ccdb3c", folder), "kvstore")
+    """Start n1 on the first release with idempotency keys, n2 with the same settings, and n3 with other settings."""
+    directory = tmp_path_factory.mktemp("settings")
+    mixed = MixedCluster(directory, unpack_release("4ccdb3c", directory), "kvstore")
     mixed.old = {"n1"}
-    mixed.node_flags = {"n1": ROOMY, "n2": ROOMY, "n3": ("--value-bytes-max=1KiB", "--consistency=weak")}
+    mixed.node_flags = {
+        "n1": LARGE_STRONG_FLAGS,
+        "n2": LARGE_STRONG_FLAGS,
+        "n3": ("--value-bytes-max=1KiB", "--consistency=weak"),
+    }
     with mixed:
         for name in mixed.names:
             with closing(Client(mixed.http_address(name))) as client:
@@ -71,25 +72,25 @@ def test_every_node_replays_the_first_response(cluster, kind):
             assert (again.status, again.json()) == (applied.status, applied.json()), node
 
 
-def test_a_first_attempt_is_still_refused_and_does_not_use_up_its_key(cluster):
+def test_first_attempt_that_breaks_a_node_setting_is_rejected_and_keeps_its_idempotency_key_free(cluster):
     for kind, code in {"large put": "too-large", "conditional put": "needs-strong", "transaction": "too-large"}.items():
         key = f"refused-{kind.replace(' ', '-')}"
-        refused = send(cluster, "n3", key, *requests_for(key)[kind])
-        assert (refused.code, refused.json()["outcome"]) == (code, "not-applied")
+        rejected = send(cluster, "n3", key, *requests_for(key)[kind])
+        assert (rejected.code, rejected.json()["outcome"]) == (code, "not-applied")
         assert send(cluster, "n3", key, "PUT", f"/v1/kv/{key}", b"small").status == 200
 
 
-def test_another_request_with_the_same_key_is_still_refused(cluster):
+def test_different_request_with_the_same_idempotency_key_is_rejected(cluster):
     assert send(cluster, "n2", "reused", "PUT", "/v1/kv/reused", LARGE).status == 200
     for body in (b"y", LARGE + b"y"):
-        refused = send(cluster, "n3", "reused", "PUT", "/v1/kv/reused", body)
-        assert (refused.code, refused.json()["outcome"]) == ("idempotency-key-reused", "not-applied")
+        rejected = send(cluster, "n3", "reused", "PUT", "/v1/kv/reused", body)
+        assert (rejected.code, rejected.json()["outcome"]) == ("idempotency-key-reused", "not-applied")
 
 
 def test_an_append_that_does_not_match_an_old_record_has_an_unknown_outcome(cluster):
     assert send(cluster, "n1", "unsure", "POST", "/v1/append/unsure", b"x").status == 200
-    refused = send(cluster, "n3", "unsure", "POST", "/v1/append/unsure", b"y")
-    assert (refused.code, refused.json()["outcome"]) == ("idempotency-key-reused", "unknown")
+    rejected = send(cluster, "n3", "unsure", "POST", "/v1/append/unsure", b"y")
+    assert (rejected.code, rejected.json()["outcome"]) == ("idempotency-key-reused", "unknown")
 
 
 def test_a_retry_is_replayed_when_its_replica_count_is_no_longer_valid(cluster):
@@ -98,7 +99,7 @@ def test_a_retry_is_replayed_when_its_replica_count_is_no_longer_valid(cluster):
     assert (applied.status, again.json()) == (200, applied.json())
 
 
-def test_the_client_passes_over_an_old_node_that_mistakes_a_retry_for_a_reused_key(cluster):
+def test_client_skips_an_old_node_that_mistakes_a_retry_for_a_reused_key(cluster):
     with kvstore.connect(cluster.url("n3"), timeout=30) as db:
         applied = db.append("mistaken", "x", idempotency_key="mistaken")
     with kvstore.connect([cluster.url("n1"), cluster.url("n2")], timeout=30, routing=False) as db:
@@ -106,7 +107,7 @@ def test_the_client_passes_over_an_old_node_that_mistakes_a_retry_for_a_reused_k
         assert db.get("mistaken").value == b"x"
 
 
-def test_a_retry_that_needs_a_stopped_replica_is_not_told_that_nothing_was_applied(cluster):
+def test_retry_that_needs_a_stopped_replica_is_never_reported_as_not_applied(cluster):
     request = "POST", "/v1/incr/everywhere?w=all&timeout=2s"
     assert send(cluster, "n2", "everywhere", *request).status == 200
     cluster.kill("n1")

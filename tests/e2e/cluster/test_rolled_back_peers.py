@@ -1,4 +1,7 @@
-"""A peer that has restarted may run an older release, which would apply a write without logging its request id."""
+"""Tests that a restarted peer gets no request ids until it reports a protocol version that supports them.
+
+The peer may have been rolled back to an older release, which would apply a write without logging its request id.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +24,15 @@ from kvstore.storage.request_log import RequestId
 PEER = 1
 
 
-def roster_after_restart(reported: int | None) -> PeerHealth:
-    """Return the roster of node 0. All peers were current, and then one has restarted and reported this version."""
-    roster = PeerHealth(lambda _: True, 0, NodeHealth())
+def peers_after_restart(reported: int | None) -> PeerHealth:
+    """Return node 0's view of its peers after one of them has restarted and reported this protocol version, if any."""
+    peers = PeerHealth(lambda _: True, 0, NodeHealth())
     for node_id in (PEER, 2):
-        roster.note_protocol(node_id, REQUEST_LOG_PROTOCOL)
-    roster.note_restart(PEER)
+        peers.note_protocol(node_id, REQUEST_LOG_PROTOCOL)
+    peers.note_restart(PEER)
     if reported is not None:
-        roster.note_protocol(PEER, reported)
-    return roster
+        peers.note_protocol(PEER, reported)
+    return peers
 
 
 @pytest.mark.parametrize("reported", [None, PRIORITY_LOCK_PROTOCOL, REQUEST_LOG_PROTOCOL])
@@ -37,16 +40,16 @@ def roster_after_restart(reported: int | None) -> PeerHealth:
 async def test_a_request_id_is_forwarded_only_to_a_process_that_has_reported_support(reported, request_id) -> None:
     clock = SystemClock()
     sent_to = []
-    passed_over = []
+    skipped = []
     transport = SimpleNamespace(send=lambda node_id, *_: sent_to.append(node_id))
     ballots = BallotClock(clock, 0, 0, lambda _, done: done())
-    context = ProtocolContext(transport, ballots, clock, Random(0), roster_after_restart(reported))
+    context = ProtocolContext(transport, ballots, clock, Random(0), peers_after_restart(reported))
     batch = batch_of_one(b"k", PutChange(b"v", "", request_id=request_id), 2, clock.monotonic_s() + 60, lambda _: None)
-    ForwardedWrites(context, batch, (0,), lambda batch, places, node_ids: passed_over.extend(node_ids)).send(PEER, ())
+    ForwardedWrites(context, batch, (0,), lambda batch, indexes, node_ids: skipped.extend(node_ids)).send(PEER, ())
     is_safe = request_id is None or reported == REQUEST_LOG_PROTOCOL
-    assert (sent_to, passed_over) == (([PEER], []) if is_safe else ([], [PEER]))
+    assert (sent_to, skipped) == (([PEER], []) if is_safe else ([], [PEER]))
 
 
 @pytest.mark.parametrize(("reported", "counted"), [(None, 1), (PRIORITY_LOCK_PROTOCOL, 1), (REQUEST_LOG_PROTOCOL, 2)])
 def test_only_replicas_that_keep_request_logs_count_for_a_retry(reported, counted) -> None:
-    assert count_only_with_request_logs(len, roster_after_restart(reported).keeps_request_logs)((0, PEER)) == counted
+    assert count_only_with_request_logs(len, peers_after_restart(reported).keeps_request_logs)((0, PEER)) == counted

@@ -1,4 +1,4 @@
-"""SIGTERM drains: clients hear of it first, and a restart of each node in turn gives none of them an error."""
+"""Tests that a rolling restart causes no client errors, because a node announces its shutdown and then drains."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from tests.support.cluster_harness import ClusterHarness
 from tests.support.steady_load import SteadyLoad
 
 
-def test_a_restart_of_each_node_in_turn_gives_no_client_an_error(cluster3: ClusterHarness) -> None:
+def test_rolling_restart_causes_no_client_errors(cluster3: ClusterHarness) -> None:
     load = SteadyLoad(cluster3)
     with load.running():
         for name in cluster3.names:

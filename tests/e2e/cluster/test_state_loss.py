@@ -1,4 +1,4 @@
-"""Real nodes that lose their memory, all or some of it: they say so, harm nobody, and come back equal."""
+"""Tests of nodes that lose or corrupt their data: they report it, serve no wrong value, and recover from replicas."""
 
 from __future__ import annotations
 
@@ -13,39 +13,40 @@ from typing import Any
 import pytest
 
 from kvstore.tools.local.readiness import unready_reason
-from tests.e2e.cluster.convergence import JSON, are_equal, dump, write_all
+from tests.e2e.cluster import node_status
+from tests.e2e.cluster.convergence import are_equal, read_records, write_all
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, NoResponse, until_ok
+from tests.support.http_client import JSON, Client, until_ok
 
 KEYS = 120
-PAGE = 4096
+PAGE_BYTES = 4096
 VALUE = "the value of key {} in round {}, and some more of it to be found on a disk"
-LOST = "this node has lost state"
+STATE_LOST = "this node has lost state"
 
 
-class Ledger:
-    """What was acknowledged at the strong level, and must be read from then on."""
+class Dataset:
+    """Writes a fixed set of keys at the strong level, and checks that reads return the acknowledged values."""
 
     def __init__(self, cluster: ClusterHarness) -> None:
         self._cluster = cluster
         self._acknowledged: dict[str, str] = {}
         self._round = 0
 
-    def write(self, through: str, *, at_once: bool = False, **query: str | int) -> None:
-        """Writes every key once more, one after another or in one batch."""
+    def write(self, via: str, *, at_once: bool = False, **query: str | int) -> None:
+        """Write a new value to every key through the named node, one key at a time or in one batch."""
         self._round += 1
         values = {f"key/{number}": VALUE.format(number, self._round) for number in range(KEYS)}
         operations = [{"op": "put", "key": key, "value": value} for key, value in values.items()]
-        with closing(Client(self._cluster.http_address(through))) as client:
-            for some in [operations] if at_once else [[operation] for operation in operations]:
-                write_all(client, some, "strong", **query)
+        with closing(Client(self._cluster.http_address(via))) as client:
+            for batch in [operations] if at_once else [[operation] for operation in operations]:
+                write_all(client, batch, "strong", **query)
         self._acknowledged = values
 
-    def check(self, *through: str) -> None:
-        """Every key is read at the strong level as it was acknowledged; no level ever shows anything else."""
-        for name in through or self._cluster.names:
+    def check(self, *via: str) -> None:
+        """Assert that strong reads return the acknowledged values, and that eventual reads return no corrupt value."""
+        for name in via or self._cluster.names:
             with closing(Client(self._cluster.http_address(name))) as client:
-                wait_until(lambda client=client: self._is_all_read(client), f"all keys to be read through {name}")  # type: ignore[misc]
+                wait_until(lambda client=client: self._is_all_read(client), f"all keys to be read through {name}")
                 for result in self._read(client, "eventual"):
                     assert result["status"] == 503 or " of it to be found on a disk" in result["value"], result
 
@@ -57,9 +58,9 @@ class Ledger:
 
     def _read(self, client: Client, level: str) -> list[dict[str, Any]]:
         body = json.dumps({"operations": [{"op": "get", "key": key} for key in self._acknowledged]}).encode()
-        answer = client.call("POST", f"/v1/batch?consistency={level}", body, JSON)
-        assert answer.status == 200, answer
-        results: list[dict[str, Any]] = answer.json()["results"]
+        response = client.call("POST", f"/v1/batch?consistency={level}", body, JSON)
+        assert response.status == 200, response
+        results: list[dict[str, Any]] = response.json()["results"]
         return results
 
 
@@ -70,13 +71,13 @@ def cluster(tmp_path: Path) -> Iterator[ClusterHarness]:
 
 
 @pytest.fixture
-def ledger(cluster: ClusterHarness) -> Ledger:
-    ledger = Ledger(cluster)
-    ledger.write("n1", w=3)
-    return ledger
+def dataset(cluster: ClusterHarness) -> Dataset:
+    dataset = Dataset(cluster)
+    dataset.write("n1", w=3)
+    return dataset
 
 
-def is_well(cluster: ClusterHarness, name: str) -> bool:
+def is_ready(cluster: ClusterHarness, name: str) -> bool:
     host, _, port = cluster.http_address(name).partition(":")
     return unready_reason(host, int(port)) is None
 
@@ -87,98 +88,99 @@ def why_unready(cluster: ClusterHarness, name: str) -> str:
 
 
 def metric(cluster: ClusterHarness, node: str, name: str) -> float:
+    """Return the value of a metric on the named node, or -1 if it is not available."""
     with closing(Client(cluster.http_address(node))) as client:
-        try:
-            lines = client.call("GET", "/metrics").body.decode().splitlines()
-        except NoResponse:
-            return -1
-    return next((float(line.split()[-1]) for line in lines if line.startswith((name + " ", name + "{"))), -1)
+        value = node_status.metric(client, name)
+    return -1 if value is None else value
 
 
-def becomes_whole(cluster: ClusterHarness, ledger: Ledger) -> None:
-    """n3 recovers while the others are written to and read, then takes part; in the end all hold the same."""
+def start_and_check_n3(cluster: ClusterHarness, dataset: Dataset) -> None:
+    """Start n3 under load, wait until it is ready, and assert that all three nodes end up with the same data."""
     cluster.spawn("n3")
-    while not is_well(cluster, "n3"):
-        ledger.write("n1", at_once=True)
-        ledger.check("n1", "n2")
-    ledger.check()
-    ledger.write("n3", at_once=True, w=3)
-    ledger.check()
+    while not is_ready(cluster, "n3"):
+        dataset.write("n1", at_once=True)
+        dataset.check("n1", "n2")
+    dataset.check()
+    dataset.write("n3", at_once=True, w=3)
+    dataset.check()
     wait_until(lambda: metric(cluster, "n3", "kvstore_quarantined_records") == 0, "nothing to be quarantined")
-    wait_until(lambda: are_equal(cluster), "all three to hold the same")
-    assert len(list(dump(cluster.data("n1")))) == KEYS
+    wait_until(lambda: are_equal(cluster), "all three databases to be equal")
+    assert len(list(read_records(cluster.data("n1")))) == KEYS
 
 
-def votes_again(cluster: ClusterHarness, ledger: Ledger) -> None:
-    """n3 makes a majority with one other."""
+def check_n3_votes(cluster: ClusterHarness, dataset: Dataset) -> None:
+    """Assert that n3 counts towards a quorum, by killing n1 and then writing and reading every key."""
     cluster.kill("n1")
-    ledger.write("n2", at_once=True)
-    ledger.check("n2", "n3")
+    dataset.write("n2", at_once=True)
+    dataset.check("n2", "n3")
 
 
-def flip(path: Path, at: int) -> None:
-    """Flips one bit of the file."""
+def flip_bit(path: Path, offset: int) -> None:
+    """Flip one bit of the byte at this offset in the file."""
     with path.open("r+b") as file:
-        file.seek(at)
+        file.seek(offset)
         byte = file.read(1)[0]
-        file.seek(at)
+        file.seek(offset)
         file.write(bytes([byte ^ 1 << 2]))
 
 
-# -- folders -----------------------------------------------------------------------------------------------------
+# -- data directories ----------------------------------------------------------------------------------------
 
 
-def test_an_empty_folder_is_filled_before_it_votes(cluster: ClusterHarness, ledger: Ledger) -> None:
+def test_node_with_an_empty_data_directory_recovers_before_it_votes(cluster: ClusterHarness, dataset: Dataset) -> None:
     cluster.kill("n2", "n3")
     shutil.rmtree(cluster.data("n3"))
     cluster.spawn("n3")
     wait_until(
-        lambda: "Waiting for a heartbeat reply from n2" in why_unready(cluster, "n3"), "n3 to say for whom it waits"
+        lambda: "Waiting for a heartbeat reply from n2" in why_unready(cluster, "n3"),
+        "n3 to report that it waits for n2",
     )
     assert "n1 knows this member with another data directory" in why_unready(cluster, "n3")
     assert metric(cluster, "n3", "kvstore_recovering_partitions") == 64
     with closing(Client(cluster.http_address("n3"))) as client:
-        for level in ("weak", "eventual"):  # it has nothing of its own to show, and asks another
+        for level in ("weak", "eventual"):  # n3 has no data, so it lists from another replica.
             page = client.page(consistency=level, limit=1000)
             assert (page.status, page.receipt["replicas"]) == (200, "n1")
             assert len(page.json()["keys"]) == KEYS
     assert cluster.terminate("n3") == 0
     cluster.restart("n2")
-    becomes_whole(cluster, ledger)
-    assert LOST in cluster.log("n3")
+    start_and_check_n3(cluster, dataset)
+    assert STATE_LOST in cluster.log("n3")
     assert metric(cluster, "n3", "kvstore_recovering_partitions") == 0
-    votes_again(cluster, ledger)
+    check_n3_votes(cluster, dataset)
 
 
-def test_an_older_copy_of_the_folder(cluster: ClusterHarness, ledger: Ledger, tmp_path: Path) -> None:
+def test_node_detects_an_outdated_copy_of_its_data_directory_and_recovers(
+    cluster: ClusterHarness, dataset: Dataset, tmp_path: Path
+) -> None:
     assert cluster.terminate("n3") == 0
     shutil.copytree(cluster.data("n3"), tmp_path / "copy")
     cluster.restart("n3")
-    ledger.write("n3", w=3)
+    dataset.write("n3", w=3)
     cluster.kill("n3")
     shutil.rmtree(cluster.data("n3"))
     shutil.copytree(tmp_path / "copy", cluster.data("n3"))
-    becomes_whole(cluster, ledger)
+    start_and_check_n3(cluster, dataset)
     assert "so the data directory is out of date" in cluster.log("n3")
-    votes_again(cluster, ledger)
+    check_n3_votes(cluster, dataset)
 
 
-def test_an_older_copy_of_which_only_one_knows_that_is_down(
-    cluster: ClusterHarness, ledger: Ledger, tmp_path: Path
+def test_outdated_node_waits_for_the_only_peer_that_can_detect_the_loss(
+    cluster: ClusterHarness, dataset: Dataset, tmp_path: Path
 ) -> None:
-    """n1 was away while n2 and n3 took writes that n3 has forgotten: the two together would be a majority without."""
+    """n1 missed writes that n3 has lost, so a majority of n1 and n3 would return stale values."""
     assert cluster.terminate("n3") == 0
     shutil.copytree(cluster.data("n3"), tmp_path / "copy")
     cluster.restart("n3")
     cluster.kill("n1")
-    ledger.write("n2", at_once=True)  # n2 has no time to write down how far n3 is
+    dataset.write("n2", at_once=True)  # One batch, so that n2 has no time to record n3's progress.
     cluster.kill("n2", "n3")
     shutil.rmtree(cluster.data("n3"))
     shutil.copytree(tmp_path / "copy", cluster.data("n3"))
     cluster.spawn("n1")
     cluster.spawn("n3")
-    wait_until(lambda: "Waiting for: n2" in why_unready(cluster, "n3"), "n3 to say whose word it waits for")
-    wait_until(lambda: metric(cluster, "n1", "kvstore_epoch") > 0, "n1 to answer")
+    wait_until(lambda: "Waiting for: n2" in why_unready(cluster, "n3"), "n3 to report that it waits for n2")
+    wait_until(lambda: metric(cluster, "n1", "kvstore_epoch") > 0, "n1 to respond")
     with closing(Client(cluster.http_address("n1"))) as client:
         assert client.get("key/0").status == 503
     cluster.spawn("n2")
@@ -186,104 +188,108 @@ def test_an_older_copy_of_which_only_one_knows_that_is_down(
     log = cluster.log("n3")
     assert "so the data directory is out of date" in log or "cannot rule that out" in log
     cluster.kill("n2")
-    ledger.check("n1", "n3")
+    dataset.check("n1", "n3")
 
 
-def test_a_restart_is_no_loss(cluster: ClusterHarness, ledger: Ledger) -> None:
-    """Else every restart would cost a recovery, and each test here would pass without a loss."""
+def test_normal_restart_is_not_treated_as_state_loss(cluster: ClusterHarness, dataset: Dataset) -> None:
+    """Otherwise every restart would cause a recovery, and the other tests in this module would prove nothing."""
     cluster.kill("n3")
-    becomes_whole(cluster, ledger)
+    start_and_check_n3(cluster, dataset)
     assert cluster.terminate("n3") == 0
-    becomes_whole(cluster, ledger)
+    start_and_check_n3(cluster, dataset)
     for name in cluster.names:
-        assert LOST not in cluster.log(name)
+        assert STATE_LOST not in cluster.log(name)
     assert cluster.terminate("n1") == 0
     cluster.kill("n2", "n3")
     for name in cluster.names:
         cluster.spawn(name)
     cluster.wait_ready()
-    ledger.check()
+    dataset.check()
     for name in cluster.names:
-        assert LOST not in cluster.log(name)
+        assert STATE_LOST not in cluster.log(name)
 
 
-# -- flipped bits ------------------------------------------------------------------------------------------------
+# -- flipped bits --------------------------------------------------------------------------------------------
 
 
-def test_a_bit_of_the_log_flips(cluster: ClusterHarness, ledger: Ledger) -> None:
-    """SQLite drops the rest of its log without a word: commits that were acknowledged."""
+def test_node_recovers_from_a_flipped_bit_in_the_write_ahead_log(cluster: ClusterHarness, dataset: Dataset) -> None:
+    """SQLite silently drops the rest of its write-ahead log, which contains acknowledged commits."""
     cluster.kill("n3")
     log = cluster.data("n3") / "kvstore.db-wal"
-    flip(log, log.stat().st_size * 2 // 3)
-    becomes_whole(cluster, ledger)
-    assert LOST in cluster.log("n3")
-    votes_again(cluster, ledger)
+    flip_bit(log, log.stat().st_size * 2 // 3)
+    start_and_check_n3(cluster, dataset)
+    assert STATE_LOST in cluster.log("n3")
+    check_n3_votes(cluster, dataset)
 
 
-def places(cluster: ClusterHarness, what: bytes) -> list[int]:
-    """Where the bytes are in the database of n3, which does not run: the last is a row's, before it may stand what a
-    page held that has another use now."""
+def find_offsets(cluster: ClusterHarness, needle: bytes) -> list[int]:
+    """Return the offsets of the bytes in n3's database file.
+
+    The last offset is in a live row. Earlier offsets may be stale data in a page that has been reused.
+    """
     content = (cluster.data("n3") / "kvstore.db").read_bytes()
     found = []
-    at = content.find(what)
-    while at >= 0:
-        found.append(at)
-        at = content.find(what, at + 1)
+    offset = content.find(needle)
+    while offset >= 0:
+        found.append(offset)
+        offset = content.find(needle, offset + 1)
     return found
 
 
-def test_nobody_reads_what_rots_while_the_node_runs(cluster: ClusterHarness, ledger: Ledger) -> None:
-    """The value is not in memory any more, and is read at the moment it is found to be damaged."""
+def test_read_that_hits_a_corrupt_record_returns_the_correct_value(cluster: ClusterHarness, dataset: Dataset) -> None:
+    """The value is not cached, so the client's read is what discovers the corruption."""
     cluster.node_flags["n3"] = ["--cache-bytes-max", "1MiB", "--scrub-period-s", "1000"]
     assert cluster.terminate("n3") == 0
     value = VALUE.format(7, 1).encode()
-    flip(cluster.data("n3") / "kvstore.db", places(cluster, value)[-1] + len(value) // 2)
+    flip_bit(cluster.data("n3") / "kvstore.db", find_offsets(cluster, value)[-1] + len(value) // 2)
     cluster.restart("n3")
     with closing(Client(cluster.http_address("n3"))) as client:
         for level in ("eventual", "weak", "strong"):
-            assert until_ok(lambda level=level: client.get("key/7", consistency=level)).body == value  # type: ignore[misc]
-    wait_until(lambda: metric(cluster, "n3", "kvstore_quarantined_records") == 0, "the record to be sound again")
-    wait_until(lambda: are_equal(cluster), "all three to hold the same")
+            assert until_ok(lambda level=level: client.get("key/7", consistency=level)).body == value
+    wait_until(lambda: metric(cluster, "n3", "kvstore_quarantined_records") == 0, "the record to be repaired")
+    wait_until(lambda: are_equal(cluster), "all three databases to be equal")
     assert "corrupt record" in cluster.log("n3")
 
 
-@pytest.mark.parametrize("rotten", ["value", "key", "copy of the key in the index"])
-def test_what_rots_under_a_node_that_nobody_asks(cluster: ClusterHarness, ledger: Ledger, rotten: str) -> None:
-    """All is in the database file, and what SQLite has of it in memory is sound: only reading the file anew tells."""
+@pytest.mark.parametrize("corrupted", ["value", "key", "copy of the key in the index"])
+def test_scrubber_finds_and_repairs_corruption_without_client_reads(
+    cluster: ClusterHarness, dataset: Dataset, corrupted: str
+) -> None:
+    """SQLite's cached pages are still intact, so only reading the database file again reveals the corruption."""
     assert cluster.terminate("n3") == 0
     cluster.restart("n3")
-    wait_until(lambda: metric(cluster, "n3", "kvstore_scrubbed_rows_total") >= 2 * KEYS, "two sweeps over all rows")
+    wait_until(lambda: metric(cluster, "n3", "kvstore_scrubbed_rows_total") >= 2 * KEYS, "two scrubs of all rows")
     value = VALUE.format(7, 1).encode()
-    if rotten == "value":
-        at = places(cluster, value)[-1] + len(value) // 2
+    if corrupted == "value":
+        offset = find_offsets(cluster, value)[-1] + len(value) // 2
     else:
-        at = places(cluster, b"key/77")[0 if rotten == "key" else -1] + 5
-    flip(cluster.data("n3") / "kvstore.db", at)
-    swept = metric(cluster, "n3", "kvstore_scrubbed_rows_total")
+        offset = find_offsets(cluster, b"key/77")[0 if corrupted == "key" else -1] + 5
+    flip_bit(cluster.data("n3") / "kvstore.db", offset)
+    scrubbed = metric(cluster, "n3", "kvstore_scrubbed_rows_total")
     wait_until(
-        lambda: metric(cluster, "n3", "kvstore_scrubbed_rows_total") >= swept + 3 * KEYS, "two more whole sweeps"
+        lambda: metric(cluster, "n3", "kvstore_scrubbed_rows_total") >= scrubbed + 3 * KEYS, "two more complete scrubs"
     )
-    said = cluster.log("n3")
-    assert "corrupt record" in said or LOST in said
-    ledger.check()
+    log = cluster.log("n3")
+    assert "corrupt record" in log or STATE_LOST in log
+    dataset.check()
     wait_until(lambda: metric(cluster, "n3", "kvstore_quarantined_records") == 0, "nothing to be quarantined")
-    wait_until(lambda: is_well(cluster, "n3"), "n3 to be ready")
-    ledger.check()
-    wait_until(lambda: are_equal(cluster), "all three to hold the same")
-    votes_again(cluster, ledger)
+    wait_until(lambda: is_ready(cluster, "n3"), "n3 to be ready")
+    dataset.check()
+    wait_until(lambda: are_equal(cluster), "all three databases to be equal")
+    check_n3_votes(cluster, dataset)
 
 
-def test_a_listing_never_leaves_out_what_is_damaged(cluster: ClusterHarness, ledger: Ledger) -> None:
-    """One key and one value have rotted on n3, whose rows go, and without n1 they can't be made whole."""
+def test_listing_never_omits_corrupt_records(cluster: ClusterHarness, dataset: Dataset) -> None:
+    """One key and one value are corrupt on n3. Their rows are removed, and cannot be repaired while n1 is down."""
     assert cluster.terminate("n3") == 0
     database = cluster.data("n3") / "kvstore.db"
     value = VALUE.format(7, 1).encode()
-    flip(database, places(cluster, value)[-1] + len(value) // 2)
-    flip(database, places(cluster, b"key/77")[0] + 5)
+    flip_bit(database, find_offsets(cluster, value)[-1] + len(value) // 2)
+    flip_bit(database, find_offsets(cluster, b"key/77")[0] + 5)
     cluster.restart("n3")
     cluster.kill("n1")
-    wait_until(lambda: "corrupt record" in cluster.log("n3"), "the damage to be found")
-    wait_until(lambda: metric(cluster, "n3", "kvstore_quarantined_records") == 2, "both to be in quarantine")
+    wait_until(lambda: "corrupt record" in cluster.log("n3"), "the corruption to be found")
+    wait_until(lambda: metric(cluster, "n3", "kvstore_quarantined_records") == 2, "two quarantined records")
     with closing(Client(cluster.http_address("n3"))) as client:
         for level in ("weak", "eventual"):
             page = client.page(consistency=level, limit=1000)
@@ -305,77 +311,79 @@ def cut_in_half(database: Path) -> None:
         file.truncate(database.stat().st_size // 2)
 
 
-def malform(database: Path) -> None:
-    """Noise over the head of the page of records that has this value: its cells can't be made sense of."""
-    page = database.read_bytes().index(VALUE.format(7, 1).encode()) // PAGE * PAGE
+def corrupt_page(database: Path) -> None:
+    """Overwrite the header of the page that holds the value of key 7, so that SQLite cannot parse the page."""
+    page = database.read_bytes().index(VALUE.format(7, 1).encode()) // PAGE_BYTES * PAGE_BYTES
     with database.open("r+b") as file:
         file.seek(page)
         file.write(b"\xee" * 40)
 
 
-def malform_and_lose_the_trees(database: Path) -> None:
-    """The trees are to be built anew from all rows, and not all can be read."""
+def corrupt_page_and_hash_trees(database: Path) -> None:
+    """Corrupt the hash trees and a page of records, so that rebuilding the trees at startup hits the corrupt page."""
     with sqlite3.connect(database) as connection:
         assert connection.execute("UPDATE tree_journal SET changes = x'00'").rowcount > 0
     connection.close()
-    malform(database)
+    corrupt_page(database)
 
 
-@pytest.mark.parametrize("damage", [cut_in_half, malform_and_lose_the_trees])
-def test_a_database_that_cannot_be_read_is_set_aside_and_learned_anew(
-    cluster: ClusterHarness, ledger: Ledger, damage: Callable[[Path], None]
+@pytest.mark.parametrize("damage_database", [cut_in_half, corrupt_page_and_hash_trees])
+def test_unreadable_database_is_moved_aside_and_recovered_from_replicas(
+    cluster: ClusterHarness, dataset: Dataset, damage_database: Callable[[Path], None]
 ) -> None:
     assert cluster.terminate("n3") == 0
-    damage(cluster.data("n3") / "kvstore.db")
-    becomes_whole(cluster, ledger)
+    damage_database(cluster.data("n3") / "kvstore.db")
+    start_and_check_n3(cluster, dataset)
     assert "corrupt database moved aside" in cluster.log("n3")
-    assert (cluster.data("n3") / "kvstore.db.damaged-1").exists(), "nothing is deleted"
-    votes_again(cluster, ledger)
+    assert (cluster.data("n3") / "kvstore.db.damaged-1").exists(), "the corrupt database must be kept"
+    check_n3_votes(cluster, dataset)
 
 
-def is_learned_anew(cluster: ClusterHarness, ledger: Ledger) -> None:
-    """The next start of n3 sets its database aside, with the note that said so."""
+def check_database_is_replaced(cluster: ClusterHarness, dataset: Dataset) -> None:
+    """Assert that n3's next start moves the database and the corruption marker aside, and that n3 then recovers."""
     assert (cluster.data("n3") / "to-be-set-aside").exists()
-    becomes_whole(cluster, ledger)
+    start_and_check_n3(cluster, dataset)
     assert "was corrupt and has been moved to" in cluster.log("n3")
-    assert (cluster.data("n3") / "kvstore.db.damaged-1").exists(), "nothing is deleted"
+    assert (cluster.data("n3") / "kvstore.db.damaged-1").exists(), "the corrupt database must be kept"
     assert (cluster.data("n3") / "to-be-set-aside.damaged-1").exists()
     assert not (cluster.data("n3") / "to-be-set-aside").exists()
-    votes_again(cluster, ledger)
+    check_n3_votes(cluster, dataset)
 
 
-def test_a_commit_that_meets_malformed_pages_is_the_last_on_that_database(
-    cluster: ClusterHarness, ledger: Ledger
+def test_commit_that_hits_a_malformed_page_marks_the_database_for_replacement(
+    cluster: ClusterHarness, dataset: Dataset
 ) -> None:
-    """Else each start would end with the next write to that page."""
+    """Otherwise the node would exit again after each restart, at the next write to that page."""
     assert cluster.terminate("n3") == 0
     cluster.node_flags["n3"] = ["--scrub-period-s", "1000"]
     cluster.restart("n3")
-    wait_until(lambda: metric(cluster, "n3", "kvstore_scrubbed_rows_total") >= KEYS, "its first and only sweep")
-    malform(cluster.data("n3") / "kvstore.db")
-    ledger.write("n1")
+    wait_until(lambda: metric(cluster, "n3", "kvstore_scrubbed_rows_total") >= KEYS, "n3's only scrub to finish")
+    corrupt_page(cluster.data("n3") / "kvstore.db")
+    dataset.write("n1")
     assert cluster.exit_code("n3") == 1
     last = cluster.log("n3").splitlines()[-1]
     assert "malformed" in last
     assert last.endswith("At its next start, the node moves this database aside and recovers from other replicas")
-    is_learned_anew(cluster, ledger)
+    check_database_is_replaced(cluster, dataset)
 
 
-def test_malformed_pages_that_a_sweep_finds(cluster: ClusterHarness, ledger: Ledger) -> None:
+def test_malformed_page_found_by_the_scrubber_marks_the_database_for_replacement(
+    cluster: ClusterHarness, dataset: Dataset
+) -> None:
     assert cluster.terminate("n3") == 0
     cluster.restart("n3")
-    malform(cluster.data("n3") / "kvstore.db")
-    wait_until(lambda: "restart this node" in why_unready(cluster, "n3"), "n3 to say what is to be done")
-    ledger.check("n1", "n2")
+    corrupt_page(cluster.data("n3") / "kvstore.db")
+    wait_until(lambda: "restart this node" in why_unready(cluster, "n3"), "n3 to ask for a restart")
+    dataset.check("n1", "n2")
     assert cluster.terminate("n3") == 0
-    is_learned_anew(cluster, ledger)
+    check_database_is_replaced(cluster, dataset)
 
 
-def test_nothing_is_set_aside_where_nobody_else_has_it(tmp_path: Path) -> None:
+def test_corrupt_database_is_not_moved_aside_without_other_replicas(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, nodes=1, replicas=1, flags=["--scrub-period-s", "1000"]) as cluster:
-        Ledger(cluster).write("n1")
+        Dataset(cluster).write("n1")
         assert cluster.terminate("n1") == 0
-        malform_and_lose_the_trees(cluster.data("n1") / "kvstore.db")
+        corrupt_page_and_hash_trees(cluster.data("n1") / "kvstore.db")
         for _ in range(2):
             cluster.spawn("n1")
             assert cluster.exit_code("n1") == 1

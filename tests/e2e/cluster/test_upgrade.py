@@ -1,4 +1,4 @@
-"""A cluster of the released program is upgraded while it serves, and taken back, until its members have changed."""
+"""Tests of rolling upgrades from older releases under load, and of rollbacks to those releases."""
 
 from __future__ import annotations
 
@@ -25,15 +25,16 @@ BEFORE_REQUEST_IDS = "4ccdb3c"
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
-    """Three nodes of the release."""
+    """Start three nodes that run the older release."""
     with MixedCluster(tmp_path, unpack_release(RELEASE, tmp_path)) as mixed:
         yield mixed
 
 
 @pytest.mark.timeout(300)
-def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: MixedCluster) -> None:
+def test_upgrade_can_be_rolled_back_until_the_first_membership_change(cluster: MixedCluster) -> None:
     before = write_every_kind(cluster)
-    # The release hands nothing over when it stops: requests may fail then, and a lock may be left to its lease.
+    # The older release does no handoff at shutdown, so requests may fail, and a lock may stay held until its lease
+    # ends.
     load = SteadyLoad(cluster, lease_s=1.0)
     with load.running():
         for name in [*cluster.names, *reversed(cluster.names)]:
@@ -47,18 +48,18 @@ def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: Mi
     older_first = Cli(cluster.endpoints[::-1])
     assert older_first("backup", str(cluster.directory / "backup")).code == older_first("trace", "old/weak").code == 0
     touched = Cli([cluster.url("n3")])("touch", "old/weak", "--ttl", "1h")
-    assert (touched.code, "older version" in touched.err) == (2, True), "3 would say that the key has no value"
+    assert (touched.code, "older version" in touched.err) == (2, True), "exit code 3 would mean not found"
     joining = cluster.add("n3")
     wait_until(
         lambda: "does not support membership changes" in str(cluster.unready_reason(joining)),
-        "the new node to say why it waits",
+        "the new node to report why it cannot join",
     )
     cluster.kill(joining)
     cluster.names.remove(joining)
     staged = cluster.call_cluster_api("POST", "replicas", replicas=2)
-    refused = cluster.call_cluster_api("POST", "commit") if staged.status == 200 else staged
-    assert refused.status == 409, refused
-    assert "n3" in refused.json()["detail"]
+    rejected = cluster.call_cluster_api("POST", "commit") if staged.status == 200 else staged
+    assert rejected.status == 409, rejected
+    assert "n3" in rejected.json()["detail"]
 
     cluster.switch_release("n3")
     assert cluster.call_cluster_api("POST", "replicas", replicas=2).status == 200
@@ -67,13 +68,13 @@ def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: Mi
 
     assert cluster.terminate("n3") == 0
     database = (cluster.data("n3") / "kvstore.db").read_bytes()
-    said_before = cluster.log("n3")
+    earlier_log = cluster.log("n3")
     cluster.old.add("n3")
     cluster.spawn("n3")
     assert cluster.exit_code("n3") == 1
-    said = cluster.log("n3").removeprefix(said_before)
-    assert "schema" in said
-    assert "Traceback" not in said
+    log = cluster.log("n3").removeprefix(earlier_log)
+    assert "schema" in log
+    assert "Traceback" not in log
     assert (cluster.data("n3") / "kvstore.db").read_bytes() == database
     cluster.old.clear()
     cluster.restart("n3")
@@ -118,7 +119,7 @@ def default_client_load(cluster: MixedCluster, source: Path) -> Iterator[Callabl
 
 
 def write_every_kind(cluster: MixedCluster) -> list[object]:
-    """What is there afterwards."""
+    """Write one record of each kind, and return what read_every_kind() reads back."""
     with kvstore.connect(cluster.endpoints, timeout=TIMEOUT_S) as client:
         client.put("old/large", bytes(range(256)) * 1_000, content_type="image/png")
         client.put("old/weak", "v", consistency="weak", w="all")
@@ -130,10 +131,14 @@ def write_every_kind(cluster: MixedCluster) -> list[object]:
 
 
 def read_every_kind(cluster: MixedCluster, name: str) -> list[object]:
-    """Through that node, which takes a write that all replicas have to acknowledge, too."""
+    """Return the records of write_every_kind() as read through the named node, after a write with w=all through it."""
     with kvstore.connect([cluster.url(name)], timeout=TIMEOUT_S) as client:
         client.put(f"through/{name}", "v", w="all")
         found = [client.get(entry.key) for entry in client.list("old/")]
-        values = [(one.key, one.value, one.version, one.content_type, one.expires_in is None) for one in found if one]
+        values = [
+            (value.key, value.value, value.version, value.content_type, value.expires_in is None)
+            for value in found
+            if value
+        ]
         assert len(values) == 3
         return [*values, client.vote("old/vote", "second").winner]

@@ -1,4 +1,4 @@
-"""Watches as they come over the wire, and what becomes of them when nodes, links, readers and tokens fail."""
+"""Tests of watch streams on real nodes, including node crashes, partitions, slow readers and revoked tokens."""
 
 from __future__ import annotations
 
@@ -29,8 +29,9 @@ from tests.support.headless_browser import browsing
 from tests.support.tokens import ROOT_TOKEN, call_with_token
 
 Events = Iterator[dict[str, Any]]
-REPORT = b"""<script>new MutationObserver(() => navigator.sendBeacon("/", JSON.stringify(
+REPORT_SCRIPT = b"""<script>new MutationObserver(() => navigator.sendBeacon("/", JSON.stringify(
   [...table.rows].map(row => row.cells[1].textContent)))).observe(table, {childList: true, subtree: true})</script>"""
+"""A script that makes the example page post the values in its table to the test after each change."""
 
 
 @pytest.fixture(scope="module")
@@ -49,8 +50,10 @@ def db(cluster: ProxiedCluster) -> Iterator[kvstore.Client]:
 
 @contextmanager
 def watching(cluster: ClusterHarness, node: str, query: str, after: str = "", token: str = "") -> Iterator[Events]:
+    """Open a watch stream on the node, and yield an iterator over its events. `query` starts with the prefix."""
+
     def events() -> Events:
-        for line in answer:
+        for line in response:
             name, _, text = line.decode().strip().partition(": ")
             if name == "id":
                 last = text
@@ -59,18 +62,18 @@ def watching(cluster: ClusterHarness, node: str, query: str, after: str = "", to
 
     headers = {"Last-Event-ID": after, "Authorization": f"Bearer {token}"}
     request = Request(cluster.url(node, f"/v1/watch?prefix={query}"), headers=headers)
-    with build_opener(ProxyHandler({})).open(request, timeout=30) as answer:
+    with build_opener(ProxyHandler({})).open(request, timeout=30) as response:
         yield events()
 
 
-def test_watchers_count_neither_as_connections_nor_as_requests(cluster: ProxiedCluster, db: kvstore.Client) -> None:
+def test_watches_do_not_count_towards_connection_or_request_limits(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     with ExitStack() as stack:
         streams = [stack.enter_context(watching(cluster, "n3", f"many/{number}/")) for number in range(50)]
         for number, events in enumerate(streams):
             assert db.put(f"many/{number}/key", "").version == next(events)["version"]
 
 
-def test_a_slow_reader_is_told_and_goes_on(cluster: ProxiedCluster, db: kvstore.Client) -> None:
+def test_slow_reader_gets_a_reset_event_and_then_later_events(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     def is_dropped() -> bool:
         db.put("slow/large", b"\1" * 500_000)
         return b"kvstore_watch_resets_total 0" not in call_with_token(cluster, "n2", "", "GET", "/metrics").body
@@ -81,13 +84,13 @@ def test_a_slow_reader_is_told_and_goes_on(cluster: ProxiedCluster, db: kvstore.
         assert db.put("slow/last", "").version in (event["version"] for event in events)
 
 
-def test_another_node_tells_what_happened_while_nobody_watched(cluster: ProxiedCluster, db: kvstore.Client) -> None:
+def test_watch_resumed_at_any_node_delivers_the_missed_events(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     with watching(cluster, "n1", "gap/") as events:
         db.put("gap/brief", "", ttl=0.5)
         first = next(events)
         cluster.kill("n1")
     db.put("gap/new", "")
-    wait_until(lambda: db.get("gap/brief", consistency="weak") is None, "the value's end")
+    wait_until(lambda: db.get("gap/brief", consistency="weak") is None, "the value to expire")
     cluster.restart("n1")
     expected = {("gap/new", "put"), ("gap/brief", "expire")} - {(first["key"], first["kind"])}
     for node in ("n2", "n1"):
@@ -99,38 +102,40 @@ def test_another_node_tells_what_happened_while_nobody_watched(cluster: ProxiedC
                 seen.add((event["key"], event["kind"]))
 
 
-def test_a_node_that_is_cut_off_says_so_and_the_client_moves_on(cluster: ProxiedCluster, db: kvstore.Client) -> None:
+def test_partitioned_node_ends_its_streams_and_the_client_fails_over(
+    cluster: ProxiedCluster, db: kvstore.Client
+) -> None:
     with kvstore.connect(cluster.endpoints) as client, client.watch("cut/") as watch:
         with watching(cluster, "n1", "cut/") as events:
             cluster.cut(["n1"], ["n2", "n3"])
             call_with_token(cluster, "n1", "", "PUT", "/v1/kv/cut/alone?consistency=eventual")
             db.put("cut/others", "")
             assert list(events) == []
-        with pytest.raises(HTTPError, match="503") as refusal, watching(cluster, "n1", "cut/&timeout=10ms"):
+        with pytest.raises(HTTPError, match="503") as error, watching(cluster, "n1", "cut/&timeout=10ms"):
             pass
-        refusal.value.close()
+        error.value.close()
         assert kinds(watch) == {("put", "cut/others")}
         cluster.heal()
         assert kinds(watch) == {("put", "cut/alone")}
 
 
-def test_the_command_shows_events_or_runs_another_for_each(cluster: ProxiedCluster, db: kvstore.Client) -> None:
+def test_watch_command_prints_events_or_runs_a_program_for_each(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     cli = Cli(cluster.endpoints)
     script = 'echo "$KVSTORE_EVENT_KIND $KVSTORE_EVENT_KEY $(cat)"; exit 1'
     with (
-        cli.started("watch", "cli/", "--values") as shows,
-        cli.started("watch", "cli/", "--", "sh", "-c", script) as runs,
+        cli.started("watch", "cli/", "--values") as printer,
+        cli.started("watch", "cli/", "--", "sh", "-c", script) as runner,
     ):
         try:
-            wait_for_stderr(shows, b"watching")
-            wait_for_stderr(runs, b"watching")
+            wait_for_stderr(printer, b"watching")
+            wait_for_stderr(runner, b"watching")
             for value in ("one", "two"):
                 db.put("cli/a b", value)
-                assert json.loads(shows.stdout.readline())["value"] == value
-                assert runs.stdout.readline().decode() == f"put cli/a b {value}\n"
+                assert json.loads(printer.stdout.readline())["value"] == value
+                assert runner.stdout.readline().decode() == f"put cli/a b {value}\n"
         finally:
-            shows.terminate()
-            runs.terminate()
+            printer.terminate()
+            runner.terminate()
     assert cli("watch", "cli/", "--", "no-such-program").code == 2
     with cli.started("watch", "--", "sh") as mistaken:
         try:
@@ -140,13 +145,13 @@ def test_the_command_shows_events_or_runs_another_for_each(cluster: ProxiedClust
 
 
 @needs_chromium
-def test_the_page_shows_a_prefix_live(cluster: ProxiedCluster, db: kvstore.Client, tmp_path: Path) -> None:
+def test_example_page_shows_changes_under_a_prefix(cluster: ProxiedCluster, db: kvstore.Client, tmp_path: Path) -> None:
     page = (repository.ROOT / "examples/live.html").read_bytes()
     shown = queue.Queue()
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/html\r\n\r\n" + page + REPORT)
+            self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/html\r\n\r\n" + page + REPORT_SCRIPT)
 
         def do_POST(self) -> None:
             shown.put(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
@@ -165,22 +170,25 @@ def test_the_page_shows_a_prefix_live(cluster: ProxiedCluster, db: kvstore.Clien
 def test_an_event_source_is_told_to_retry_while_its_node_has_no_quorum(
     cluster: ProxiedCluster, db: kvstore.Client
 ) -> None:
-    def opened(query: str, **headers: str) -> Any:
+    def open_stream(query: str, **headers: str) -> Any:
         headers |= {"Accept": "text/event-stream", "Cache-Control": "no-cache", "Origin": "http://allowed.test"}
         request = Request(cluster.url("n1", f"/v1/watch?prefix=source/&{query}"), headers=headers)
         return build_opener(ProxyHandler({})).open(request, timeout=30)
 
     cluster.cut(["n1"], ["n2", "n3"])
     try:
-        with opened("timeout=10ms") as first, opened("timeout=10ms", **{"Last-Event-ID": "1-1.0-1-1"}) as resumed:
+        with (
+            open_stream("timeout=10ms") as first,
+            open_stream("timeout=10ms", **{"Last-Event-ID": "1-1.0-1-1"}) as resumed,
+        ):
             assert first.headers["Access-Control-Allow-Origin"] == "http://allowed.test"
             assert first.headers.get_content_type() == "text/event-stream"
             assert first.read().endswith(b"\nretry: 2000\nid: 0\n\n")
-            assert resumed.read().endswith(b"\nretry: 2000\n\n"), "the browser keeps its id"
+            assert resumed.read().endswith(b"\nretry: 2000\n\n"), "the browser must keep its last event id"
     finally:
         cluster.heal()
     cluster.wait_ready()
-    with opened("heartbeat=true", **{"Last-Event-ID": "0"}) as stream:
+    with open_stream("heartbeat=true", **{"Last-Event-ID": "0"}) as stream:
         assert b"event: reset\n" in stream
         assert b"event: alive\n" in stream
 
@@ -189,16 +197,18 @@ def test_an_event_source_is_told_to_retry_while_its_node_has_no_quorum(
     ("number", "script"),
     [(signal.SIGTERM, "sleep 600 & echo started; wait"), (signal.SIGKILL, "echo started; exec sleep 600")],
 )
-def test_the_command_ends_with_its_watch(cluster: ProxiedCluster, db: kvstore.Client, number: int, script: str) -> None:
+def test_program_run_by_the_watch_command_is_stopped_with_it(
+    cluster: ProxiedCluster, db: kvstore.Client, number: int, script: str
+) -> None:
     db.put("ending/key", "")
     with Cli(cluster.endpoints).started("watch", "ending/", "--initial", "--", "sh", "-c", script) as watch:
         assert watch.stdout.readline() == b"started\n"
         watch.send_signal(number)
-        watch.communicate(timeout=30)  # the pipes stay open for as long as any of the processes runs
+        watch.communicate(timeout=30)  # The pipes stay open while any child process is running.
     assert watch.returncode in (128 + number, -number)
 
 
-def test_a_stream_goes_on_where_its_node_stays_and_ends_where_it_leaves(tmp_path: Path) -> None:
+def test_stream_continues_on_a_remaining_member_and_ends_on_a_leaving_member(tmp_path: Path) -> None:
     with (
         ClusterHarness(tmp_path) as nodes,
         kvstore.connect(nodes.url("n1"), timeout=30) as db,
@@ -208,39 +218,39 @@ def test_a_stream_goes_on_where_its_node_stays_and_ends_where_it_leaves(tmp_path
         epoch = run_cluster_commands(Cli(nodes.endpoints), "leave n2", "leave n3", "commit")["epoch"]
         db.put("after", "")
         event = next(staying)
-        assert (event["key"], event["id"].partition("-")[0]) == ("after", f"{epoch:x}"), "it needs nobody who has left"
+        assert (event["key"], event["id"].partition("-")[0]) == ("after", f"{epoch:x}"), "the id has an old epoch"
         assert list(leaving) == []
 
 
-def test_tokens_restarts_and_a_new_member(tmp_path: Path) -> None:
+def test_watch_respects_token_permissions_and_survives_a_restart_and_a_join(tmp_path: Path) -> None:
     (tmp_path / "root").write_text(ROOT_TOKEN)
     with (
-        ClusterHarness(tmp_path, 1, flags=["--root-token-file", str(tmp_path / "root")]) as alone,
-        kvstore.connect(alone.endpoints, token=ROOT_TOKEN, timeout=30) as db,
+        ClusterHarness(tmp_path, 1, flags=["--root-token-file", str(tmp_path / "root")]) as nodes,
+        kvstore.connect(nodes.endpoints, token=ROOT_TOKEN, timeout=30) as db,
     ):
-        token = call_with_token(alone, "n1", ROOT_TOKEN, "POST", "/v1/tokens", name="shop", allow=["read:app"]).json()[
+        token = call_with_token(nodes, "n1", ROOT_TOKEN, "POST", "/v1/tokens", name="shop", allow=["read:app"]).json()[
             "token"
         ]
-        with watching(alone, "n1", "", token=token) as events:
+        with watching(nodes, "n1", "", token=token) as events:
             db.put("apple", "")
             db.put("app/1", "")
             assert next(events)["key"] == "app/1"
-            call_with_token(alone, "n1", ROOT_TOKEN, "DELETE", "/v1/tokens/shop")
+            call_with_token(nodes, "n1", ROOT_TOKEN, "DELETE", "/v1/tokens/shop")
             assert list(events) == []
 
         with db.watch("") as watch:
-            assert alone.terminate("n1") == 0
-            alone.restart("n1")
+            assert nodes.terminate("n1") == 0
+            nodes.restart("n1")
             db.delete("apple")
             assert (kinds(watch), watch.resets) == ({("delete", "apple")}, 1)
 
-            alone.add()
-            run_cluster_commands(Cli([alone.url("n1")], {"KVSTORE_TOKEN": ROOT_TOKEN}), "join n2", "commit")
+            nodes.add()
+            run_cluster_commands(Cli([nodes.url("n1")], {"KVSTORE_TOKEN": ROOT_TOKEN}), "join n2", "commit")
             db.put("app/2", "")
             assert kinds(watch) == {("put", "app/2")}
 
 
-def test_a_watch_that_nobody_closes_ends_quietly_with_its_program(cluster: ProxiedCluster) -> None:
+def test_unclosed_watch_prints_nothing_when_the_program_exits(cluster: ProxiedCluster) -> None:
     program = "import gc, kvstore, sys; db = kvstore.connect(sys.argv[1]); db.watch('x/').next(0.01); gc.collect()"
-    ended = subprocess.run([sys.executable, "-c", program, cluster.url("n1")], capture_output=True, check=True)
-    assert ended.stderr == b""
+    result = subprocess.run([sys.executable, "-c", program, cluster.url("n1")], capture_output=True, check=True)
+    assert result.stderr == b""

@@ -1,7 +1,7 @@
-"""What schemathesis has to know of kvstore beyond its description; loaded by SCHEMATHESIS_HOOKS.
+"""Schemathesis hooks for rules that OpenAPI cannot express. Schemathesis loads them through SCHEMATHESIS_HOOKS.
 
-A request that fits the description may be refused for what the store holds, or because two of its parameters don't
-go together. OpenAPI has no words for either, so these refusals are named here.
+A node may reject a request that matches the schema, because of the stored data or because two parameters conflict. This
+module lists those expected rejections.
 """
 
 from __future__ import annotations
@@ -10,29 +10,32 @@ from typing import Any
 
 import schemathesis
 
-TAKEN = {401, 403, 404, 409, 429}
-DEPENDS = {410, 412}
-"""A lock that the token does not hold, a value that is another one."""
-DO_NOT_MATCH = {"needs-strong", "bad-fence"}
-"""A condition at a weak level, a fence that was never granted."""
+ALWAYS_ALLOWED_STATUSES = {401, 403, 404, 409, 429}
+"""The client errors that schemathesis itself allows for a valid request."""
+DATA_DEPENDENT_STATUSES = {410, 412}
+"""The statuses that depend on stored data: a token that does not hold the lock, or a failed condition."""
+ALLOWED_CODES = {"needs-strong", "bad-fence"}
+"""The error codes for a condition at a weak consistency level, and for a fencing token that was never granted."""
 
 
 @schemathesis.hook
 def before_call(context: Any, case: Any, kwargs: Any) -> None:
-    """Nobody waits ten minutes for a lock."""
+    """Shorten lock waits, so that a generated request does not block for minutes."""
     if isinstance(case.body, dict) and "wait" in case.body and case.meta.generation.mode.is_positive:
         case.body["wait"] = "10ms"
 
 
 @schemathesis.check
-def what_fits_is_taken(context: Any, response: Any, case: Any) -> None:
-    """Like schemathesis' own positive_data_acceptance, but for those."""
+def valid_request_is_accepted(context: Any, response: Any, case: Any) -> None:
+    """Check that a valid request is accepted, like schemathesis's positive_data_acceptance but with the exceptions
+    above.
+    """
     status = response.status_code
-    if not 400 <= status < 500 or status in TAKEN | DEPENDS:
+    if not 400 <= status < 500 or status in ALWAYS_ALLOWED_STATUSES | DATA_DEPENDENT_STATUSES:
         return
     if case.meta is None or not case.meta.generation.mode.is_positive:
         return
     if case.path == "/v1/cluster/address" and response.json().get("parameter") == "address":
-        return  # its pattern knows neither the range of ports nor IPv6
+        return  # The schema's pattern checks neither the port range nor IPv6 syntax.
     code = "needs-strong" if response.request.method == "HEAD" else response.json().get("code")
-    assert code in DO_NOT_MATCH, f"the description allows this request, and it is refused: {status} {code}"
+    assert code in ALLOWED_CODES, f"the schema allows this request, but the node rejected it: {status} {code}"

@@ -1,6 +1,6 @@
-"""Bad input against real nodes: every row of the error table, from a real HTTP client, and noise at the peers' port.
+"""Tests that send invalid HTTP requests, and garbage on the peer port, to real nodes.
 
-After each the nodes are still the same processes, ready, and their logs hold no stack trace.
+After each test, no node may have restarted, become unready or logged a stack trace.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ MIB = 1 << 20
 
 
 @dataclass
-class Reply:
+class RawResponse:
     status: int
     headers: Mapping[str, str]
     body: bytes
@@ -41,14 +41,16 @@ class Reply:
         return json.loads(self.body)
 
 
-def ask(cluster: ClusterHarness, method: str, path: str, body: Any = None, node: str = "n1", **headers: str) -> Reply:
-    """One request; the path goes out as it is written, header names with '_' for '-'."""
+def send(
+    cluster: ClusterHarness, method: str, path: str, body: Any = None, node: str = "n1", **headers: str
+) -> RawResponse:
+    """Send one request with the path exactly as given. An underscore in a header name stands for a hyphen."""
     connection = http.client.HTTPConnection(cluster.http_address(node), timeout=30)
     try:
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         connection.request(method, path, body=body, headers=named)
-        answer = connection.getresponse()
-        return Reply(answer.status, dict(answer.headers), answer.read())
+        response = connection.getresponse()
+        return RawResponse(response.status, dict(response.headers), response.read())
     finally:
         connection.close()
 
@@ -109,27 +111,27 @@ VERSION = '"0000000000000001"'
         ("GET", "/v1/kv/k", {"X_Long": "x" * 9_000}, 431, "too-large"),
     ],
 )
-def test_the_error_table(
+def test_invalid_request_gets_the_documented_status_and_problem_document(
     cluster3: ClusterHarness, method: str, path: str, headers: dict[str, str], status: int, code: str
 ) -> None:
     body = b"value" if method in ("PUT", "POST", "PATCH") else None
-    answer = ask(cluster3, method, path, body, **headers)
-    document = answer.json
-    assert (answer.status, document["status"], document["code"]) == (status, status, code)
-    assert answer.headers["Content-Type"] == "application/problem+json"
+    response = send(cluster3, method, path, body, **headers)
+    document = response.json
+    assert (response.status, document["status"], document["code"]) == (status, status, code)
+    assert response.headers["Content-Type"] == "application/problem+json"
     assert document["type"] == f"urn:kvstore:{code}"
     assert document["detail"]
-    assert document["request_id"] == answer.headers["X-Request-Id"]
+    assert document["request_id"] == response.headers["X-Request-Id"]
     reads = method == "GET"
     assert document["outcome"] == ("none" if reads else "not-applied")
-    assert answer.headers["X-Content-Type-Options"] == "nosniff"
+    assert response.headers["X-Content-Type-Options"] == "nosniff"
     if path.startswith("/v1/kv"):
-        assert "n=3, " in answer.headers["KV-Receipt"]
-        assert 'coordinator="n1"' in answer.headers["KV-Receipt"]
+        assert "n=3, " in response.headers["KV-Receipt"]
+        assert 'coordinator="n1"' in response.headers["KV-Receipt"]
     if code == "too-large":
         assert document["limit"] == 8_190
     if status == 405:
-        assert method not in answer.headers["Allow"]
+        assert method not in response.headers["Allow"]
     if status == 412:
         assert document["version"] is None
 
@@ -139,34 +141,34 @@ def test_the_error_table(
 )
 @pytest.mark.parametrize("slash_escaped", [True, False])
 def test_keys_round_trip_through_every_node(cluster3: ClusterHarness, key: str, slash_escaped: bool) -> None:
-    spelling = quote(key, safe="" if slash_escaped else "/+")
+    encoded_key = quote(key, safe="" if slash_escaped else "/+")
     value = secrets.token_bytes(20)
-    assert ask(cluster3, "PUT", f"/v1/kv/{spelling}", value).json["key"] == key
+    assert send(cluster3, "PUT", f"/v1/kv/{encoded_key}", value).json["key"] == key
     for node in cluster3.names:
-        assert ask(cluster3, "GET", f"/v1/kv/{quote(key, safe='')}", node=node).body == value
-    listed = ask(cluster3, "GET", f"/v1/kv?prefix={quote(key, safe='')}").json["keys"]
+        assert send(cluster3, "GET", f"/v1/kv/{quote(key, safe='')}", node=node).body == value
+    listed = send(cluster3, "GET", f"/v1/kv?prefix={quote(key, safe='')}").json["keys"]
     assert key in [item["key"] for item in listed]
 
 
-def test_a_value_of_the_limit_and_one_byte_more(cluster3: ClusterHarness) -> None:
+def test_value_at_the_size_limit_is_accepted_and_one_more_byte_is_rejected(cluster3: ClusterHarness) -> None:
     fits = secrets.token_bytes(MIB)
-    assert ask(cluster3, "PUT", "/v1/kv/large", fits).status == 200
-    for body in (fits + b"x", iter([fits, b"x"])):  # the second goes out in chunks
-        refused = ask(cluster3, "PUT", "/v1/kv/large", body)
-        assert (refused.status, refused.json["code"], refused.json["limit"]) == (413, "too-large", MIB)
-        assert refused.json["outcome"] == "not-applied"
-    assert ask(cluster3, "GET", "/v1/kv/large", node="n2").body == fits
+    assert send(cluster3, "PUT", "/v1/kv/large", fits).status == 200
+    for body in (fits + b"x", iter([fits, b"x"])):  # The second body is sent with chunked encoding.
+        rejected = send(cluster3, "PUT", "/v1/kv/large", body)
+        assert (rejected.status, rejected.json["code"], rejected.json["limit"]) == (413, "too-large", MIB)
+        assert rejected.json["outcome"] == "not-applied"
+    assert send(cluster3, "GET", "/v1/kv/large", node="n2").body == fits
 
 
-@pytest.mark.parametrize("answer_of", ["create", "stale"])
-def test_a_condition_that_fails_tells_the_version(cluster3: ClusterHarness, answer_of: str) -> None:
-    key = f"/v1/kv/condition-{answer_of}"
-    version = ask(cluster3, "PUT", key, b"1").json["version"]
-    header = {"If_None_Match": "*"} if answer_of == "create" else {"If_Match": VERSION}
-    refused = ask(cluster3, "PUT", key, b"2", node="n3", **header)
-    code = "exists" if answer_of == "create" else "version-mismatch"
-    assert (refused.status, refused.json["code"], refused.json["version"]) == (412, code, version)
-    assert ask(cluster3, "GET", key, node="n2").body == b"1"
+@pytest.mark.parametrize("condition", ["create", "stale"])
+def test_failed_condition_reports_the_current_version(cluster3: ClusterHarness, condition: str) -> None:
+    key = f"/v1/kv/condition-{condition}"
+    version = send(cluster3, "PUT", key, b"1").json["version"]
+    header = {"If_None_Match": "*"} if condition == "create" else {"If_Match": VERSION}
+    rejected = send(cluster3, "PUT", key, b"2", node="n3", **header)
+    code = "exists" if condition == "create" else "version-mismatch"
+    assert (rejected.status, rejected.json["code"], rejected.json["version"]) == (412, code, version)
+    assert send(cluster3, "GET", key, node="n2").body == b"1"
 
 
 @pytest.mark.parametrize(
@@ -183,21 +185,25 @@ def test_a_condition_that_fails_tells_the_version(cluster3: ClusterHarness, answ
         (b" " * (16 * MIB + 1), "application/json", 413, "too-large"),
     ],
 )
-def test_bad_batches(cluster3: ClusterHarness, body: bytes, content_type: str, status: int, code: str) -> None:
-    refused = ask(cluster3, "POST", "/v1/batch", body, Content_Type=content_type)
-    assert (refused.status, refused.json["code"]) == (status, code)
-    assert refused.json["outcome"] == "not-applied"
+def test_invalid_batch_body_is_rejected(
+    cluster3: ClusterHarness, body: bytes, content_type: str, status: int, code: str
+) -> None:
+    rejected = send(cluster3, "POST", "/v1/batch", body, Content_Type=content_type)
+    assert (rejected.status, rejected.json["code"]) == (status, code)
+    assert rejected.json["outcome"] == "not-applied"
 
 
-def test_one_bad_operation_leaves_the_others_alone(cluster3: ClusterHarness) -> None:
+def test_invalid_operation_does_not_affect_the_rest_of_its_batch(cluster3: ClusterHarness) -> None:
     operations = [
         {"op": "put", "key": "batch/a", "value": "1"},
         {"op": "put", "key": "", "value": "1"},
         {"op": "put", "key": "batch/b", "value": "1", "ttl": "1ms"},
         {"op": "get", "key": "batch/a"},
     ]
-    answer = ask(cluster3, "POST", "/v1/batch", json.dumps({"operations": operations}), Content_Type="application/json")
-    assert [result.get("code", result["status"]) for result in answer.json["results"]] == [
+    response = send(
+        cluster3, "POST", "/v1/batch", json.dumps({"operations": operations}), Content_Type="application/json"
+    )
+    assert [result.get("code", result["status"]) for result in response.json["results"]] == [
         200, "bad-key", "bad-parameter", 200,
     ]  # fmt: skip
 
@@ -227,20 +233,22 @@ def read_all(peer: socket.socket) -> bytes:
         (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "frame of"),
     ],
 )
-def test_noise_at_the_peers_port_is_hung_up_on(cluster3: ClusterHarness, noise: bytes, reason: str) -> None:
+def test_garbage_on_the_peer_port_closes_the_connection_and_is_logged(
+    cluster3: ClusterHarness, noise: bytes, reason: str
+) -> None:
     with peer_socket(cluster3) as peer:
         peer.sendall(noise)
         read_all(peer)
     wait_until(lambda: reason in cluster3.log("n2"), f"the log of n2 to say {reason!r}")
-    assert ask(cluster3, "PUT", "/v1/kv/after-noise?w=all", b"v").status == 200
+    assert send(cluster3, "PUT", "/v1/kv/after-noise?w=all", b"v").status == 200
 
 
-def test_a_wrong_secret_opens_nothing(cluster3: ClusterHarness) -> None:
-    overview = ask(cluster3, "GET", "/v1/cluster").json
+def test_peer_handshake_with_a_wrong_secret_is_rejected(cluster3: ClusterHarness) -> None:
+    overview = send(cluster3, "GET", "/v1/cluster").json
     identity = NodeIdentity(PROTOCOL_VERSION, overview["cluster_id"], "n1", "00" * 16, "", "127.0.0.1:1")
     with peer_socket(cluster3) as peer:
-        for greeting in (Hello(identity, "n2", b"n" * 16), Proof(b"p" * 32)):
-            encoded = msgspec.msgpack.encode(greeting)
+        for message in (Hello(identity, "n2", b"n" * 16), Proof(b"p" * 32)):
+            encoded = msgspec.msgpack.encode(message)
             peer.sendall(len(encoded).to_bytes(4, "big") + encoded)
         received = read_all(peer)
     first = int.from_bytes(received[:4], "big")
@@ -250,8 +258,8 @@ def test_a_wrong_secret_opens_nothing(cluster3: ClusterHarness) -> None:
     wait_until(lambda: "wrong cluster secret" in cluster3.log("n2"), "the log of n2 to say why")
 
 
-def test_a_silent_half_request_does_not_hold_up_others(cluster3: ClusterHarness) -> None:
+def test_stalled_request_body_does_not_block_other_requests(cluster3: ClusterHarness) -> None:
     host, _, port = cluster3.http_address("n1").rpartition(":")
     with socket.create_connection((host, int(port)), timeout=30) as slow:
         slow.sendall(b"PUT /v1/kv/slow HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\nab")
-        assert ask(cluster3, "PUT", "/v1/kv/quick", b"v").status == 200
+        assert send(cluster3, "PUT", "/v1/kv/quick", b"v").status == 200

@@ -1,4 +1,4 @@
-"""Slow or late DNS, and a clock that is behind at boot, delay a node but do not keep it out."""
+"""Tests that slow or late DNS, or a clock that is behind at boot, only delays a node's start."""
 
 from __future__ import annotations
 
@@ -32,12 +32,15 @@ int getaddrinfo(const char *name, const char *port, const struct addrinfo *hints
     return real(name, port, hints, found);
 }
 """
-"""Stands in for a name server. Names under .test do not exist until a file does. After that, each lookup takes longer
-than a node may take to check a caller's address, or to ask a seed for the members."""
+"""The C source of a fake DNS resolver, which the nodes load with LD_PRELOAD.
+
+Names under .test do not resolve until the file in RECORDS_EXIST exists. After that, each lookup takes longer than a
+node's timeouts for checking a caller's address and for fetching the members from a seed.
+"""
 
 
 class NamedCluster(ClusterHarness):
-    """Nodes that know each other, and themselves, by names that only the stand-in resolves."""
+    """A cluster whose peer addresses are host names that only the fake resolver knows."""
 
     def peer_address(self, name: str) -> str:
         return super().peer_address(name).replace("127.0.0.1", f"{name}.test")
@@ -68,7 +71,7 @@ def test_a_cluster_forms_when_its_names_appear_late_and_resolve_slowly(named: Na
         named.spawn(name)
     wait_until(
         lambda: all(f"{name}.test in --peer does not resolve" in named.log(name) for name in named.names),
-        "every node to say what it waits for",
+        "every node to log that its name does not resolve",
     )
     assert named.terminate("n3") == 0
 
@@ -77,19 +80,19 @@ def test_a_cluster_forms_when_its_names_appear_late_and_resolve_slowly(named: Na
 
 
 def test_a_node_waits_until_its_certificate_is_valid(tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "certs")
+    ca = Authority(tmp_path / "certs")
     both = tmp_path / "certificate-and-key.pem"
 
     def install_certificate(valid_in: timedelta) -> None:
-        issued = authority.node("n1", since=datetime.now(UTC) + authority_module._BACKDATED + valid_in)
+        issued = ca.node("n1", since=datetime.now(UTC) + authority_module._BACKDATED + valid_in)
         (new := tmp_path / "new.pem").write_bytes(issued.cert.read_bytes() + issued.key.read_bytes())
         new.replace(both)
 
     install_certificate(timedelta(days=1))
-    flags = [f"--tls-cert={both}", f"--peer-tls-ca={authority.cert}", "--allow-plaintext"]
+    flags = [f"--tls-cert={both}", f"--peer-tls-ca={ca.cert}", "--allow-plaintext"]
     with closing(ClusterHarness(tmp_path, 1, replicas=1, flags=flags)) as cluster:
         cluster.spawn("n1")
-        wait_until(lambda: "is not yet valid" in cluster.log("n1"), "the node to say what it waits for")
+        wait_until(lambda: "is not yet valid" in cluster.log("n1"), "the node to log the invalid certificate")
         assert cluster.unready_reason("n1") is not None
 
         install_certificate(timedelta(seconds=2))

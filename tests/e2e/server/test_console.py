@@ -1,4 +1,4 @@
-"""The console in real Chromium, against nodes with tokens that repair nothing by themselves."""
+"""Tests of the web console in real Chromium, against nodes with token authentication and without anti-entropy."""
 
 from __future__ import annotations
 
@@ -30,21 +30,21 @@ ODD_KEY = f"app/../{MARKUP}?#%+&" + "long" * 30
 VALUES = {ODD_KEY: MARKUP.encode(), "app/binary": b"\xff\x00\x01", "app/large": "€".encode() * 300_000, "secret": b"s"}
 
 
-def ask(cluster: ClusterHarness, method: str, path: str, body: Any = None) -> HttpResponse:
+def call_as_root(cluster: ClusterHarness, method: str, path: str, body: Any = None) -> HttpResponse:
     with closing(Client(cluster.http_address("n1"))) as client:
         return client.call(method, path, json.dumps(body).encode() if isinstance(body, dict) else body, AS_ROOT)
 
 
 def put(cluster: ProxiedCluster, key: str, value: bytes, w: str = "all") -> None:
-    until_ok(lambda: ask(cluster, "PUT", kv_path(key, w=w), value))
+    until_ok(lambda: call_as_root(cluster, "PUT", kv_path(key, w=w), value))
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster]:
-    folder = tmp_path_factory.mktemp("console")
-    (folder / "root").write_text(ROOT_TOKEN)
+    directory = tmp_path_factory.mktemp("console")
+    (directory / "root").write_text(ROOT_TOKEN)
     with ProxiedCluster(
-        folder, flags=["--root-token-file", str(folder / "root"), "--anti-entropy-interval-s", "3600"]
+        directory, flags=["--root-token-file", str(directory / "root"), "--anti-entropy-interval-s", "3600"]
     ) as nodes:
         for key, value in VALUES.items():
             put(nodes, key, value)
@@ -59,16 +59,19 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture
 def page(browser: Browser, cluster: ProxiedCluster) -> Iterator[Page]:
-    """As wide as a phone. No script may fail, break the policy, or ask anybody but its node."""
-    faults: list[object] = []
+    """Open the console at the width of a phone. Fail on script errors, CSP violations and requests to other hosts."""
+    errors: list[object] = []
     with browser.new_context(viewport={"width": 360, "height": 740}, base_url=cluster.url("n1")) as context:
         page = context.new_page()
-        page.on("pageerror", lambda error: faults.append(error.message))
-        page.on("console", lambda said: "Failed to load" in said.text or said.type != "error" or faults.append(said))
-        page.on("request", lambda asked: asked.url.startswith(cluster.url("n1", "/")) or faults.append(asked.url))
+        page.on("pageerror", lambda error: errors.append(error.message))
+        page.on(
+            "console",
+            lambda message: "Failed to load" in message.text or message.type != "error" or errors.append(message),
+        )
+        page.on("request", lambda request: request.url.startswith(cluster.url("n1", "/")) or errors.append(request.url))
         page.goto("/ui")
         yield page
-    assert faults == []
+    assert errors == []
 
 
 def sign_in(page: Page, token: str = ROOT_TOKEN) -> None:
@@ -82,16 +85,18 @@ def card(page: Page, title: str) -> Locator:
 
 
 def follow(page: Page, name: str) -> None:
-    """Leaves a page, which has to fit the phone, by keyboard."""
+    """Assert that the current page fits the phone's width, and then follow a link by keyboard."""
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     page.get_by_role("link", name=name, exact=True).press("Enter")
 
 
-def test_a_limited_token_sees_its_own_keys_as_text_until_it_is_revoked(page: Page, cluster: ProxiedCluster) -> None:
-    token = ask(cluster, "POST", "/v1/tokens", {"name": "app", "allow": ["read:app/"]}).json()["token"]
-    with page.expect_response(re.compile("whoami")) as refusal:
+def test_limited_token_sees_only_its_keys_as_escaped_text_until_it_is_revoked(
+    page: Page, cluster: ProxiedCluster
+) -> None:
+    token = call_as_root(cluster, "POST", "/v1/tokens", {"name": "app", "allow": ["read:app/"]}).json()["token"]
+    with page.expect_response(re.compile("whoami")) as rejection:
         sign_in(page, "wrong")
-    assert "Basic" not in refusal.value.all_headers()["www-authenticate"]
+    assert "Basic" not in rejection.value.all_headers()["www-authenticate"]
     expect(page.get_by_role("alert")).to_contain_text("invalid, revoked or expired")
     sign_in(page, token)
     expect(card(page, "Locks: permission denied")).to_be_visible()
@@ -113,45 +118,43 @@ def test_a_limited_token_sees_its_own_keys_as_text_until_it_is_revoked(page: Pag
     expect(page.locator("td a")).to_have_text(["app/binary"])
     expect(page.get_by_label("Key prefix")).to_be_focused()
 
-    wait_until(lambda: ask(cluster, "DELETE", "/v1/tokens/app").status < 500, "the token to be revoked")
+    wait_until(lambda: call_as_root(cluster, "DELETE", "/v1/tokens/app").status < 500, "the token to be revoked")
     follow(page, "Keys")
     expect(page.get_by_label("Token")).to_be_visible()
 
 
-def test_replicas_are_compared_page_by_page_without_what_is_deleted(cluster: ProxiedCluster) -> None:
-    until_ok(lambda: ask(cluster, "DELETE", kv_path("app/gone", w="all")))
+def test_replica_comparison_is_paginated_and_omits_deleted_keys(cluster: ProxiedCluster) -> None:
+    until_ok(lambda: call_as_root(cluster, "DELETE", kv_path("app/gone", w="all")))
 
-    def go_through() -> None:
+    def check_pages() -> None:
         found = []
         after = ""
         while after is not None:
-            told = ask(
+            result = call_as_root(
                 cluster, "GET", "/v1/replicas?" + urlencode({"prefix": "app/", "limit": 1, "after": after})
             ).json()
-            found += [(one["key"], one["agreement"]) for one in told["keys"]]
-            after = told.get("next")
+            found += [(entry["key"], entry["agreement"]) for entry in result["keys"]]
+            after = result.get("next")
         assert found == [(ODD_KEY, "same"), ("app/binary", "same"), ("app/large", "same")]
 
-    until_it_passes(go_through)
+    until_it_passes(check_pages)
 
 
-def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(
-    page: Page, cluster: ProxiedCluster
-) -> None:
+def test_overview_shows_a_slow_node_a_stuck_lock_and_a_stale_replica(page: Page, cluster: ProxiedCluster) -> None:
     put(cluster, "price", b"old")
     cluster.cut(["n3"], ["n1", "n2"])
     put(cluster, "price", b"new", w="quorum")
     cluster.heal()
     put(cluster, "healed", b"")
-    wish = {"owner": MARKUP, "ttl": "10m"}
-    answers = []
+    lock_request = {"owner": MARKUP, "ttl": "10m"}
+    responses = []
 
     def is_granted() -> bool:
-        answers.append(ask(cluster, "POST", "/v1/locks/nightly", wish))
-        return answers[-1].status == 201
+        responses.append(call_as_root(cluster, "POST", "/v1/locks/nightly", lock_request))
+        return responses[-1].status == 201
 
     wait_until(is_granted, "the lock")
-    token = answers[-1].json()["token"]
+    token = responses[-1].json()["token"]
     cluster.change([("n1", "n2"), ("n2", "n1"), ("n2", "n3"), ("n3", "n2")], delay_s=0.06)
     with closing(HTTPConnection(cluster.http_address("n1"))) as waiter:
         waiter.request("POST", "/v1/locks/nightly", json.dumps({"owner": "worker-8", "wait": "10m"}), AS_ROOT)
@@ -161,7 +164,9 @@ def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(
         expect(card(page, "n1").locator("pre")).to_have_text("new")
 
         follow(page, "Overview")
-        expect(card(page, "Replicas differ for 1 key")).to_contain_text("price is out of date on n3")  # still
+        expect(card(page, "Replicas differ for 1 key")).to_contain_text(
+            "price is out of date on n3"
+        )  # Viewing does not repair.
         page.get_by_role("link", name="price").focus()
         expect(card(page, "n2 is slow")).to_contain_text("slow link")
         expect(card(page, "1 lock may be stuck")).to_contain_text(f"nightly has been held by {MARKUP}")
@@ -169,17 +174,17 @@ def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(
         follow(page, "nightly")
         expect(card(page, "nightly").locator("tbody tr")).to_contain_text([MARKUP, "1. worker-8"])
 
-        ask(cluster, "PUT", "/v1/locks/nightly", {"token": token})
+        call_as_root(cluster, "PUT", "/v1/locks/nightly", {"token": token})
         follow(page, "Overview")
         expect(card(page, "Clients are waiting for 1 lock")).to_contain_text("renews its lease on time")
     cluster.heal()
 
 
-def test_levels_are_tried_while_nodes_are_away(page: Page, cluster: ProxiedCluster) -> None:
+def test_consistency_page_shows_which_levels_work_during_a_partition(page: Page, cluster: ProxiedCluster) -> None:
     sign_in(page)
     follow(page, "Consistency levels")
     cluster.cut(["n1"], ["n2", "n3"])
-    wait_until(lambda: ask(cluster, "GET", "/readyz").status == 503, "n1 to miss the others")
+    wait_until(lambda: call_as_root(cluster, "GET", "/readyz").status == 503, "n1 to lose its quorum")
     for level, outcome in (("strong", "failed"), ("weak", "ok")):
         page.get_by_role("button", name=f"Write {level}").press("Enter")
         expect(page.get_by_role("status")).to_have_text(f"{level} write: {outcome}")
@@ -187,22 +192,22 @@ def test_levels_are_tried_while_nodes_are_away(page: Page, cluster: ProxiedClust
     expect(card(page, "is unreachable")).to_have_count(2)
     follow(page, "Requests")
 
-    def write_and_look() -> None:  # the page forgets after ten seconds
+    def write_and_check() -> None:  # The page shows only the last ten seconds.
         for level in ("strong", "weak"):
-            ask(cluster, "PUT", kv_path("console/try", consistency=level), b"again")
+            call_as_root(cluster, "PUT", kv_path("console/try", consistency=level), b"again")
         expect(page.locator("td:first-child")).to_contain_text(["strong put", "weak put"], timeout=5_000)
 
-    until_it_passes(write_and_look)
+    until_it_passes(write_and_check)
     cluster.heal()
     put(cluster, "console/try", b"the same everywhere")
 
 
-def test_a_join_is_followed_to_its_end_where_no_token_is_needed(browser: Browser, tmp_path: Path) -> None:
+def test_placement_page_follows_a_join_on_a_cluster_without_tokens(browser: Browser, tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1, replicas=1) as cluster, browser.new_page() as page:
-        guest = cluster.add()
-        until_ok(lambda: ask(cluster, "POST", "/v1/cluster/join", {"name": guest}))
+        joining = cluster.add()
+        until_ok(lambda: call_as_root(cluster, "POST", "/v1/cluster/join", {"name": joining}))
         page.goto(cluster.url("n1", "/ui/#placement"))
         expect(page.locator(".strip").first.locator(".first")).to_have_count(64)
-        until_ok(lambda: ask(cluster, "POST", "/v1/cluster/commit"))
+        until_ok(lambda: call_as_root(cluster, "POST", "/v1/cluster/commit"))
         expect(card(page, "Last membership change done: join n2")).to_be_visible()
         expect(page.locator(".strip").last.locator(".first")).to_have_count(32)

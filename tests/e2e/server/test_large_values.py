@@ -1,4 +1,4 @@
-"""Small requests for large values on a real node: what is refused, what is done, and how much memory it takes."""
+"""Tests of the size limits and memory use of a real node when small requests refer to large values."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.http_client import Client, HttpResponse
+from tests.support.http_client import JSON, Client, HttpResponse
 
 MIB = 1 << 20
 KEYS = [f"large/{number:02}" for number in range(40)]
@@ -22,7 +22,7 @@ KEYS = [f"large/{number:02}" for number in range(40)]
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
-    """A node with 160 MiB of values, nearly all of them only on disk."""
+    """Start a node with 160 MiB of values, of which almost none fit in its cache."""
     flags = ["--value-bytes-max=4MiB", "--cache-bytes-max=8MiB"]
     with ClusterHarness(tmp_path_factory.mktemp("large"), 1, replicas=1, flags=flags) as cluster:
         for key in KEYS:
@@ -33,7 +33,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
 def call(node: ClusterHarness, method: str, path: str, body: Any = None, **headers: str) -> HttpResponse:
     if isinstance(body, list):
         body = json.dumps({"operations": body}).encode()
-    headers = {"Content-Type": "application/json"} | {name.replace("_", "-"): text for name, text in headers.items()}
+    headers = JSON | {name.replace("_", "-"): text for name, text in headers.items()}
     with closing(Client(node.http_address("n1"))) as client:
         return client.call(method, f"{path}{'&' if '?' in path else '?'}timeout=60s", body, headers)
 
@@ -49,14 +49,14 @@ def test_requests_load_only_a_few_large_values_at_a_time(node: ClusterHarness) -
     results = call(node, "POST", "/v1/batch", [{"op": "get", "key": key} for key in [*KEYS, "absent"]]).json()[
         "results"
     ]
-    assert sorted(one["status"] for one in results) == [200] * 4 + [404] + [413] * 36
+    assert sorted(result["status"] for result in results) == [200] * 4 + [404] + [413] * 36
     creates = [{"op": "put", "key": key, "value": "", "create": True} for key in KEYS]
-    assert {one["status"] for one in call(node, "POST", "/v1/batch", creates).json()["results"]} == {412}
+    assert {result["status"] for result in call(node, "POST", "/v1/batch", creates).json()["results"]} == {412}
     with ThreadPoolExecutor(len(KEYS)) as pool:
         assert set(pool.map(lambda key: call(node, "HEAD", f"/v1/kv/{key}").status, KEYS)) == {200}
-        refused = pool.map(lambda _: call(node, "PUT", f"/v1/kv/{KEYS[0]}", b"", If_None_Match="*").status, KEYS)
-        assert set(refused) == {412}
-    for _ in KEYS:  # a refused request must not leave its body to the garbage collector
+        rejected = pool.map(lambda _: call(node, "PUT", f"/v1/kv/{KEYS[0]}", b"", If_None_Match="*").status, KEYS)
+        assert set(rejected) == {412}
+    for _ in KEYS:  # The body of a rejected request must be freed without a garbage collection.
         assert call(node, "PUT", f"/v1/kv/{KEYS[0]}", bytes(4 * MIB), If_None_Match="*").status == 412
     assert call(node, "POST", "/v1/batch", b'{"operations":[' + b"[]," * (5 * MIB) + b"1]}").status == 413
     assert peak_mib(node) - before < 120
@@ -66,8 +66,8 @@ def test_versions_that_a_transaction_creates_count_towards_its_limits(node: Clus
     put = {"op": "put", "key": "log", "value": "x" * 3 * MIB}
     append = {"op": "append", "key": "log", "value": "y"}
     for operations, limit in ([append, {"op": "get", "key": "log"}] * 400, 16 * MIB), ([append] * 900, 1 << 30):
-        refused = call(node, "POST", "/v1/txn", [put, *operations])
-        assert (refused.status, refused.json()["limit"], refused.json()["outcome"]) == (413, limit, "not-applied")
+        rejected = call(node, "POST", "/v1/txn", [put, *operations])
+        assert (rejected.status, rejected.json()["limit"], rejected.json()["outcome"]) == (413, limit, "not-applied")
     assert call(node, "GET", "/v1/kv/log").status == 404
 
 
@@ -82,7 +82,7 @@ def test_a_retry_gets_the_first_response_although_the_values_have_grown(node: Cl
 
 
 @pytest.mark.parametrize("path", ["/v1/txn", "/v1/batch"])
-def test_the_limit_counts_values_and_not_their_json(node: ClusterHarness, path: str) -> None:
+def test_size_limit_counts_value_bytes_and_not_their_json_encoding(node: ClusterHarness, path: str) -> None:
     value = "\0" * (3 * MIB - 2) + '\\"'
     key = f"zeros{path}"
     assert call(node, "POST", path, [{"op": "put", "key": key, "value": value}]).status == 200

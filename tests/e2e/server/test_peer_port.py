@@ -1,4 +1,4 @@
-"""What strangers do to a peer port: the node hangs up, its log says why, and it stays healthy."""
+"""Tests of invalid or unauthenticated connections to a peer port: the node closes them, logs why, and stays healthy."""
 
 from __future__ import annotations
 
@@ -33,108 +33,108 @@ from tests.support.http_client import Client
 
 SECRET = b"a secret of some length that all three nodes know"
 NONCE = bytes(16)
-FAST_S = 15.0
-"""A put and a get on a healthy node take milliseconds; this much says, on any machine, that something holds it up."""
+HEALTHY_WITHIN_S = 15.0
+"""The time limit for a put and a get. They take milliseconds on a healthy node, so exceeding it means a stall."""
 
 
 @pytest.fixture(scope="module")
-def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
-    """Three nodes with a secret, in a file as Windows saves it."""
-    folder = tmp_path_factory.mktemp("guarded")
-    (folder / "secret").write_bytes(f"{SECRET.decode()}\r\n".encode("utf-16"))
-    with ClusterHarness(folder, flags=["--cluster-secret-file", str(folder / "secret")]) as cluster:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
+    """Start three nodes with a cluster secret, in a UTF-16 file as Windows tools write it."""
+    directory = tmp_path_factory.mktemp("guarded")
+    (directory / "secret").write_bytes(f"{SECRET.decode()}\r\n".encode("utf-16"))
+    with ClusterHarness(directory, flags=["--cluster-secret-file", str(directory / "secret")]) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def n1(guarded: ClusterHarness) -> Iterator[Client]:
-    """A client of n1, which is as healthy after the test as before."""
-    client = Client(guarded.http_address("n1"))
+def n1(cluster: ClusterHarness) -> Iterator[Client]:
+    """Yield a client for n1, and check after the test that n1 is still healthy."""
+    client = Client(cluster.http_address("n1"))
     yield client
     check_healthy(client)
     client.close()
 
 
 def check_healthy(client: Client) -> None:
-    began = time.monotonic()
+    started = time.monotonic()
     written = client.put("peer-port", b"value")
     assert written.status == 200, written
     assert client.get("peer-port").body == b"value"
-    assert time.monotonic() - began < FAST_S
+    assert time.monotonic() - started < HEALTHY_WITHIN_S
     wait_until(lambda: set(client.states().values()) == {"self", "alive"}, "all members to be alive")
 
 
-class Stranger:
-    """A raw connection to a peer port."""
+class RawPeer:
+    """A raw TCP connection to a peer port, on which a test sends handshake messages or garbage."""
 
     def __init__(self, address: str) -> None:
         host, _, port = address.partition(":")
         self.socket = socket.create_connection((host, int(port)), timeout=30)
 
-    def say(self, greeting: HandshakeMessage) -> None:
-        """Sends a greeting as a frame."""
-        self.frame(encode_handshake(greeting))
+    def send(self, message: HandshakeMessage) -> None:
+        """Send a handshake message in a frame."""
+        self.send_frame(encode_handshake(message))
 
-    def frame(self, payload: bytes) -> None:
-        """Sends a frame."""
+    def send_frame(self, payload: bytes) -> None:
+        """Send the payload with a length prefix."""
         self.socket.sendall(len(payload).to_bytes(LENGTH_BYTES, "big") + payload)
 
-    def hear(self) -> HandshakeMessage:
-        """The next greeting."""
-        greeting: HandshakeMessage = decode_handshake(self._read(int.from_bytes(self._read(LENGTH_BYTES), "big")))
-        return greeting
+    def receive(self) -> HandshakeMessage:
+        """Read the next handshake message."""
+        message: HandshakeMessage = decode_handshake(self._read(int.from_bytes(self._read(LENGTH_BYTES), "big")))
+        return message
 
-    def hear_no(self) -> str:
-        """The reason of the refusal, after which the node hangs up."""
-        no = self.hear()
-        assert isinstance(no, HandshakeRejected), no
-        self.is_cut_off()
-        return no.reason
+    def receive_rejection(self) -> str:
+        """Read a handshake rejection, wait for the node to close the connection, and return the reason."""
+        rejection = self.receive()
+        assert isinstance(rejection, HandshakeRejected), rejection
+        self.read_until_closed()
+        return rejection.reason
 
-    def is_cut_off(self) -> bytes:
-        """Reads to the end, which the node must make; what came before it."""
-        said = b""
+    def read_until_closed(self) -> bytes:
+        """Read until the node closes the connection, and return the bytes received."""
+        received = b""
         try:
-            while some := self.socket.recv(65536):
-                said += some
+            while chunk := self.socket.recv(65536):
+                received += chunk
         except ConnectionResetError:
             pass
-        return said
+        return received
 
-    def shake_hands(self, identity: NodeIdentity) -> None:
-        """A whole handshake, as a member would."""
+    def handshake(self, identity: NodeIdentity) -> None:
+        """Complete a valid handshake with n1 under the given identity."""
         hello = Hello(identity, "n1", NONCE)
-        self.say(hello)
-        welcome = self.hear()
+        self.send(hello)
+        welcome = self.receive()
         assert isinstance(welcome, Welcome), welcome
         assert welcome.proof == compute_proof(SECRET, "listener", hello, welcome.identity, welcome.nonce)
-        self.say(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
-        assert isinstance(self.hear(), HandshakeReady)
+        self.send(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
+        assert isinstance(self.receive(), HandshakeReady)
 
     def _read(self, count: int) -> bytes:
-        said = b""
-        while len(said) < count:
-            some = self.socket.recv(count - len(said))
-            assert some, "the node hung up"
-            said += some
-        return said
+        received = b""
+        while len(received) < count:
+            chunk = self.socket.recv(count - len(received))
+            assert chunk, "the node closed the connection"
+            received += chunk
+        return received
 
 
 @pytest.fixture
-def stranger(guarded: ClusterHarness, n1: Client) -> Iterator[Stranger]:
-    stranger = Stranger(guarded.peer_address("n1"))
-    yield stranger
-    stranger.socket.close()
+def raw_peer(cluster: ClusterHarness, n1: Client) -> Iterator[RawPeer]:
+    raw_peer = RawPeer(cluster.peer_address("n1"))
+    yield raw_peer
+    raw_peer.socket.close()
 
 
-def as_n2(client: Client, **other: str | int) -> NodeIdentity:
-    """What n2 says of itself, with something else in places."""
+def n2_identity(client: Client, **other: str | int) -> NodeIdentity:
+    """Return the identity that n2 presents in a handshake, with the given fields replaced."""
     cluster = client.call("GET", "/v1/cluster").json()
     n2 = next(member for member in cluster["members"] if member["name"] == "n2")
-    asking = Stranger(n2["peer"])
-    asking.say(Hello(NodeIdentity(PROTOCOL_VERSION, cluster["cluster_id"], "n1", "", "", ""), "n2", NONCE))
-    welcome = asking.hear()
-    asking.socket.close()
+    probe = RawPeer(n2["peer"])
+    probe.send(Hello(NodeIdentity(PROTOCOL_VERSION, cluster["cluster_id"], "n1", "", "", ""), "n2", NONCE))
+    welcome = probe.receive()
+    probe.socket.close()
     assert isinstance(welcome, Welcome), welcome
     assert welcome.identity.data_dir_incarnation == n2["incarnation"]
     return msgspec.structs.replace(welcome.identity, **other)
@@ -149,7 +149,7 @@ def wait_logged(cluster: ClusterHarness, *words: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("saved", "means"),
+    ("saved", "decoded"),
     [
         (b"\xef\xbb\xbf" + SECRET, SECRET),
         (f"{SECRET.decode()}\r\n".encode("utf-16"), SECRET),
@@ -159,12 +159,12 @@ def wait_logged(cluster: ClusterHarness, *words: str) -> None:
         (b"\xe4" * 16, None),
     ],
 )
-def test_a_secret_is_the_same_however_its_text_was_saved(saved: bytes, means: bytes | None) -> None:
-    """And other bytes are what they are, as all are to older nodes, which don't say which run of theirs this is."""
-    today, older = (NodeIdentity(PROTOCOL_VERSION, "c", "n1", incarnation, "", "") for incarnation in ("i.run", "i"))
-    for peer, understood in ((today, means or saved), (older, saved)):
-        said = ("dialler", Hello(peer, "n2", NONCE), today, NONCE)
-        assert compute_proof(saved, *said) == hmac.new(understood, msgspec.msgpack.encode(said), sha256).digest()
+def test_text_encoding_of_the_secret_file_does_not_change_the_proof(saved: bytes, decoded: bytes | None) -> None:
+    """A secret that is not text is used as raw bytes. So is every secret for an older peer, which sends no run id."""
+    current, older = (NodeIdentity(PROTOCOL_VERSION, "c", "n1", incarnation, "", "") for incarnation in ("i.run", "i"))
+    for peer, key in ((current, decoded or saved), (older, saved)):
+        arguments = ("dialler", Hello(peer, "n2", NONCE), current, NONCE)
+        assert compute_proof(saved, *arguments) == hmac.new(key, msgspec.msgpack.encode(arguments), sha256).digest()
 
 
 @pytest.mark.parametrize(
@@ -179,38 +179,40 @@ def test_a_secret_is_the_same_however_its_text_was_saved(saved: bytes, means: by
     ],
     ids=["http", "4 GB", "empty", "no msgpack", "deep", "ready at once"],
 )
-def test_noise_is_cut_off_and_logged(guarded: ClusterHarness, stranger: Stranger, noise: bytes, reason: str) -> None:
-    stranger.socket.sendall(noise)
-    stranger.is_cut_off()
-    address = f"'127.0.0.1', {stranger.socket.getsockname()[1]}"
-    wait_until(lambda: is_logged(guarded, "closed a peer connection", address), "a line in the log")
-    assert is_logged(guarded, address, reason), [line for line in guarded.log("n1").splitlines() if address in line]
+def test_garbage_closes_the_connection_and_is_logged(
+    cluster: ClusterHarness, raw_peer: RawPeer, noise: bytes, reason: str
+) -> None:
+    raw_peer.socket.sendall(noise)
+    raw_peer.read_until_closed()
+    address = f"'127.0.0.1', {raw_peer.socket.getsockname()[1]}"
+    wait_until(lambda: is_logged(cluster, "closed a peer connection", address), "a line in the log")
+    assert is_logged(cluster, address, reason), [line for line in cluster.log("n1").splitlines() if address in line]
 
 
-def test_random_noise_is_cut_off(guarded: ClusterHarness, n1: Client) -> None:
+def test_random_bytes_close_the_connection(cluster: ClusterHarness, n1: Client) -> None:
     for _ in range(50):
-        stranger = Stranger(guarded.peer_address("n1"))
-        stranger.socket.sendall(b"\x00\x00\x01\x00" + os.urandom(256))
-        stranger.is_cut_off()
-        stranger.socket.close()
+        raw_peer = RawPeer(cluster.peer_address("n1"))
+        raw_peer.socket.sendall(b"\x00\x00\x01\x00" + os.urandom(256))
+        raw_peer.read_until_closed()
+        raw_peer.socket.close()
 
 
-def test_a_stranger_without_the_secret_is_refused(guarded: ClusterHarness, n1: Client, stranger: Stranger) -> None:
-    hello = Hello(as_n2(n1), "n1", NONCE)
-    stranger.say(hello)
-    welcome = stranger.hear()
+def test_peer_with_a_wrong_secret_is_rejected(cluster: ClusterHarness, n1: Client, raw_peer: RawPeer) -> None:
+    hello = Hello(n2_identity(n1), "n1", NONCE)
+    raw_peer.send(hello)
+    welcome = raw_peer.receive()
     assert isinstance(welcome, Welcome)
-    stranger.say(Proof(compute_proof(b"another secret", "dialler", hello, welcome.identity, welcome.nonce)))
-    assert "wrong cluster secret" in stranger.hear_no()
-    wait_logged(guarded, "n2", "wrong cluster secret")
+    raw_peer.send(Proof(compute_proof(b"another secret", "dialler", hello, welcome.identity, welcome.nonce)))
+    assert "wrong cluster secret" in raw_peer.receive_rejection()
+    wait_logged(cluster, "n2", "wrong cluster secret")
 
 
-def test_the_nodes_own_proof_opens_nothing(n1: Client, stranger: Stranger) -> None:
-    stranger.say(Hello(as_n2(n1), "n1", NONCE))
-    welcome = stranger.hear()
+def test_reflecting_the_nodes_own_proof_is_rejected(n1: Client, raw_peer: RawPeer) -> None:
+    raw_peer.send(Hello(n2_identity(n1), "n1", NONCE))
+    welcome = raw_peer.receive()
     assert isinstance(welcome, Welcome)
-    stranger.say(Proof(welcome.proof))
-    assert "wrong cluster secret" in stranger.hear_no()
+    raw_peer.send(Proof(welcome.proof))
+    assert "wrong cluster secret" in raw_peer.receive_rejection()
 
 
 @pytest.mark.parametrize(
@@ -222,62 +224,63 @@ def test_the_nodes_own_proof_opens_nothing(n1: Client, stranger: Stranger) -> No
     ],
     ids=["cluster", "version", "name"],
 )
-def test_another_identity_is_refused_at_its_first_word(
-    guarded: ClusterHarness, n1: Client, stranger: Stranger, other: dict[str, str | int], reason: str
+def test_hello_with_a_wrong_cluster_protocol_or_name_is_rejected(
+    cluster: ClusterHarness, n1: Client, raw_peer: RawPeer, other: dict[str, str | int], reason: str
 ) -> None:
-    stranger.say(Hello(as_n2(n1, **other), "n1", NONCE))
-    assert reason in stranger.hear_no()
-    wait_logged(guarded, reason)
+    raw_peer.send(Hello(n2_identity(n1, **other), "n1", NONCE))
+    assert reason in raw_peer.receive_rejection()
+    wait_logged(cluster, reason)
 
 
-def test_who_does_not_answer_at_the_members_address_is_refused_though_it_knows_the_secret(
-    guarded: ClusterHarness, n1: Client, stranger: Stranger
+def test_peer_that_is_not_at_the_members_address_is_rejected_despite_the_right_secret(
+    cluster: ClusterHarness, n1: Client, raw_peer: RawPeer
 ) -> None:
-    """A process on a copy of n2's folder; the next one is let in, for nothing is held against n2."""
-    hello = Hello(as_n2(n1, incarnation="another.run"), "n1", NONCE)
-    stranger.say(hello)
-    welcome = stranger.hear()
+    """The caller acts like a process on a copy of n2's data directory. The real n2 must still be accepted."""
+    hello = Hello(n2_identity(n1, incarnation="another.run"), "n1", NONCE)
+    raw_peer.send(hello)
+    welcome = raw_peer.receive()
     assert isinstance(welcome, Welcome)
-    stranger.say(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
-    assert "start each copy with --new-cluster" in stranger.hear_no()
-    Stranger(guarded.peer_address("n1")).shake_hands(as_n2(n1))
+    raw_peer.send(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
+    assert "start each copy with --new-cluster" in raw_peer.receive_rejection()
+    RawPeer(cluster.peer_address("n1")).handshake(n2_identity(n1))
 
 
-def test_an_unknown_name_is_refused_though_it_knows_the_secret(
-    guarded: ClusterHarness, n1: Client, stranger: Stranger
+def test_unknown_node_name_is_rejected_despite_the_right_secret(
+    cluster: ClusterHarness, n1: Client, raw_peer: RawPeer
 ) -> None:
-    hello = Hello(as_n2(n1, name="n9"), "n1", NONCE)
-    stranger.say(hello)
-    welcome = stranger.hear()
+    hello = Hello(n2_identity(n1, name="n9"), "n1", NONCE)
+    raw_peer.send(hello)
+    welcome = raw_peer.receive()
     assert isinstance(welcome, Welcome)
-    stranger.say(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
-    assert "not a member" in stranger.hear_no()
-    wait_logged(guarded, "n9", "not a member")
+    raw_peer.send(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
+    assert "not a member" in raw_peer.receive_rejection()
+    wait_logged(cluster, "n9", "not a member")
 
 
-def test_handshakes_that_stall_hold_up_nobody_and_are_closed(guarded: ClusterHarness, n1: Client) -> None:
-    idle = [Stranger(guarded.peer_address("n1")) for _ in range(500)]  # first: where there are too many, the oldest go
-    silent, half, greeted = (Stranger(guarded.peer_address("n1")) for _ in range(3))
+def test_stalled_handshakes_time_out_and_do_not_block_the_node(cluster: ClusterHarness, n1: Client) -> None:
+    # The idle connections come first, because a node with too many pending handshakes closes the oldest.
+    idle = [RawPeer(cluster.peer_address("n1")) for _ in range(500)]
+    silent, half, greeted = (RawPeer(cluster.peer_address("n1")) for _ in range(3))
     half.socket.sendall(b"\x00\x00\x01\x00half a frame")
-    greeted.say(Hello(as_n2(n1), "n1", NONCE))
-    assert isinstance(greeted.hear(), Welcome)
+    greeted.send(Hello(n2_identity(n1), "n1", NONCE))
+    assert isinstance(greeted.receive(), Welcome)
     for _ in range(20):
         check_healthy(n1)
-    for stranger in (silent, half, greeted):
-        assert "in time" in stranger.hear_no()
-    for stranger in idle:
-        stranger.is_cut_off()
-        stranger.socket.close()
-    wait_logged(guarded, "handshake did not finish in time")
+    for raw_peer in (silent, half, greeted):
+        assert "in time" in raw_peer.receive_rejection()
+    for raw_peer in idle:
+        raw_peer.read_until_closed()
+        raw_peer.socket.close()
+    wait_logged(cluster, "handshake did not finish in time")
 
 
-def test_the_4_gb_of_one_who_is_known_are_not_waited_for(
-    guarded: ClusterHarness, n1: Client, stranger: Stranger
+def test_oversized_frame_after_the_handshake_closes_the_connection(
+    cluster: ClusterHarness, n1: Client, raw_peer: RawPeer
 ) -> None:
-    stranger.shake_hands(as_n2(n1))
-    stranger.socket.sendall((FRAME_BYTES_MAX + 1).to_bytes(LENGTH_BYTES, "big"))
-    stranger.is_cut_off()
-    wait_logged(guarded, "n2", f"{FRAME_BYTES_MAX + 1} bytes was announced")
+    raw_peer.handshake(n2_identity(n1))
+    raw_peer.socket.sendall((FRAME_BYTES_MAX + 1).to_bytes(LENGTH_BYTES, "big"))
+    raw_peer.read_until_closed()
+    wait_logged(cluster, "n2", f"{FRAME_BYTES_MAX + 1} bytes was announced")
 
 
 @pytest.mark.parametrize(
@@ -285,34 +288,34 @@ def test_the_4_gb_of_one_who_is_known_are_not_waited_for(
     [b"\xc1" * 50, b"", b"\x93\x01\x00\x91\x92\x01\x92\x63\x00", b"\x93\x01\x00\x91\x92\x01\x93\x02\xa1k\xff", b"\x90"],
     ids=["no msgpack", "empty", "unknown request", "negative ballot", "too short"],
 )
-def test_garbage_after_the_handshake_is_cut_off(
-    guarded: ClusterHarness, n1: Client, stranger: Stranger, garbage: bytes
+def test_garbage_after_the_handshake_closes_the_connection(
+    cluster: ClusterHarness, n1: Client, raw_peer: RawPeer, garbage: bytes
 ) -> None:
-    before = guarded.log("n1").count("closed a peer connection")
-    stranger.shake_hands(as_n2(n1))
-    stranger.frame(garbage)
-    stranger.is_cut_off()
-    wait_until(lambda: guarded.log("n1").count("closed a peer connection") > before, "a line in the log")
+    before = cluster.log("n1").count("closed a peer connection")
+    raw_peer.handshake(n2_identity(n1))
+    raw_peer.send_frame(garbage)
+    raw_peer.read_until_closed()
+    wait_until(lambda: cluster.log("n1").count("closed a peer connection") > before, "a line in the log")
 
 
-# -- nodes that are configured differently ---------------------------------------------------------------------
+# -- nodes that are configured differently -------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("flags", "reason"),
     [
-        (["--cluster-secret-file", "{folder}/other-secret"], "cluster secret"),
+        (["--cluster-secret-file", "{directory}/other-secret"], "cluster secret"),
         (["--replicas", "2"], "belongs to another cluster"),
     ],
     ids=["secret", "replicas"],
 )
-def test_a_node_that_differs_does_not_join(tmp_path: Path, flags: list[str], reason: str) -> None:
+def test_node_with_another_secret_or_replica_count_cannot_join(tmp_path: Path, flags: list[str], reason: str) -> None:
     (tmp_path / "secret").write_bytes(SECRET)
     (tmp_path / "other-secret").write_bytes(b"not what the others know")
     cluster = ClusterHarness(
         tmp_path,
         flags=["--cluster-secret-file", str(tmp_path / "secret")],
-        node_flags={"n3": [flag.format(folder=tmp_path) for flag in flags]},
+        node_flags={"n3": [flag.format(directory=tmp_path) for flag in flags]},
     )
     try:
         for name in cluster.names:
@@ -320,12 +323,12 @@ def test_a_node_that_differs_does_not_join(tmp_path: Path, flags: list[str], rea
         cluster.wait_ready("n1", "n2")
         client = Client(cluster.http_address("n1"))
         for name in cluster.names:
-            wait_until(lambda name=name: reason in cluster.log(name), f"{name} to say why")  # type: ignore[misc]
+            wait_until(lambda name=name: reason in cluster.log(name), f"{name} to log the reason")
         assert client.put("key", b"value").status == 200
-        wait_until(lambda: client.states() == {"n1": "self", "n2": "alive", "n3": "down"}, "n1 to see who is there")
+        wait_until(lambda: client.states() == {"n1": "self", "n2": "alive", "n3": "down"}, "n1 to see n3 as down")
         outsider = Client(cluster.http_address("n3"))
         assert outsider.call("GET", "/readyz").status == 503
-        refused = outsider.put("key", b"value")
-        assert (refused.status, refused.json()["outcome"]) == (503, "not-applied")
+        rejected = outsider.put("key", b"value")
+        assert (rejected.status, rejected.json()["outcome"]) == (503, "not-applied")
     finally:
         cluster.close()

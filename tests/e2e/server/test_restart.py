@@ -1,4 +1,4 @@
-"""Restarts: versions only grow, folders stay with their owners, and a graceful stop cuts nobody off."""
+"""Tests of restarts: versions keep increasing, a data directory is tied to its node, and shutdown drains requests."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until
-from tests.support.http_client import Client, NoResponse, kv_path, until_ok, wait_all_alive
-
-LEVELS = ("strong", "weak", "eventual")
+from tests.support.http_client import LEVELS, Client, NoResponse, kv_path, until_ok, wait_all_alive
 
 
 @pytest.mark.parametrize("level", LEVELS)
-def test_versions_only_grow_over_kills(cluster3: ClusterHarness, clients: dict[str, Client], level: str) -> None:
-    """A node that was killed starts its clock above all that it gave out, so not even its first ballot falls back."""
+def test_versions_keep_increasing_across_crashes(
+    cluster3: ClusterHarness, clients: dict[str, Client], level: str
+) -> None:
+    """A restarted node's ballot clock starts above every ballot that the node issued before the crash."""
     seen = [_put(clients["n1"], "grow", consistency=level)]
     for victim in (*cluster3.names, "n1"):
         seen += [clients[victim].put("grow", b"x", consistency=level, w=3).version for _ in range(5)]
@@ -31,7 +31,9 @@ def test_versions_only_grow_over_kills(cluster3: ClusterHarness, clients: dict[s
     assert seen == sorted(set(seen))
 
 
-def test_versions_only_grow_when_all_are_killed_at_once(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
+def test_versions_keep_increasing_when_all_nodes_crash_at_once(
+    cluster3: ClusterHarness, clients: dict[str, Client]
+) -> None:
     seen = [""]
     for _ in range(3):
         seen += [_put(client, "grow/all") for client in clients.values()]
@@ -50,11 +52,11 @@ def _put(client: Client, key: str, **query: str | int) -> str:
     return until_ok(lambda: client.call("PUT", kv_path(key, **query), b"x")).version
 
 
-# -- folders ---------------------------------------------------------------------------------------------------
+# -- data directories ----------------------------------------------------------------------------------------
 
 
 def serve(cluster: ClusterHarness, name: str, **other: str) -> tuple[int, str]:
-    """Starts a node with some options changed; how it ended, and its last words."""
+    """Run `kvstore serve` for the node with some options changed, and return its exit code and standard error."""
     options = {
         "name": name,
         "data": str(cluster.data(name)),
@@ -64,15 +66,15 @@ def serve(cluster: ClusterHarness, name: str, **other: str) -> tuple[int, str]:
         **other,
     }
     flags = [part for option, value in options.items() for part in (f"--{option.replace('_', '-')}", value)]
-    ended = subprocess.run(
+    result = subprocess.run(
         kvstore_command("serve", *flags), capture_output=True, check=False, timeout=60, env=clean_environment()
     )
-    return ended.returncode, ended.stderr.decode()
+    return result.returncode, result.stderr.decode()
 
 
 @pytest.fixture
-def n3_ended(cluster3: ClusterHarness, clients: dict[str, Client]) -> Iterator[ClusterHarness]:
-    """The cluster while n3 does not run. Afterwards n3 starts, so its folder was left as it was."""
+def n3_stopped(cluster3: ClusterHarness, clients: dict[str, Client]) -> Iterator[ClusterHarness]:
+    """Yield the cluster with n3 stopped. Afterwards, check that n3 restarts with its data intact."""
     clients["n1"].put("folder", b"kept", w=3)
     clients["n3"].close()
     assert cluster3.terminate("n3") == 0
@@ -82,90 +84,92 @@ def n3_ended(cluster3: ClusterHarness, clients: dict[str, Client]) -> Iterator[C
     assert clients["n3"].get("folder", consistency="weak").body == b"kept"
 
 
-def test_a_folder_of_another_node_is_refused(n3_ended: ClusterHarness) -> None:
-    code, words = serve(n3_ended, "n1", data=str(n3_ended.data("n3")))
+def test_data_directory_of_another_node_is_rejected(n3_stopped: ClusterHarness) -> None:
+    code, stderr = serve(n3_stopped, "n1", data=str(n3_stopped.data("n3")))
     assert code == 1
-    assert "belongs to node n3, not to n1. Nothing was changed" in words
-    assert "Traceback" not in words
+    assert "belongs to node n3, not to n1. Nothing was changed" in stderr
+    assert "Traceback" not in stderr
 
 
-def test_a_folder_of_another_cluster_is_refused(n3_ended: ClusterHarness) -> None:
-    code, words = serve(n3_ended, "n3", cluster_name="another")
+def test_data_directory_of_another_cluster_is_rejected(n3_stopped: ClusterHarness) -> None:
+    code, stderr = serve(n3_stopped, "n3", cluster_name="another")
     assert code == 1
-    assert "belongs to cluster kvstore, not to another. Nothing was changed" in words
-    assert "Traceback" not in words
+    assert "belongs to cluster kvstore, not to another. Nothing was changed" in stderr
+    assert "Traceback" not in stderr
 
 
-def test_a_second_process_on_one_folder_is_refused(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
-    code, words = serve(cluster3, "n2")
+def test_second_process_on_the_same_data_directory_is_rejected(
+    cluster3: ClusterHarness, clients: dict[str, Client]
+) -> None:
+    code, stderr = serve(cluster3, "n2")
     assert code == 1
-    assert f"process {cluster3.pid('n2')} is using" in words
-    assert "Nothing was changed" in words
-    assert "Traceback" not in words
+    assert f"process {cluster3.pid('n2')} is using" in stderr
+    assert "Nothing was changed" in stderr
+    assert "Traceback" not in stderr
     assert clients["n2"].put("still", b"there").status == 200
 
 
-def test_a_port_that_is_taken_is_a_clear_line(cluster3: ClusterHarness, tmp_path: Path) -> None:
-    code, words = serve(cluster3, "n2", data=str(tmp_path / "fresh"))
+def test_port_in_use_is_reported_without_a_traceback(cluster3: ClusterHarness, tmp_path: Path) -> None:
+    code, stderr = serve(cluster3, "n2", data=str(tmp_path / "fresh"))
     assert code == 1
-    assert "n2 cannot start" in words
-    assert cluster3.peer_address("n2").partition(":")[2] in words
-    assert "Traceback" not in words
+    assert "n2 cannot start" in stderr
+    assert cluster3.peer_address("n2").partition(":")[2] in stderr
+    assert "Traceback" not in stderr
 
 
-# -- a graceful stop -------------------------------------------------------------------------------------------
+# -- graceful shutdown ---------------------------------------------------------------------------------------
 
 
-class Users:
-    """Clients of one node that write and read without end and count what they are told."""
+class BusyClients:
+    """Client threads that keep writing and reading through one node, and count the outcomes."""
 
     def __init__(self, address: str, count: int) -> None:
-        self.told: Counter[str] = Counter()
-        self._over = threading.Event()
+        self.outcomes: Counter[str] = Counter()
+        self._stopped = threading.Event()
         self._pool = ThreadPoolExecutor(count)
         self._running = [self._pool.submit(self._run, address, number) for number in range(count)]
 
-    def end(self) -> None:
-        """Stops; raises what went wrong."""
-        self._over.set()
-        for each in self._running:
-            each.result()
+    def stop(self) -> None:
+        """Stop the threads, and raise any exception from them."""
+        self._stopped.set()
+        for future in self._running:
+            future.result()
         self._pool.shutdown()
 
     def _run(self, address: str, number: int) -> None:
         client = Client(address)
         body = bytes(100_000)
-        while not self._over.is_set():
+        while not self._stopped.is_set():
             try:
-                answer = client.put(f"drain/{number}", body) if number % 2 else client.get(f"drain/{number - 1}")
+                response = client.put(f"drain/{number}", body) if number % 2 else client.get(f"drain/{number - 1}")
             except NoResponse as error:
-                self.told["refused" if not error.sent else f"cut off: {type(error.__cause__).__name__}"] += 1
+                self.outcomes["refused" if not error.sent else f"cut off: {type(error.__cause__).__name__}"] += 1
                 if not error.sent:
                     return
                 continue
-            self.told[str(answer.status)] += 1
+            self.outcomes[str(response.status)] += 1
 
 
 @pytest.mark.parametrize("name", ["n1", "n2", "n3"])
-def test_a_graceful_stop_answers_what_it_has_begun(cluster3: ClusterHarness, name: str) -> None:
-    users = Users(cluster3.http_address(name), 16)
-    wait_until(lambda: users.told["200"] > 100, "requests under way")
+def test_graceful_shutdown_never_sends_a_partial_response(cluster3: ClusterHarness, name: str) -> None:
+    load = BusyClients(cluster3.http_address(name), 16)
+    wait_until(lambda: load.outcomes["200"] > 100, "100 successful requests")
     assert cluster3.terminate(name) == 0
-    users.end()
+    load.stop()
     cluster3.restart(name)
-    # A connection that was idle when the node closed it looks to its client like RemoteDisconnected or a reset
-    # without a byte of an answer; a half answer would be IncompleteRead or BadStatusLine.
-    whole = {"200", "404", "503", "refused", "cut off: RemoteDisconnected", "cut off: ConnectionResetError",
+    # A connection that was idle when the node closed it gives its client RemoteDisconnected or a reset, with no
+    # response bytes. A partial response would give IncompleteRead or BadStatusLine.
+    allowed = {"200", "404", "503", "refused", "cut off: RemoteDisconnected", "cut off: ConnectionResetError",
              "cut off: BrokenPipeError"}  # fmt: skip
-    assert set(users.told) <= whole, users.told
-    assert users.told["refused"] == 16, users.told
+    assert set(load.outcomes) <= allowed, load.outcomes
+    assert load.outcomes["refused"] == 16, load.outcomes
     assert '"stopped"' in cluster3.log(name)
 
 
-def test_a_slow_write_under_way_is_answered_before_the_node_ends(
+def test_graceful_shutdown_waits_for_a_slow_write_in_flight(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
-    """w=3 with a silent replica takes as long as its timeout: SIGTERM meets it half-way."""
+    """A write with w=3 and a paused replica lasts until its timeout, so SIGTERM arrives during the write."""
     clients["n1"].put("slow", b"before")
     cluster3.pause("n3")
     with ThreadPoolExecutor(1) as pool:
@@ -178,11 +182,11 @@ def test_a_slow_write_under_way_is_answered_before_the_node_ends(
                 "kvstore_requests_in_flight 2.0" in clients["n2"].call("GET", "/metrics").body.decode()
                 or waiting.done()
             ),
-            "the second write to be under way",
+            "the second write to be in flight",
         )
         assert cluster3.terminate("n2") == 0
-        answer = waiting.result()
-    assert (answer.status, answer.json()["outcome"]) in {(504, "unknown"), (503, "not-applied")}, answer
+        response = waiting.result()
+    assert (response.status, response.json()["outcome"]) in {(504, "unknown"), (503, "not-applied")}, response
     cluster3.resume("n3")
     cluster3.restart("n2")
     clients["n2"].close()

@@ -1,6 +1,6 @@
-"""Why was that slow? One part of a real cluster is held up, and the log, `kvstore trace` and spans must name it.
+"""Tests that delay one part of a real cluster, and check that the log, `kvstore trace` and spans name that part.
 
-A fault lasts for a known time at least. A busy machine may add causes of its own, so a try may be repeated.
+Each fault lasts for a known minimum time. A busy machine can add other delays, so the tests retry failed attempts.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from kvstore.tools.verify.faults.links import links_between
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
-from tests.support.http_client import Client, key_with_primary, until_ok, wait_all_alive
+from tests.support.http_client import JSON, Client, key_with_primary, until_ok, wait_all_alive
 from tests.support.retrying import until_it_passes
 
 FAULT_S = 0.4
@@ -36,19 +36,23 @@ Clients = dict[str, Client]
 
 
 class Collector(BaseHTTPRequestHandler):
+    """A minimal OTLP collector that stores the spans it receives."""
+
     spans: list[Any] = []  # noqa: RUF012
 
     def do_POST(self) -> None:
         assert (self.path, self.headers["X-Team"]) == ("/v1/traces", "ours")
         sent = ExportTraceServiceRequest.FromString(self.rfile.read(int(self.headers["Content-Length"])))
-        self.spans.extend(span for one in sent.resource_spans for scope in one.scope_spans for span in scope.spans)
+        self.spans.extend(
+            span for resource in sent.resource_spans for scope in resource.scope_spans for span in scope.spans
+        )
         self.send_response_only(200)
         self.end_headers()
 
 
 @pytest.fixture(scope="module")
 def cluster3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster]:
-    """n3 sends spans."""
+    """Start three nodes, of which n3 exports spans to a Collector."""
     with HTTPServer(("127.0.0.1", 0), Collector) as collector:
         threading.Thread(target=collector.serve_forever, args=(0.02,), daemon=True).start()
         cluster = ProxiedCluster(tmp_path_factory.mktemp("slow"))
@@ -63,14 +67,16 @@ def cluster3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluste
 
 
 @contextmanager
-def held_disk(cluster: ProxiedCluster, name: str) -> Iterator[None]:
+def stalled_disk(cluster: ProxiedCluster, name: str) -> Iterator[None]:
+    """Hold the write lock of the node's database, so that its commits stall as on a slow disk."""
     with closing(sqlite3.connect(cluster.data(name) / DATABASE_NAME, timeout=60)) as other_program:
         other_program.execute("BEGIN IMMEDIATE")
         yield
 
 
 @contextmanager
-def far(cluster: ProxiedCluster, name: str) -> Iterator[None]:
+def slow_network(cluster: ProxiedCluster, name: str) -> Iterator[None]:
+    """Add latency to all peer links of the node."""
     cluster.change(links_between([name], cluster.others(name)), delay_s=FAULT_S / 2)
     yield
     cluster.heal()
@@ -85,36 +91,36 @@ def paused(cluster: ProxiedCluster, name: str) -> Iterator[None]:
         cluster.resume(name)
 
 
-def slow_lines(cluster: ClusterHarness, containing: str = "") -> list[dict[str, Any]]:
+def slow_request_logs(cluster: ClusterHarness, containing: str = "") -> list[dict[str, Any]]:
     lines = cluster.log("n1").split("\n")[:-1]
     return [json.loads(line) for line in lines if '"slow request"' in line and containing in line]
 
 
 @pytest.mark.parametrize(
     ("fault", "node", "cause"),
-    [(held_disk, "n3", "disk"), (far, "n3", "network"), (paused, "n2", "stall"), (paused, "n1", "door")],
+    [(stalled_disk, "n3", "disk"), (slow_network, "n3", "network"), (paused, "n2", "stall"), (paused, "n1", "door")],
 )
-def test_the_log_names_cause_and_node(
+def test_slow_request_log_names_the_cause_and_the_node(
     cluster3: ProxiedCluster,
     clients: Clients,
     fault: Callable[..., AbstractContextManager[None]],
     node: str,
     cause: str,
 ) -> None:
-    def hold_up_a_write() -> None:
+    def delay_a_write() -> None:
         wait_all_alive(clients)
         key = key_with_primary(clients["n1"], "n2", uuid4().hex)
-        with ThreadPoolExecutor() as beside, fault(cluster3, node):
-            beside.submit(clients["n1"].put, key, b"a private value", w="all")
+        with ThreadPoolExecutor() as pool, fault(cluster3, node):
+            pool.submit(clients["n1"].put, key, b"a private value", w="all")
             time.sleep(FAULT_S)
-        wait_until(lambda: slow_lines(cluster3, key), "a line", timeout_s=4)
-        assert [(line["cause"], line["at"]) for line in slow_lines(cluster3, key)] == [(cause, node)]
+        wait_until(lambda: slow_request_logs(cluster3, key), "a slow request log line", timeout_s=4)
+        assert [(line["cause"], line["at"]) for line in slow_request_logs(cluster3, key)] == [(cause, node)]
 
-    until_it_passes(hold_up_a_write)
+    until_it_passes(delay_a_write)
     assert "private" not in cluster3.log("n1")
 
 
-def test_trace_reads_unless_told_to_write(cluster3: ProxiedCluster, clients: Clients) -> None:
+def test_trace_command_writes_only_with_the_write_option(cluster3: ProxiedCluster, clients: Clients) -> None:
     def trace_a_new_key() -> None:
         wait_all_alive(clients)
         cli = Cli(cluster3.endpoints[:1])
@@ -123,9 +129,9 @@ def test_trace_reads_unless_told_to_write(cluster3: ProxiedCluster, clients: Cli
         assert absent.code == 0, absent.err
         assert (absent.json()["status"], clients["n1"].get(key).status) == (404, 404)
 
-        drawn = cli("trace", key, "--write", "a private value", "-w", "all", "-o", "table").out.decode()
+        table = cli("trace", key, "--write", "a private value", "-w", "all", "-o", "table").out.decode()
         for row in ("n2 forward from n1", "n3 accept from n2", "commit to disk", "Where the time went"):
-            assert row in drawn
+            assert row in table
         assert clients["n1"].get(key).body == b"a private value"
 
         read = cli("trace", key, "--consistency", "weak")
@@ -135,13 +141,13 @@ def test_trace_reads_unless_told_to_write(cluster3: ProxiedCluster, clients: Cli
     until_it_passes(trace_a_new_key)
 
 
-def test_a_slow_replica_is_blamed_only_where_it_is_waited_for(cluster3: ProxiedCluster, clients: Clients) -> None:
-    def write_past_a_held_disk() -> None:
+def test_slow_replica_is_blamed_only_if_the_request_waited_for_it(cluster3: ProxiedCluster, clients: Clients) -> None:
+    def write_with_a_stalled_disk() -> None:
         wait_all_alive(clients)
         cli = Cli(cluster3.endpoints[:1])
         key = key_with_primary(clients["n1"], "n1", uuid4().hex)
         until_ok(lambda: clients["n1"].put(key, b"n3 takes writes", w="all"))
-        with held_disk(cluster3, "n3"):
+        with stalled_disk(cluster3, "n3"):
             failed = cli("trace", key, "--write", "v", "-w", "all", "--timeout", "500ms")
             by_majority = cli("trace", key, "--write", "v")
         assert (failed.code, by_majority.code) == (6, 0)
@@ -149,33 +155,35 @@ def test_a_slow_replica_is_blamed_only_where_it_is_waited_for(cluster3: ProxiedC
         assert "n3" not in [share["node"] for share in by_majority.json()["spent"]]
         assert ("disk", "n3") in [(share["cause"], share["node"]) for share in failed.json()["spent"]]
 
-    until_it_passes(write_past_a_held_disk)
+    until_it_passes(write_with_a_stalled_disk)
 
 
-def test_a_story_of_several_steps_has_no_rows_of_other_requests(cluster3: ProxiedCluster, clients: Clients) -> None:
+def test_trace_of_a_multi_step_request_has_no_spans_of_other_requests(
+    cluster3: ProxiedCluster, clients: Clients
+) -> None:
     wait_all_alive(clients)
     key = key_with_primary(clients["n1"], "n2", uuid4().hex)
-    is_over = threading.Event()
+    stopped = threading.Event()
 
-    def read_beside() -> None:
+    def read_concurrently() -> None:
         with closing(Client(cluster3.http_address("n1"))) as client:
-            while not is_over.is_set():
+            while not stopped.is_set():
                 client.get("another", r="all")
 
-    def trace_a_repeatable_write() -> None:
+    def trace_an_idempotent_write() -> None:
         headers = {"KV-Trace": "true", "Idempotency-Key": uuid4().hex}
-        story = clients["n1"].call("PUT", f"/v1/kv/{key}", b"v", headers).json()["trace"]
-        rows.extend(row["what"] for row in story["span"]["spans"])
-        assert rows.count("forward from n1") >= 2  # to lock the key, and to unlock it
+        trace = clients["n1"].call("PUT", f"/v1/kv/{key}", b"v", headers).json()["trace"]
+        rows.extend(row["what"] for row in trace["span"]["spans"])
+        assert rows.count("forward from n1") >= 2  # One writes the intent, and one resolves it.
 
     rows: list[str] = []
-    with ThreadPoolExecutor() as beside:
-        beside.submit(read_beside)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(read_concurrently)
         try:
             for _ in range(3):
-                until_it_passes(trace_a_repeatable_write)
+                until_it_passes(trace_an_idempotent_write)
         finally:
-            is_over.set()
+            stopped.set()
     assert "read from n1" not in rows
 
 
@@ -183,29 +191,29 @@ def test_spans_join_the_trace_of_the_application(cluster3: ProxiedCluster, clien
     wait_all_alive(clients)
     tracer = TracerProvider().get_tracer("shop")
     with kvstore.connect(cluster3.url("n3"), timeout=60) as store:
-        for _ in range(3):  # from the second on they take the quick lane
-            with tracer.start_as_current_span("checkout") as ours:
+        for _ in range(3):  # The second and third puts take the HTTP fast path.
+            with tracer.start_as_current_span("checkout") as app_span:
                 store.put("cart", b"a private value")
 
-    def below(span_id: bytes) -> list[Any]:
+    def children_of(span_id: bytes) -> list[Any]:
         wait_until(lambda: any(span.parent_span_id == span_id for span in Collector.spans), "spans")
         return [span for span in Collector.spans if span.parent_span_id == span_id]
 
-    served = below(ours.get_span_context().span_id.to_bytes(8))[0]
+    served = children_of(app_span.get_span_context().span_id.to_bytes(8))[0]
     assert served.name == "PUT /v1/kv/{key}"
-    assert below(served.span_id)[0].trace_id == ours.get_span_context().trace_id.to_bytes(16)
+    assert children_of(served.span_id)[0].trace_id == app_span.get_span_context().trace_id.to_bytes(16)
     assert "private" not in str(Collector.spans)
 
 
-def test_the_log_is_bounded_and_passes_over_waits_while_the_collector_is_dead(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as deaf:
-        flags = ["--slow-request-s", "0", "--otlp-endpoint", f"http://127.0.0.1:{deaf.getsockname()[1]}"]
+def test_slow_request_log_is_rate_limited_and_skips_lock_waits_with_an_unresponsive_collector(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as unresponsive:
+        flags = ["--slow-request-s", "0", "--otlp-endpoint", f"http://127.0.0.1:{unresponsive.getsockname()[1]}"]
         with ClusterHarness(tmp_path, 1, replicas=1, flags=flags) as cluster:
-            began_s = time.monotonic()
+            started_s = time.monotonic()
             with closing(Client(cluster.http_address("n1"))) as client:
-                wish = b'{"owner": "me", "ttl": "1m", "wait": "20s"}'
-                assert client.call("POST", "/v1/locks/a", wish, {"Content-Type": "application/json"}).status < 300
+                lock_request = b'{"owner": "me", "ttl": "1m", "wait": "20s"}'
+                assert client.call("POST", "/v1/locks/a", lock_request, JSON).status < 300
                 assert {client.get("k").status for _ in range(100)} == {404}
             assert cluster.terminate("n1") == 0
-    assert 10 <= len(slow_lines(cluster)) <= 10 + time.monotonic() - began_s
-    assert {line["path"] for line in slow_lines(cluster)} == {"/v1/kv/k"}
+    assert 10 <= len(slow_request_logs(cluster)) <= 10 + time.monotonic() - started_s
+    assert {line["path"] for line in slow_request_logs(cluster)} == {"/v1/kv/k"}

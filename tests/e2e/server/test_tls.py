@@ -1,4 +1,4 @@
-"""TLS on both ports of running nodes: who is let in, what each side is told, and that HTTP is the same over it."""
+"""Tests of TLS on the HTTP and peer ports: which certificates are accepted, and which errors each side reports."""
 
 from __future__ import annotations
 
@@ -42,20 +42,20 @@ from tests.support.tls_cluster import (
 )
 
 CONNECTIONS_MAX = 16
-LIVE = encode_request("GET /livez")
+LIVENESS_REQUEST = encode_request("GET /livez")
 
 
 @pytest.fixture(scope="module")
-def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+def ca(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("certs"))
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iterator[ClusterHarness]:
-    flags = ["--tls-client-ca", str(authority.cert), "--connections-max", str(CONNECTIONS_MAX)]
-    flags += ["--audit-log", str(authority.folder / "audit")]
-    authority.node("n1", ["db.example.org"])
-    with enable_tls(ClusterHarness(tmp_path_factory.mktemp("tls"), 1, flags=flags), authority) as cluster:
+def node(tmp_path_factory: pytest.TempPathFactory, ca: Authority) -> Iterator[ClusterHarness]:
+    flags = ["--tls-client-ca", str(ca.cert), "--connections-max", str(CONNECTIONS_MAX)]
+    flags += ["--audit-log", str(ca.folder / "audit")]
+    ca.node("n1", ["db.example.org"])
+    with enable_tls(ClusterHarness(tmp_path_factory.mktemp("tls"), 1, flags=flags), ca) as cluster:
         yield cluster
         assert "Traceback" not in cluster.logs()
 
@@ -74,21 +74,21 @@ def hello(name: str, dialled: str) -> Hello:
     return Hello(NodeIdentity(PROTOCOL_VERSION, "kvstore", name, "a.b", "", ""), dialled, b"0")
 
 
-def greet(connection: socket.socket, greeting: HandshakeMessage) -> HandshakeMessage:
-    connection.sendall(add_length_prefix(encode_handshake(greeting)))
+def send_handshake(connection: socket.socket, message: HandshakeMessage) -> HandshakeMessage:
+    connection.sendall(add_length_prefix(encode_handshake(message)))
     return decode_handshake(connection.recv(4096)[LENGTH_BYTES:])
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_values_of_every_size_come_back(node: ClusterHarness, authority: Authority, version: ssl.TLSVersion) -> None:
-    tls = client_context(authority.cert, authority.client("app"))
+def test_values_of_every_size_round_trip_over_tls(node: ClusterHarness, ca: Authority, version: ssl.TLSVersion) -> None:
+    tls = client_context(ca.cert, ca.client("app"))
     tls.maximum_version = version
     with dial(node.http_address("n1"), tls, "db.example.org") as connection:
         for value in map(os.urandom, (0, 1, 1, 16_384, 16_385, 1 << 20)):
             assert exchange(connection, encode_request("PUT /v1/kv/k", value))[0] == 200
             assert exchange(connection, encode_request("GET /v1/kv/k", host="db.example.org")) == (200, value)
         connection.unwrap()
-    wait_until(lambda: '"certificate":"app"' in (authority.folder / "audit").read_text(), "the audit log to name it")
+    wait_until(lambda: '"certificate":"app"' in (ca.folder / "audit").read_text(), "the certificate in the audit log")
 
 
 @pytest.mark.parametrize("port", ["http", "peer"])
@@ -101,28 +101,28 @@ def test_values_of_every_size_come_back(node: ClusterHarness, authority: Authori
         ("no-certificate", "certificate required"),
     ],
 )
-def test_a_bad_certificate_is_named_on_both_sides(
-    node: ClusterHarness, authority: Authority, tmp_path: Path, port: str, reason: str, alert: str
+def test_invalid_client_certificate_is_reported_to_both_sides(
+    node: ClusterHarness, ca: Authority, tmp_path: Path, port: str, reason: str, alert: str
 ) -> None:
-    shown = {
-        "expired": authority.node("old", days=1, since=datetime.now(UTC) - timedelta(2)),
-        "not-yet-valid": authority.node("early", since=datetime.now(UTC) + timedelta(2)),
+    certificate = {
+        "expired": ca.node("old", days=1, since=datetime.now(UTC) - timedelta(2)),
+        "not-yet-valid": ca.node("early", since=datetime.now(UTC) + timedelta(2)),
         "unknown-authority": Authority(tmp_path).node("n2"),
     }.get(reason)
     address = node.http_address("n1") if port == "http" else node.peer_address("n1")
     before = len(node.log("n1"))
     for _ in range(5):
         with (
-            dial(address, client_context(authority.cert, shown)) as connection,
+            dial(address, client_context(ca.cert, certificate)) as connection,
             pytest.raises(ssl.SSLError, match=alert),
         ):
             exchange(connection, encode_request("PUT /v1/kv/k", bytes(200_000)))
     assert metric(node, f'tls_handshakes_failed_total{{port="{port}",reason="{reason}"}}') == 5
     words = "Unknown CA" if reason == "unknown-authority" else reason.replace("-", " ")
-    wait_until(lambda: 0 < node.log("n1")[before:].count(words) < 5, "a line, and not one for each")
+    wait_until(lambda: 0 < node.log("n1")[before:].count(words) < 5, "a rate-limited log line")
 
 
-def test_the_node_hears_why_it_is_refused(node: ClusterHarness, tmp_path: Path) -> None:
+def test_node_logs_why_a_client_rejected_its_certificate(node: ClusterHarness, tmp_path: Path) -> None:
     with pytest.raises(ssl.SSLCertVerificationError):
         dial(node.http_address("n1"), client_context(Authority(tmp_path).cert))
     wait_for_log(node, "n1", "this node's certificate is from an unknown CA")
@@ -132,25 +132,25 @@ def test_the_node_hears_why_it_is_refused(node: ClusterHarness, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("dialled", ["n1", ANY_NODE])
-def test_who_calls_as_a_node_needs_that_nodes_certificate(
-    node: ClusterHarness, authority: Authority, dialled: str
+def test_connecting_peer_needs_a_certificate_with_its_node_name(
+    node: ClusterHarness, ca: Authority, dialled: str
 ) -> None:
-    for shown, words in (
-        (authority.node("n8"), "has the wrong name"),
-        (authority.client("n9"), "is a client certificate"),
+    for certificate, words in (
+        (ca.node("n8"), "has the wrong name"),
+        (ca.client("n9"), "is a client certificate"),
     ):
-        with dial(node.peer_address("n1"), client_context(authority.cert, shown)) as connection:
-            assert words in greet(connection, hello("n9", dialled)).reason
+        with dial(node.peer_address("n1"), client_context(ca.cert, certificate)) as connection:
+            assert words in send_handshake(connection, hello("n9", dialled)).reason
             assert connection.recv(1) == b""
         wait_for_log(node, "n1", words)
 
 
-def test_who_is_called_as_a_node_needs_that_nodes_certificate(tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "certs")
-    other = authority.node("n3")
+def test_listening_peer_needs_a_certificate_with_its_node_name(tmp_path: Path) -> None:
+    ca = Authority(tmp_path / "certs")
+    other = ca.node("n3")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(other.cert, other.key)
-    with closing(enable_tls(ClusterHarness(tmp_path, 2), authority)) as cluster:
+    with closing(enable_tls(ClusterHarness(tmp_path, 2), ca)) as cluster:
         with socket.create_server(("127.0.0.1", int(cluster.peer_address("n2").split(":")[1]))) as server:
             cluster.spawn("n1")
             with tls.wrap_socket(server.accept()[0], server_side=True) as connection:
@@ -160,22 +160,22 @@ def test_who_is_called_as_a_node_needs_that_nodes_certificate(tmp_path: Path) ->
         wait_for_log(cluster, "n1", "must contain the node name n2, but contains n3")
 
 
-def test_another_server_of_the_authority_is_not_asked_who_the_members_are(tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "certs")
-    web = client_context(authority.cert, authority.node("web"))
-    with closing(enable_tls(ClusterHarness(tmp_path, 2), authority)) as cluster:
+def test_non_member_with_a_valid_certificate_is_not_asked_for_the_topology(tmp_path: Path) -> None:
+    ca = Authority(tmp_path / "certs")
+    web = client_context(ca.cert, ca.node("web"))
+    with closing(enable_tls(ClusterHarness(tmp_path, 2), ca)) as cluster:
         cluster.spawn("n1")
         wait_for_log(cluster, "n1", "HTTP server is listening")
         with dial(cluster.peer_address("n1"), web) as connection:
-            n1 = greet(connection, hello("web", ANY_NODE)).identity
-        with dial(cluster.peer_address("n1"), web) as connection, socket.create_server(("127.0.0.1", 0)) as own:
+            n1 = send_handshake(connection, hello("web", ANY_NODE)).identity
+        with dial(cluster.peer_address("n1"), web) as connection, socket.create_server(("127.0.0.1", 0)) as listener:
             first = Hello(replace(n1, name="web"), "n1", b"0")
-            proof = compute_proof(b"", "dialler", first, n1, greet(connection, first).nonce)
-            assert "not a member" in greet(connection, Proof(proof, 9, own.getsockname())).reason
-            assert not select.select([own], [], [], 0)[0]
+            proof = compute_proof(b"", "dialler", first, n1, send_handshake(connection, first).nonce)
+            assert "not a member" in send_handshake(connection, Proof(proof, 9, listener.getsockname())).reason
+            assert not select.select([listener], [], [], 0)[0]
 
 
-def test_nodes_with_and_without_tls_both_say_so(tmp_path: Path) -> None:
+def test_tls_mismatch_between_nodes_is_logged_on_both_sides(tmp_path: Path) -> None:
     with closing(enable_tls(ClusterHarness(tmp_path, 2), Authority(tmp_path / "certs"), "n1")) as cluster:
         for name in cluster.names:
             cluster.spawn(name)
@@ -187,7 +187,7 @@ def test_nodes_with_and_without_tls_both_say_so(tmp_path: Path) -> None:
         wait_for_log(cluster, "n2", "HTTPS")
 
 
-def test_plain_http_is_told_to_write_https(node: ClusterHarness) -> None:
+def test_plain_http_request_gets_421_that_suggests_https(node: ClusterHarness) -> None:
     for address in (node.http_address("n1"), node.peer_address("n1")):
         with dial(address, None) as connection:
             status, body = exchange(connection, encode_request("PUT /v1/kv/plain", bytes(1 << 20)))
@@ -195,7 +195,7 @@ def test_plain_http_is_told_to_write_https(node: ClusterHarness) -> None:
         assert b"https://" in body
 
 
-def test_stalled_handshakes_make_room(node: ClusterHarness) -> None:
+def test_stalled_tls_handshakes_are_closed_at_the_connection_limit(node: ClusterHarness) -> None:
     with ExitStack() as stack:
         stalled = []
         for _ in range(2 * CONNECTIONS_MAX):
@@ -206,58 +206,58 @@ def test_stalled_handshakes_make_room(node: ClusterHarness) -> None:
             assert stalled[0].recv(1) == b""
 
 
-def test_a_slow_reader_holds_one_answer_here_and_gets_all(node: ClusterHarness) -> None:
+def test_slow_reader_gets_all_responses_while_the_node_buffers_only_one(node: ClusterHarness) -> None:
     with https(node) as connection:
         assert exchange(connection, encode_request("PUT /v1/kv/large", bytes(1 << 20)))[0] == 200
         connection.sendall(encode_request("GET /v1/kv/large") * 30 + b"GET /livez HTTP/1.0\r\n\r\n")
-        wait_until(lambda: 0 < metric(node, "unread_answer_bytes") < 2 << 20, "the node to hold back")
+        wait_until(lambda: 0 < metric(node, "unread_answer_bytes") < 2 << 20, "the node to buffer one response")
         assert connection.makefile("rb").read().count(0) == 30 << 20
 
 
-def test_a_waiter_that_hangs_up_leaves_the_line(node: ClusterHarness) -> None:
+def test_lock_waiter_that_disconnects_leaves_the_queue(node: ClusterHarness) -> None:
     with https(node) as connection:
         assert exchange(connection, encode_request("POST /v1/locks/one", b'{"owner": "a", "ttl": "600s"}'))[0] == 201
         connection.sendall(encode_request("POST /v1/locks/one", b'{"owner": "b", "ttl": "1s", "wait": "600s"}'))
-        wait_until(lambda: metric(node, "lock_waiters") == 1, "it to wait")
-    wait_until(lambda: metric(node, "lock_waiters") == 0, "it to be gone")
+        wait_until(lambda: metric(node, "lock_waiters") == 1, "the waiter to be queued")
+    wait_until(lambda: metric(node, "lock_waiters") == 0, "the waiter to leave the queue")
 
 
-def test_a_connection_ends_with_its_certificate(node: ClusterHarness, authority: Authority) -> None:
+def test_connection_is_closed_when_its_client_certificate_expires(node: ClusterHarness, ca: Authority) -> None:
     connections = []
 
-    def is_let_in() -> bool:  # a busy machine may miss the certificate's short life
-        tls = client_context(authority.cert, authority.client("brief", days=1 / 86_400))
+    def is_accepted() -> bool:  # On a busy machine, the certificate may expire before it is used.
+        tls = client_context(ca.cert, ca.client("brief", days=1 / 86_400))
         with suppress(OSError):
             connections.append(dial(node.http_address("n1"), tls))
-            return exchange(connections[-1], LIVE)[0] == 200
+            return exchange(connections[-1], LIVENESS_REQUEST)[0] == 200
         return False
 
-    wait_until(is_let_in, "an answer")
+    wait_until(is_accepted, "a response")
     with connections[-1] as connection, suppress(ssl.SSLEOFError):
         assert connection.recv(1) == b""
 
 
-def test_a_bad_replacement_is_logged_and_a_good_one_taken_up(node: ClusterHarness, authority: Authority) -> None:
+def test_invalid_new_certificate_is_logged_and_a_valid_one_is_loaded(node: ClusterHarness, ca: Authority) -> None:
     expiry = 'tls_certificate_expiry_timestamp_seconds{port="http"}'
     before = metric(node, expiry)
-    file = authority.folder / "n1.pem"
+    file = ca.folder / "n1.pem"
     file.write_bytes(file.read_bytes()[:300])
     wait_for_log(node, "n1", "is truncated")
     assert metric(node, expiry) == before
-    renewed = authority.node("n1", ["db.example.org", "*.new.example.org"], days=7)
+    renewed = ca.node("n1", ["db.example.org", "*.new.example.org"], days=7)
     wait_until(lambda: metric(node, expiry) == int(renewed.expires.timestamp()), "the new certificate")
     with dial(node.http_address("n1"), node.tls, "a.new.example.org") as connection:
         for host, status in (("a.new.example.org", 200), ("b.a.new.example.org", 403)):
             assert exchange(connection, encode_request("GET /livez", host=host))[0] == status
-    assert node.log("n1").count("is truncated") <= 2  # once for each port
+    assert node.log("n1").count("is truncated") <= 2  # Each port logs the error once.
 
 
 def test_a_node_joins_by_the_https_address_of_a_member(tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "certs")
-    with enable_tls(ClusterHarness(tmp_path, 1), authority) as cluster:
-        cluster.add("n1", *tls_flags(authority.node("n2"), authority.cert), "--join", cluster.http_address("n1"))
+    ca = Authority(tmp_path / "certs")
+    with enable_tls(ClusterHarness(tmp_path, 1), ca) as cluster:
+        cluster.add("n1", *tls_flags(ca.node("n2"), ca.cert), "--join", cluster.http_address("n1"))
         wait_for_log(cluster, "n2", "is waiting to be admitted")
-        cli = Cli([cluster.url("n1")], {"KVSTORE_CA": str(authority.cert)})
+        cli = Cli([cluster.url("n1")], {"KVSTORE_CA": str(ca.cert)})
         for command in (("join", "n2"), ("commit",)):
-            assert (ended := cli("cluster", *command)).code == 0, ended.err
+            assert (result := cli("cluster", *command)).code == 0, result.err
         cluster.wait_ready("n2")

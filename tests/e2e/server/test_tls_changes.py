@@ -1,4 +1,4 @@
-"""A cluster changes to TLS and tokens, and to another authority, while clients go on without an error."""
+"""Tests that a cluster can switch to TLS and tokens, and to another CA, without any client error."""
 
 from __future__ import annotations
 
@@ -33,54 +33,55 @@ VALUE = b"nobody else's business"
 
 @contextmanager
 def under_load(cluster: ClusterHarness, **credentials: Any) -> Iterator[None]:
-    """Fails with the first error that a client meets."""
-    over = threading.Event()
+    """Keep writing and reading during the `with` block, and then raise any error that a client got."""
+    stopped = threading.Event()
 
-    def work(user: int) -> None:
+    def work(worker: int) -> None:
         for number in count():
-            client.put(f"{KEY}/{user}/{number}", VALUE)
-            assert client.get(f"{KEY}/{user}/{number}").value == VALUE
-            if over.wait(PAUSE_S):
+            client.put(f"{KEY}/{worker}/{number}", VALUE)
+            assert client.get(f"{KEY}/{worker}/{number}").value == VALUE
+            if stopped.wait(PAUSE_S):
                 return
 
     with kvstore.connect(cluster.endpoints, timeout=TIMEOUT_S, **credentials) as client, ThreadPoolExecutor() as pool:
-        users = [pool.submit(work, user) for user in range(3)]
+        workers = [pool.submit(work, worker) for worker in range(3)]
         try:
             client.put(KEY, VALUE)
             yield
         finally:
-            over.set()
-        for user in users:
-            user.result()
+            stopped.set()
+        for worker in workers:
+            worker.result()
 
 
-def roll(cluster: ClusterHarness, *flags: str) -> None:
+def rolling_restart(cluster: ClusterHarness, *flags: str) -> None:
+    """Restart the nodes one at a time with these flags."""
     cluster.flags = list(flags)
     for name in cluster.names:
         assert cluster.terminate(name) == 0
         cluster.restart(name)
 
 
-def test_from_plain_and_open_to_tls_and_tokens(tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "certs")
+def test_rolling_switch_to_tls_and_tokens_causes_no_client_errors(tmp_path: Path) -> None:
+    ca = Authority(tmp_path / "certs")
     root = tmp_path / "root"
     root.write_text("the-root-token-of-this-test")
     with RecordedCluster(tmp_path) as cluster:
-        made = Cli(cluster.endpoints)("token", "create", "app", "--allow", "read:app/", "--allow", "write:app/")
+        created = Cli(cluster.endpoints)("token", "create", "app", "--allow", "read:app/", "--allow", "write:app/")
         seen = cluster.relay.seen
         with under_load(cluster):
             assert (KEY.encode() in seen, VALUE in seen) == (True, True)
-            roll(enable_tls(cluster, authority), "--allow-plaintext")
+            rolling_restart(enable_tls(cluster, ca), "--allow-plaintext")
         seen.clear()
-        with under_load(cluster, ca=authority.cert, token=made.out.decode().strip()):
-            roll(cluster, "--root-token-file", str(root))
+        with under_load(cluster, ca=ca.cert, token=created.out.decode().strip()):
+            rolling_restart(cluster, "--root-token-file", str(root))
         assert seen
         assert (KEY.encode() in seen, VALUE in seen) == (False, False)
         with dial(cluster.http_address("n1"), cluster.tls) as connection:
             assert exchange(connection, encode_request(f"GET /v1/kv/{KEY}"))[0] == 401
 
 
-def test_from_one_authority_to_another_and_to_a_certificate_that_expires(tmp_path: Path) -> None:
+def test_ca_rotation_causes_no_client_errors_and_an_expired_certificate_closes_peer_links(tmp_path: Path) -> None:
     old = Authority(tmp_path / "old")
     new = Authority(tmp_path / "new")
     both = tmp_path / "both.pem"
@@ -96,44 +97,44 @@ def test_from_one_authority_to_another_and_to_a_certificate_that_expires(tmp_pat
     app = new.client("app")
     steps = count(1)
 
-    def all_have_it() -> None:
+    def wait_for_reload() -> None:
         step = next(steps)
         for name in cluster.names:
             wait_for_log(cluster, name, "certificates were reloaded", 2 * step)
             wait_for_log(cluster, name, "reconnected to peer", step)
 
-    with cluster, dial(cluster.http_address("n1"), cluster.tls) as of_old:
-        assert exchange(of_old, encode_request("GET /livez"))[0] == 200
+    with cluster, dial(cluster.http_address("n1"), cluster.tls) as old_connection:
+        assert exchange(old_connection, encode_request("GET /livez"))[0] == 200
         trusted.write_bytes(both.read_bytes())
-        all_have_it()
+        wait_for_reload()
         with under_load(cluster, ca=both, cert=app.cert, key=app.key):
-            (tmp_path / "next").symlink_to(new.folder)  # as Kubernetes does it
+            (tmp_path / "next").symlink_to(new.folder)  # Kubernetes updates a mounted secret this way.
             (tmp_path / "next").replace(current)
-            all_have_it()
-            assert exchange(of_old, encode_request("GET /livez"))[0] == 200
+            wait_for_reload()
+            assert exchange(old_connection, encode_request("GET /livez"))[0] == 200
             trusted.write_bytes(new.cert.read_bytes())
-            all_have_it()
+            wait_for_reload()
             with suppress(ssl.SSLEOFError):
-                assert of_old.recv(1) == b""
+                assert old_connection.recv(1) == b""
         dial(cluster.http_address("n2"), client_context(new.cert, app)).close()
-        let_expire(cluster, new)
+        check_certificate_expiry(cluster, new)
 
 
-def let_expire(cluster: ClusterHarness, authority: Authority) -> None:
-    """n2 has called n1 under its last certificate, and must not go on taking it for a node that works."""
+def check_certificate_expiry(cluster: ClusterHarness, ca: Authority) -> None:
+    """Let n1's certificate expire, and check that n2 loses its existing connection to n1."""
     lost = "no connection to peer"
     expired = "Certificate expired: this node's own certificate"
     before = cluster.log("n2").count(lost)
-    lives_s = (2**power for power in count(1))
-    ends = datetime.now(UTC)
+    lifetimes_s = (2**power for power in count(1))
+    expires = datetime.now(UTC)
 
-    def is_cut() -> bool:
-        nonlocal ends
-        said = cluster.log("n1")
-        is_taken = said.count(ends.replace(microsecond=0).isoformat()) == 2  # by both ports
-        if not is_taken and datetime.now(UTC) > ends:  # a busy machine may miss the certificate's short life
-            ends = authority.node("n1", days=next(lives_s) / 86_400).expires
-        return expired in said
+    def has_expired() -> bool:
+        nonlocal expires
+        log = cluster.log("n1")
+        is_loaded = log.count(expires.replace(microsecond=0).isoformat()) == 2  # Each port logs it once.
+        if not is_loaded and datetime.now(UTC) > expires:  # On a busy machine, it may expire before it is loaded.
+            expires = ca.node("n1", days=next(lifetimes_s) / 86_400).expires
+        return expired in log
 
-    wait_until(is_cut, "n1 to cut its links", 90)
+    wait_until(has_expired, "n1 to close its peer links", 90)
     wait_for_log(cluster, "n2", lost, before + 1)

@@ -1,4 +1,4 @@
-"""Tokens live in the cluster: they are valid everywhere at once, and revoked everywhere, behind a partition too."""
+"""Tests that creating or revoking an access token takes effect on all nodes, even during a network partition."""
 
 from __future__ import annotations
 
@@ -14,27 +14,30 @@ from tests.support.faulty_links import ProxiedCluster
 from tests.support.http_client import Client
 from tests.support.tokens import ROOT_TOKEN, call_with_token
 
-PROMISED_S = 5.0
-WEAK = "/v1/kv/none?consistency=weak"
+REVOCATION_DELAY_MAX_S = 5.0
+"""The documented limit on how long any node may still accept a revoked token."""
+WEAK_READ_PATH = "/v1/kv/none?consistency=weak"
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster]:
-    folder = tmp_path_factory.mktemp("tokens")
-    (folder / "root").write_text(ROOT_TOKEN)
-    with ProxiedCluster(folder, flags=["--root-token-file", str(folder / "root"), "--log-level", "debug"]) as nodes:
+    directory = tmp_path_factory.mktemp("tokens")
+    (directory / "root").write_text(ROOT_TOKEN)
+    with ProxiedCluster(
+        directory, flags=["--root-token-file", str(directory / "root"), "--log-level", "debug"]
+    ) as nodes:
         yield nodes
 
 
-def make(cluster: ProxiedCluster, name: str, **more: str) -> str:
+def create_token(cluster: ProxiedCluster, name: str, **more: str) -> str:
     return call_with_token(
         cluster, "n1", ROOT_TOKEN, "POST", "/v1/tokens", name=name, allow=["read", "lock"], **more
     ).json()["token"]
 
 
-def test_a_token_works_everywhere_at_once_outlives_all_nodes_and_is_written_nowhere(cluster: ProxiedCluster) -> None:
-    token = make(cluster, "kept")
-    assert [call_with_token(cluster, name, token, "GET", WEAK).status for name in cluster.names] == [404] * 3
+def test_token_works_on_all_nodes_survives_a_crash_and_is_never_stored_in_plain_text(cluster: ProxiedCluster) -> None:
+    token = create_token(cluster, "kept")
+    assert [call_with_token(cluster, name, token, "GET", WEAK_READ_PATH).status for name in cluster.names] == [404] * 3
     call_with_token(cluster, "n1", ROOT_TOKEN, "DELETE", f"/v1/tokens/{token}")
     cluster.kill(*cluster.names)
     written = b"".join(file.read_bytes() for file in cluster.directory.glob("n*/kvstore.db*"))
@@ -47,23 +50,27 @@ def test_a_token_works_everywhere_at_once_outlives_all_nodes_and_is_written_nowh
     assert call_with_token(cluster, "n2", token, "GET", "/v1/kv").json() == {"keys": []}
 
 
-def test_a_token_expires(cluster: ProxiedCluster) -> None:
-    token = make(cluster, "brief", expires="200ms")
-    wait_until(lambda: b"The token brief expired" in call_with_token(cluster, "n2", token, "GET", WEAK).body, "its end")
+def test_expired_token_is_rejected(cluster: ProxiedCluster) -> None:
+    token = create_token(cluster, "brief", expires="200ms")
+    wait_until(
+        lambda: b"The token brief expired" in call_with_token(cluster, "n2", token, "GET", WEAK_READ_PATH).body,
+        "the token to expire",
+    )
     headers = {"Authorization": f"Bearer {token}", "X-Requested-With": "a script"}
     with closing(Client(cluster.http_address("n2"))) as client:
-        challenge = client.call("GET", WEAK, headers=headers).headers["www-authenticate"]
+        challenge = client.call("GET", WEAK_READ_PATH, headers=headers).headers["www-authenticate"]
     assert challenge == 'Bearer realm="kvstore", error="invalid_token"'
 
 
-def test_who_waits_for_a_lock_does_not_get_it_once_his_token_is_revoked(cluster: ProxiedCluster) -> None:
-    token = make(cluster, "waiter")
+def test_lock_waiter_whose_token_is_revoked_does_not_get_the_lock(cluster: ProxiedCluster) -> None:
+    token = create_token(cluster, "waiter")
     path = "/v1/locks/job"
     held = call_with_token(cluster, "n1", ROOT_TOKEN, "POST", path, owner="first", ttl="5m").json()["token"]
     with ThreadPoolExecutor() as pool, closing(Client(cluster.http_address("n1"))) as client:
         waiting = pool.submit(call_with_token, cluster, "n1", token, "POST", path, owner="second", wait="25s", ttl="5m")
         wait_until(
-            lambda: call_with_token(cluster, "n1", ROOT_TOKEN, "GET", path).json()["waiters"], "the second to wait"
+            lambda: call_with_token(cluster, "n1", ROOT_TOKEN, "GET", path).json()["waiters"],
+            "the second owner to be queued",
         )
         call_with_token(cluster, "n1", ROOT_TOKEN, "DELETE", "/v1/tokens/waiter")
         client.call("DELETE", path, headers={"Authorization": f"Bearer {ROOT_TOKEN}", "KV-Lock-Token": held})
@@ -71,17 +78,20 @@ def test_who_waits_for_a_lock_does_not_get_it_once_his_token_is_revoked(cluster:
     assert call_with_token(cluster, "n1", ROOT_TOKEN, "GET", path).code == "not-held"
 
 
-def test_the_root_token_is_replaced_with_its_file(cluster: ProxiedCluster) -> None:
+def test_root_token_is_reloaded_when_its_file_changes(cluster: ProxiedCluster) -> None:
     for old, new in ((ROOT_TOKEN, ROOT_TOKEN.upper()), (ROOT_TOKEN.upper(), ROOT_TOKEN)):
         (cluster.directory / "root").write_text(new)
         for name in cluster.names:
-            wait_until(lambda: call_with_token(cluster, name, old, "GET", WEAK).status == 401, "the old one's end")  # noqa: B023
-            assert call_with_token(cluster, name, new, "GET", WEAK).status == 404
+            wait_until(
+                lambda name=name, old=old: call_with_token(cluster, name, old, "GET", WEAK_READ_PATH).status == 401,
+                "the old root token to be rejected",
+            )
+            assert call_with_token(cluster, name, new, "GET", WEAK_READ_PATH).status == 404
 
 
-def test_a_node_that_is_cut_off_refuses_rather_than_guesses(cluster: ProxiedCluster) -> None:
-    token = make(cluster, "revoked")
-    assert call_with_token(cluster, "n3", token, "GET", WEAK).status == 404
+def test_partitioned_node_rejects_tokens_that_it_cannot_verify(cluster: ProxiedCluster) -> None:
+    token = create_token(cluster, "revoked")
+    assert call_with_token(cluster, "n3", token, "GET", WEAK_READ_PATH).status == 404
     cluster.cut(["n3"], ["n1", "n2"])
     wait_until(
         lambda: call_with_token(cluster, "n1", ROOT_TOKEN, "DELETE", "/v1/tokens/revoked").status in (200, 404),
@@ -89,15 +99,16 @@ def test_a_node_that_is_cut_off_refuses_rather_than_guesses(cluster: ProxiedClus
     )
     revoked_s = time.monotonic()
 
-    def is_refused() -> bool:
-        is_late = time.monotonic() > revoked_s + PROMISED_S  # when it is sent: a slow machine can't fail this
-        statuses = [call_with_token(cluster, name, token, "GET", WEAK).status for name in ("n3", "n2")]
+    def is_rejected() -> bool:
+        # The time is taken before the requests are sent, so that a slow machine cannot fail the assertion.
+        is_late = time.monotonic() > revoked_s + REVOCATION_DELAY_MAX_S
+        statuses = [call_with_token(cluster, name, token, "GET", WEAK_READ_PATH).status for name in ("n3", "n2")]
         assert not (is_late and 404 in statuses)
         return statuses == [503, 401]
 
-    wait_until(is_refused, "all to refuse")
+    wait_until(is_rejected, "n2 and n3 to reject the token")
     assert "tokens" in cluster.unready_reason("n3")
-    assert call_with_token(cluster, "n3", ROOT_TOKEN, "GET", WEAK).status == 404
+    assert call_with_token(cluster, "n3", ROOT_TOKEN, "GET", WEAK_READ_PATH).status == 404
     cluster.heal()
     cluster.wait_ready()
-    assert call_with_token(cluster, "n3", token, "GET", WEAK).status == 401
+    assert call_with_token(cluster, "n3", token, "GET", WEAK_READ_PATH).status == 401
