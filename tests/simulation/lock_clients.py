@@ -4,22 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import LockGranted, LockNotHeld
 from kvstore.cluster.model.locks.state import LockRequest, token_digest
 from kvstore.cluster.model.locks.vote import Proposal, VoteDecision, VoteOutcome
-from kvstore.cluster.model.requests import (
-    FencingToken,
-)
-from tests.simulation.clients import (
-    SimulatedClient,
-)
+from kvstore.cluster.model.requests import FencingToken
+from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
-
-if TYPE_CHECKING:
-    pass
 
 
 class ClientConnection:

@@ -17,10 +17,7 @@ from tests.simulation.history import Violation
 from tests.simulation.loop import SimulationLoop
 from tests.simulation.options import SimulationOptions, draw_options
 from tests.simulation.trace import Trace
-from tests.simulation.world import (
-    Script,
-    SimulatedWorld,
-)
+from tests.simulation.world import Script, SimulatedWorld
 
 
 @dataclass

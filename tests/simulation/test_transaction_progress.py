@@ -26,19 +26,19 @@ from tests.simulation.transaction_clients import TransactionClient
 from tests.simulation.world import SimulatedWorld
 
 
-@pytest.mark.parametrize("fate", FAILURE_KINDS)
+@pytest.mark.parametrize("failure", FAILURE_KINDS)
 def test_coordinator_failure_at_any_step_blocks_other_clients_only_briefly(failure: str) -> None:
     run_seed(0, QUIET, script=partial(check_failures_do_not_block, failure=failure))
 
 
-@pytest.mark.parametrize("fate", FAILURE_KINDS)
+@pytest.mark.parametrize("failure", FAILURE_KINDS)
 def test_queued_transactions_of_failed_coordinator_block_other_clients_only_briefly(failure: str) -> None:
     run_seed(
         0, QUIET, script=partial(check_failures_do_not_block, failure=failure, steps=range(150, 153), transfers=30)
     )
 
 
-@pytest.mark.parametrize("fate", FAILURE_KINDS)
+@pytest.mark.parametrize("failure", FAILURE_KINDS)
 def test_priority_lock_of_failed_coordinator_blocks_other_clients_only_briefly(failure: str) -> None:
     options = replace(QUIET, in_order_keys_max=1)
     run_seed(

@@ -54,7 +54,7 @@ LIVENESS_S = 150.0
 """The time within which the cluster must converge after all faults are healed.
 
 The value is generous because state recovery waits for the allowed clock offset, a silent connection is closed after ten
-seconds, and anti-entropy skips a peer for twelve rounds after a comparison with it made no progress.
+seconds, and anti-entropy skips a peer for up to twelve intervals if comparisons with it repair nothing.
 """
 POLL_INTERVAL_S = 0.25
 FINAL_READ_TIMEOUT_S = 10.0

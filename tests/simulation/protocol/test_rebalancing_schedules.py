@@ -6,12 +6,7 @@ import pytest
 
 from kvstore.cluster.membership.topology import ChangePhase
 from tests.simulation.protocol.linearizability import is_linearizable
-from tests.simulation.protocol.rebalancing_model import (
-    PRESETS,
-    RebalancingModel,
-    RebalancingRules,
-    is_correct,
-)
+from tests.simulation.protocol.rebalancing_model import PRESETS, RebalancingModel, RebalancingRules, is_correct
 
 SEEDS = 25
 MUTANTS = {

@@ -15,12 +15,7 @@ from kvstore.cluster.protocol.proposer import Proposer
 from kvstore.storage import record
 from kvstore.storage.ballot import NONE
 from kvstore.storage.request_log import RequestLog, inherit_requests
-from tests.simulation.protocol.request_log_model import (
-    PRESETS,
-    RequestLogModel,
-    RequestLogNode,
-    is_correct,
-)
+from tests.simulation.protocol.request_log_model import PRESETS, RequestLogModel, RequestLogNode, is_correct
 
 ALL, PUTS, CONDITIONS, TRIMMED, PURGED = PRESETS.values()
 SEEDS = 100
