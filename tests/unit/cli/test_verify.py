@@ -13,8 +13,8 @@ import pytest
 from kvstore.cli import main as program
 from kvstore.cli.commands.verify.render import check_with_progress, print_result
 from kvstore.tools.verify.history import History
+from tests.support.histories import Register, history, in_a_row, one, write_history
 from tests.support.repository import ROOT
-from tests.unit.kvstore.tools.verify.histories import Register, history, in_a_row, one, write_history
 
 EXAMPLES = ROOT / "tests/unit/kvstore/tools/verify/examples"
 STALE = EXAMPLES / "jsonl-violated-stale-read.jsonl"

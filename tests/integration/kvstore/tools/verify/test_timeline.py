@@ -15,7 +15,7 @@ import pytest
 from kvstore.tools.verify.explain.timeline import render_timeline
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.judge import judge
-from tests.unit.kvstore.tools.verify.histories import begin, end, history, one
+from tests.support.histories import begin, end, history, one
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium here (apt-get install chromium)")

@@ -11,7 +11,7 @@ from kvstore.tools.verify.checkers import convergence, counters, locks, sessions
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.judge import judge
 from kvstore.tools.verify.verdict import CheckResult, Verdict
-from tests.unit.kvstore.tools.verify.histories import begin, end, history, in_a_row, one
+from tests.support.histories import begin, end, history, in_a_row, one
 
 
 def what(judgement: CheckResult) -> str:

@@ -14,8 +14,8 @@ import pytest
 from kvstore.tools.verify.formats import INITIAL_VALUES, guess_format, read_history
 from kvstore.tools.verify.history import History, HistoryError, OperationKind, Outcome, Recorder, to_events
 from kvstore.tools.verify.judge import judge
+from tests.support.histories import write_history
 from tests.support.repository import ROOT
-from tests.unit.kvstore.tools.verify.histories import write_history
 
 EXAMPLES = sorted((Path(__file__).parent / "examples").glob("*-*"))
 LABELLED = ROOT.parent / "shared" / "histories"

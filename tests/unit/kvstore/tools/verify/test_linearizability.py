@@ -15,8 +15,8 @@ from kvstore.tools.verify.checkers.registers import SearchBudget
 from kvstore.tools.verify.explain.minimal import explain_register, suffix_since
 from kvstore.tools.verify.history import History, OperationKind
 from kvstore.tools.verify.verdict import Verdict
+from tests.support.histories import Register, begin, end, history, in_a_row, one
 from tests.unit.kvstore.tools.verify.brute_force import has_order
-from tests.unit.kvstore.tools.verify.histories import Register, begin, end, history, in_a_row, one
 
 TEXTS = (OperationKind.READ, OperationKind.PUT, OperationKind.APPEND, OperationKind.APPEND)
 
