@@ -1,5 +1,4 @@
-"""A register in memory: it keeps the contract of cluster/model/locks/register.py, and fails as real ones do when told
-to."""
+"""An in-memory implementation of the register in cluster/model/locks/register.py, with injectable failures."""
 
 from __future__ import annotations
 
@@ -8,7 +7,7 @@ from kvstore.cluster.runtime.clock import Clock
 
 
 class FakeClock:
-    """A clock that stands until it is moved."""
+    """A clock that only advances when the test calls `advance`."""
 
     def __init__(self, wall_ms: int = 1_790_000_000_000) -> None:
         self.start_ms = wall_ms
@@ -20,37 +19,37 @@ class FakeClock:
     def monotonic_s(self) -> float:
         return self.now_s
 
-    def pass_s(self, seconds: float) -> None:
+    def advance(self, seconds: float) -> None:
         self.now_s += seconds
 
 
 class MemoryRegister:
-    """One cell. Each step is atomic, for nothing in it is awaited."""
+    """A register that keeps its value in memory. Each change is atomic because it awaits nothing."""
 
     def __init__(self, clock: Clock, value: bytes | None = None) -> None:
         self._clock = clock
         self.value = value
         self.changes = 0
         self.next_failure: NotChanged | MayBeChanged | None = None
-        """Raised once, instead of what would have happened, or after it: see is_applied."""
+        """The exception that the next read or change raises."""
         self.is_applied = False
-        """Whether the change that fails with MayBeChanged is made nevertheless."""
+        """Whether a change takes effect before `next_failure` is raised."""
 
     async def read(self, timeout_s: float) -> bytes | None:
-        self._fail()
+        self._raise_injected_failure()
         return self.value
 
     async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
         if not self.is_applied:
-            self._fail()
+            self._raise_injected_failure()
         new = function(self.value, self._clock.wall_ms())
         if new is not None:
             self.value = new
-            self.changes = self.changes + 1
-        self._fail()
+            self.changes += 1
+        self._raise_injected_failure()
         return RegisterResult(self.value, new is not None)
 
-    def _fail(self) -> None:
+    def _raise_injected_failure(self) -> None:
         failure = self.next_failure
         self.next_failure = None
         if failure is not None:

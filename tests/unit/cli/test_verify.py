@@ -13,7 +13,7 @@ import pytest
 from kvstore.cli import main as program
 from kvstore.cli.commands.verify.render import check_with_progress, print_result
 from kvstore.tools.verify.history import History
-from tests.support.histories import Register, history, in_a_row, one, write_history
+from tests.support.histories import SimulatedRegister, history, operation, sequential, write_history
 from tests.support.repository import ROOT
 
 EXAMPLES = ROOT / "tests/unit/kvstore/tools/verify/examples"
@@ -86,8 +86,8 @@ def test_a_page_that_can_not_be_written_is_told_and_the_verdict_stands(verify, c
 
 def test_every_key_without_an_order_is_told(verify, capsys, tmp_path) -> None:  # type: ignore[no-untyped-def]
     keys = [f"k{number}" for number in range(9)]
-    calls = [one(1, "put", key, value="a") + one(2, "read", key, told_value="z") for key in keys]
-    write_history(in_a_row(*calls, one(1, "put", "fine", value="a")), tmp_path / "run.jsonl")
+    calls = [operation(1, "put", key, value="a") + operation(2, "read", key, result_value="z") for key in keys]
+    write_history(sequential(*calls, operation(1, "put", "fine", value="a")), tmp_path / "run.jsonl")
 
     assert verify("--history", tmp_path / "run.jsonl", "--timeline", tmp_path / "page.html") == 9
     words = capsys.readouterr().out.splitlines()
@@ -120,8 +120,9 @@ def test_what_is_no_history_is_told_with_its_line(verify, capsys) -> None:  # ty
 def test_control_signs_of_a_history_do_not_steer_the_terminal(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    judged = in_a_row(
-        one(1, "put", "k\x1b[2J", value="a\x1b"), one("\x1b", "read", "k\x1b[2J", told_value="\x1bz\nvalid")
+    judged = sequential(
+        operation(1, "put", "k\x1b[2J", value="a\x1b"),
+        operation("\x1b", "read", "k\x1b[2J", result_value="\x1bz\nvalid"),
     )
 
     print_result(check_with_progress(judged), judged, timeline=tmp_path / "page.html")
@@ -135,7 +136,7 @@ def test_thirty_thousand_operations_on_three_hundred_keys(capsys: pytest.Capture
     dice = random.Random(1)
     events = []
     for key in range(300):
-        of_key = Register(dice, processes=5, values=50, key=f"k{key}").run(100)
+        of_key = SimulatedRegister(dice, processes=5, values=50, key=f"k{key}").run(100)
         events += [{**event, "process": f"{key}-{event['process']}"} for event in of_key]
     judged = history(*events)
 

@@ -15,7 +15,7 @@ import pytest
 from kvstore.tools.verify.explain.timeline import render_timeline
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.judge import judge
-from tests.support.histories import begin, end, history, one
+from tests.support.histories import begin, end, history, operation
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium here (apt-get install chromium)")
@@ -24,13 +24,13 @@ ATTACK = "</script><img src=x onerror=document.title='broken-in'>"
 
 def violated() -> History:
     return history(
-        *one(1, "put", value="a"),
+        *operation(1, "put", value="a"),
         begin(9, "put", value="slow"),
-        *one(2, "put", value=ATTACK, node="n1"),
+        *operation(2, "put", value=ATTACK, node="n1"),
         begin(4, "weak-put", value="w"),
-        *one(3, "read", told_value="a"),
+        *operation(3, "read", result_value="a"),
         end(9, "unknown", error="outcome-unknown"),
-        *one(5, "cas", "k", "conflict", value="c", expected="z", told_value=ATTACK),
+        *operation(5, "cas", "k", "conflict", value="c", expected="z", result_value=ATTACK),
     )
 
 

@@ -53,7 +53,7 @@ async def test_a_contender_must_watch_the_whole_lease_itself(world: World) -> No
     late = world.lock()
     assert await holder.acquire(wish("a"), TIMEOUT_S) is not None
     assert await contender.acquire(wish("b"), TIMEOUT_S) is None
-    world.clock.pass_s(11)
+    world.clock.advance(11)
     assert await late.acquire(wish("c"), TIMEOUT_S) is None  # it has seen nothing yet
     assert await contender.acquire(wish("b"), TIMEOUT_S) is not None
 
@@ -64,7 +64,7 @@ async def test_a_renewed_lease_is_not_taken_over(world: World) -> None:
     await holder.acquire(wish("a"), TIMEOUT_S)
     for _ in range(5):
         assert await contender.acquire(wish("b"), TIMEOUT_S) is None
-        world.clock.pass_s(9)
+        world.clock.advance(9)
         assert await holder.renew(b"a", TIMEOUT_S)
     assert await contender.acquire(wish("b"), TIMEOUT_S) is None
 
@@ -215,7 +215,7 @@ class Locking(RuleBasedStateMachine):
     def on_its_way(self, late_s: float) -> float:
         """When it was asked; it is carried out a while later."""
         asked_s = self.true.now_s
-        self.true.pass_s(late_s)
+        self.true.advance(late_s)
         return asked_s
 
     @rule(
@@ -291,7 +291,7 @@ class Locking(RuleBasedStateMachine):
 
     @rule(seconds=st.sampled_from((0.1, 1.0, 1.02, 4.0, 5.0, 5.1, 20.0, 20.3)))
     def time_passes(self, seconds: float) -> None:
-        self.true.pass_s(seconds)
+        self.true.advance(seconds)
 
     # -- what always holds -------------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from kvstore.tools.verify.checkers import convergence, counters, locks, sessions
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.judge import judge
 from kvstore.tools.verify.verdict import CheckResult, Verdict
-from tests.support.histories import begin, end, history, in_a_row, one
+from tests.support.histories import begin, end, history, operation, sequential
 
 
 def what(judgement: CheckResult) -> str:
@@ -20,15 +20,15 @@ def what(judgement: CheckResult) -> str:
 
 
 def add(element: int, outcome: str = "ok", level: str = "strong") -> list[dict[str, Any]]:
-    return one(element, "add", "s", outcome, value=element, level=level)
+    return operation(element, "add", "s", outcome, value=element, level=level)
 
 
 def read_all(*elements: int, level: str = "strong") -> list[dict[str, Any]]:
-    return one("r", "read-all", "s", told_value=list(elements), level=level)
+    return operation("r", "read-all", "s", result_value=list(elements), level=level)
 
 
 def test_a_set_keeps_what_was_acknowledged() -> None:
-    judgement = sets.check(in_a_row(add(1), add(2, "unknown"), add(3, "fail"), read_all(1, 2), add(4)))
+    judgement = sets.check(sequential(add(1), add(2, "unknown"), add(3, "fail"), read_all(1, 2), add(4)))
 
     assert judgement.verdict is Verdict.VALID
     assert any("2 recovered" in note for note in judgement.notes)
@@ -48,13 +48,13 @@ def test_a_set_keeps_what_was_acknowledged() -> None:
     ],
 )
 def test_a_set_that_loses_or_invents(calls: list[list[dict[str, Any]]], says: str) -> None:
-    assert says in what(sets.check(in_a_row(*calls)))
+    assert says in what(sets.check(sequential(*calls)))
 
 
 def test_a_weak_set_may_show_elements_late() -> None:
     calls = [add(1, level="weak"), read_all(level="weak"), read_all(1, level="weak")]
 
-    assert sets.check(in_a_row(*calls)).verdict is Verdict.VALID
+    assert sets.check(sequential(*calls)).verdict is Verdict.VALID
 
 
 def test_an_add_during_a_read_may_be_missed() -> None:
@@ -64,40 +64,40 @@ def test_an_add_during_a_read_may_be_missed() -> None:
 
 
 def test_a_set_that_was_never_read_is_undecided() -> None:
-    assert sets.check(in_a_row(add(1))).verdict is Verdict.UNDECIDED
+    assert sets.check(sequential(add(1))).verdict is Verdict.UNDECIDED
 
 
 def increment(process: int, amount: int = 1, outcome: str = "ok") -> list[dict[str, Any]]:
-    return one(process, "increment", "c", outcome, value=amount)
+    return operation(process, "increment", "c", outcome, value=amount)
 
 
 def count(number: int) -> list[dict[str, Any]]:
-    return one("r", "count", "c", told_value=number)
+    return operation("r", "count", "c", result_value=number)
 
 
 @pytest.mark.parametrize("number", [2, 3])
 def test_an_unknown_increment_counts_or_does_not(number: int) -> None:
     calls = [increment(1, 2), increment(2, 1, "unknown"), increment(3, 5, "fail"), count(number)]
 
-    assert counters.check(in_a_row(*calls)).verdict is Verdict.VALID
+    assert counters.check(sequential(*calls)).verdict is Verdict.VALID
 
 
 @pytest.mark.parametrize(("number", "says"), [(1, "too low"), (4, "too high")])
 def test_a_counter_out_of_bounds(number: int, says: str) -> None:
-    judgement = counters.check(in_a_row(increment(1, 2), increment(2, 1, "unknown"), count(number)))
+    judgement = counters.check(sequential(increment(1, 2), increment(2, 1, "unknown"), count(number)))
 
     assert says in what(judgement)
     assert judgement.findings[0].details == {"read": number, "low": 2, "high": 3}
 
 
 def test_a_counter_does_not_go_back() -> None:
-    judgement = counters.check(in_a_row(increment(1, 1, "unknown"), count(1), count(0)))
+    judgement = counters.check(sequential(increment(1, 1, "unknown"), count(1), count(0)))
 
     assert "decreased" in what(judgement)
 
 
 def test_a_counter_may_go_down_where_that_was_asked_for() -> None:
-    assert counters.check(in_a_row(increment(1, 3), count(3), increment(1, -2), count(1))).verdict is Verdict.VALID
+    assert counters.check(sequential(increment(1, 3), count(3), increment(1, -2), count(1))).verdict is Verdict.VALID
 
 
 def timed(*events: tuple[float, Mapping[str, Any]]) -> History:
@@ -160,19 +160,19 @@ def test_a_semaphore_has_room_for_some() -> None:
 
 
 def fenced(process: int, fence: int, outcome: str = "ok") -> list[dict[str, Any]]:
-    return one(process, "fenced-put", "k", outcome, value=f"{process}", lock="l", fence=fence)
+    return operation(process, "fenced-put", "k", outcome, value=f"{process}", lock="l", fence=fence)
 
 
 def test_fenced_writes_go_by_the_fence() -> None:
-    right = in_a_row(fenced(1, 10), fenced(2, 11), fenced(1, 10, "conflict"))
-    wrong = in_a_row(fenced(1, 10), fenced(2, 11), fenced(1, 10))
+    right = sequential(fenced(1, 10), fenced(2, 11), fenced(1, 10, "conflict"))
+    wrong = sequential(fenced(1, 10), fenced(2, 11), fenced(1, 10))
 
     assert locks.check(right).verdict is Verdict.VALID
     assert "accepted a write with the stale fence 10 of lock 'l' after fence 11" in what(locks.check(wrong))
 
 
 def vote(process: int, candidate: str, winner: str | None, outcome: str = "ok") -> list[dict[str, Any]]:
-    return one(process, "vote", "v", outcome, value=candidate, told_value=winner)
+    return operation(process, "vote", "v", outcome, value=candidate, result_value=winner)
 
 
 @pytest.mark.parametrize(
@@ -181,25 +181,25 @@ def vote(process: int, candidate: str, winner: str | None, outcome: str = "ok") 
         ([vote(1, "a", "a"), vote(2, "b", "b")], "more than one winner: 'a' and 'b'"),
         ([vote(1, "a", "z")], "won by 'z', which no client had proposed"),
         ([vote(1, "a", None, "fail"), vote(2, "b", "a")], "reported as failed"),
-        ([vote(1, "a", "a"), one(3, "result", "v", told_value=None)], "a later read reported no winner"),
+        ([vote(1, "a", "a"), operation(3, "result", "v", result_value=None)], "a later read reported no winner"),
     ],
 )
 def test_a_vote_that_is_none(calls: list[list[dict[str, Any]]], says: str) -> None:
-    assert says in what(votes.check(in_a_row(*calls)))
+    assert says in what(votes.check(sequential(*calls)))
 
 
 def test_a_vote_has_one_winner_for_ever() -> None:
-    calls = [one(3, "result", "v", told_value=None), vote(1, "a", None, "unknown"), vote(2, "b", "a")]
+    calls = [operation(3, "result", "v", result_value=None), vote(1, "a", None, "unknown"), vote(2, "b", "a")]
 
-    assert votes.check(in_a_row(*calls, one(3, "result", "v", told_value="a"))).verdict is Verdict.VALID
+    assert votes.check(sequential(*calls, operation(3, "result", "v", result_value="a"))).verdict is Verdict.VALID
 
 
 def inspect(node: str, version: str | None) -> list[dict[str, Any]]:
-    return one("i", "inspect", node=node, told_version=version)
+    return operation("i", "inspect", node=node, result_version=version)
 
 
 def weak_put(version: str, outcome: str = "ok") -> list[dict[str, Any]]:
-    return one(1, "weak-put", "k", outcome, value=f"at {version}", told_version=version)
+    return operation(1, "weak-put", "k", outcome, value=f"at {version}", result_version=version)
 
 
 @pytest.mark.parametrize(
@@ -211,18 +211,18 @@ def weak_put(version: str, outcome: str = "ok") -> list[dict[str, Any]]:
     ],
 )
 def test_replicas_that_did_not_converge(calls: list[list[dict[str, Any]]], says: str) -> None:
-    assert says in what(convergence.check(in_a_row(*calls)))
+    assert says in what(convergence.check(sequential(*calls)))
 
 
 def test_replicas_that_converged_in_the_end() -> None:
     calls = [weak_put("10"), weak_put("11", "unknown"), inspect("n1", "10"), inspect("n2", "11"), inspect("n1", "11")]
 
-    assert convergence.check(in_a_row(*calls)).verdict is Verdict.VALID
-    assert convergence.check(in_a_row(inspect("n1", "10"))).verdict is Verdict.UNDECIDED
+    assert convergence.check(sequential(*calls)).verdict is Verdict.VALID
+    assert convergence.check(sequential(inspect("n1", "10"))).verdict is Verdict.UNDECIDED
 
 
 def session_read(version: str | None, *claims: str, process: int = 1) -> list[dict[str, Any]]:
-    return one(process, "weak-read", claims=list(claims), told_version=version, told_value=version and "v")
+    return operation(process, "weak-read", claims=list(claims), result_version=version, result_value=version and "v")
 
 
 BOTH = ("monotonic-reads", "read-your-writes")
@@ -237,13 +237,13 @@ BOTH = ("monotonic-reads", "read-your-writes")
     ],
 )
 def test_a_session_that_goes_back(calls: list[list[dict[str, Any]]], says: str) -> None:
-    assert says in what(sessions.check(in_a_row(*calls)))
+    assert says in what(sessions.check(sequential(*calls)))
 
 
 def test_a_session_promises_only_what_is_claimed() -> None:
-    nothing = in_a_row(session_read("11"), session_read("10"))
-    others = in_a_row(session_read("11", *BOTH), session_read("10", *BOTH, process=2))
-    deleted = in_a_row(session_read("11", *BOTH), one(3, "weak-delete"), session_read(None, *BOTH))
+    nothing = sequential(session_read("11"), session_read("10"))
+    others = sequential(session_read("11", *BOTH), session_read("10", *BOTH, process=2))
+    deleted = sequential(session_read("11", *BOTH), operation(3, "weak-delete"), session_read(None, *BOTH))
 
     assert sessions.check(nothing).verdict is not Verdict.VIOLATED
     assert sessions.check(others).verdict is Verdict.VALID
@@ -251,7 +251,9 @@ def test_a_session_promises_only_what_is_claimed() -> None:
 
 
 def test_judge_runs_the_checks_that_have_work() -> None:
-    judged = in_a_row(add(1), read_all(1), vote(1, "a", "a"), one(1, "put", value="x"), one(2, "read", told_value="x"))
+    judged = sequential(
+        add(1), read_all(1), vote(1, "a", "a"), operation(1, "put", value="x"), operation(2, "read", result_value="x")
+    )
 
     judgement = judge(judged)
 
@@ -260,22 +262,22 @@ def test_judge_runs_the_checks_that_have_work() -> None:
 
 
 def test_one_broken_promise_is_enough() -> None:
-    judgement = judge(in_a_row(add(1), read_all(1), vote(1, "a", "z"), add(2)))
+    judgement = judge(sequential(add(1), read_all(1), vote(1, "a", "z"), add(2)))
 
     assert judgement.verdict is Verdict.VIOLATED
     assert [finding.check for finding in judgement.findings] == ["vote"]
 
 
 def transfer(name: str, outcome: str = "ok") -> list[dict[str, Any]]:
-    return one(name, "transfer", "b", outcome, **{"value": name, "from": "a", "to": "b", "amount": 5})
+    return operation(name, "transfer", "b", outcome, **{"value": name, "from": "a", "to": "b", "amount": 5})
 
 
 def audit(names: str, a: int, b: int) -> list[dict[str, Any]]:
-    return one(f"of {names}", "audit", "b", min=-5, told_value=list(names), told_balances={"a": a, "b": b})
+    return operation(f"of {names}", "audit", "b", min=-5, result_value=list(names), result_balances={"a": a, "b": b})
 
 
 def summed(process: int, by: int, told: int) -> list[dict[str, Any]]:
-    return one(process, "increment", "c", value=by, max=9, told_sum=told)
+    return operation(process, "increment", "c", value=by, max=9, result_sum=told)
 
 
 def at_once(*calls: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -295,9 +297,9 @@ def at_once(*calls: list[dict[str, Any]]) -> list[dict[str, Any]]:
     ],
 )
 def test_transfers_and_sums_that_cannot_be(calls: list[list[dict[str, Any]]], says: str) -> None:
-    assert says in what(judge(in_a_row(*calls)))
+    assert says in what(judge(sequential(*calls)))
 
 
 def test_a_transfer_of_unknown_outcome_may_come_late_or_never() -> None:
     calls = [transfer("x", "unknown"), transfer("y", "unknown"), audit("", 0, 0), audit("y", -5, 5)]
-    assert judge(in_a_row(*calls)).verdict is Verdict.VALID
+    assert judge(sequential(*calls)).verdict is Verdict.VALID

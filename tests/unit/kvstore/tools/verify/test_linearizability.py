@@ -15,7 +15,7 @@ from kvstore.tools.verify.checkers.registers import SearchBudget
 from kvstore.tools.verify.explain.minimal import explain_register, suffix_since
 from kvstore.tools.verify.history import History, OperationKind
 from kvstore.tools.verify.verdict import Verdict
-from tests.support.histories import Register, begin, end, history, in_a_row, one
+from tests.support.histories import SimulatedRegister, begin, end, history, operation, sequential
 from tests.unit.kvstore.tools.verify.brute_force import has_order
 
 TEXTS = (OperationKind.READ, OperationKind.PUT, OperationKind.APPEND, OperationKind.APPEND)
@@ -35,14 +35,16 @@ def anything(draw: st.DrawFn) -> History:
     kinds = draw(
         st.sampled_from(
             (
-                tuple(Register(dice)._kinds),
+                tuple(SimulatedRegister(dice)._kinds),
                 TEXTS,
                 (OperationKind.READ, OperationKind.WEAK_PUT, OperationKind.CAS, OperationKind.PUT),
             )
         )
     )
     versions = versions and kinds != TEXTS
-    register = Register(dice, processes=draw(st.integers(1, 4)), values=2, kinds=kinds, unknown=0.3, versions=versions)
+    register = SimulatedRegister(
+        dice, processes=draw(st.integers(1, 4)), values=2, kinds=kinds, unknown=0.3, versions=versions
+    )
     events = register.run(draw(st.integers(1, 7)))
     for _ in range(draw(st.integers(0, 3))):
         mutate(events, dice)
@@ -82,7 +84,9 @@ def much_at_once(draw: st.DrawFn) -> History:
     versions = draw(st.booleans())
     values = draw(st.sampled_from((2, 4, 1000)))
     unknown = draw(st.sampled_from((0.0, 0.2)))
-    register = Register(dice, processes=6, values=values, kinds=STRONG_KINDS, unknown=unknown, versions=versions)
+    register = SimulatedRegister(
+        dice, processes=6, values=values, kinds=STRONG_KINDS, unknown=unknown, versions=versions
+    )
     events = register.run(8)
     answers = [event for event in events if event["type"] == "ok" and event.get("value") is not None]
     if answers and draw(st.booleans()):
@@ -104,7 +108,7 @@ def test_the_search_finds_it_among_many_at_once(judged: History) -> None:
 def test_thousands_of_calls_by_fifty_processes_on_one_key(values: int, versions: bool, unknown: float) -> None:
     """A second or so each; the steps, not the clock, say that the search hardly ever takes a wrong turn."""
     dice = random.Random(1)
-    register = Register(
+    register = SimulatedRegister(
         dice, processes=50, values=values, kinds=STRONG_KINDS, unknown=unknown, versions=versions, key="k"
     )
     judged = history(*register.run(3000))
@@ -114,7 +118,7 @@ def test_thousands_of_calls_by_fifty_processes_on_one_key(values: int, versions:
 
 @pytest.mark.parametrize("versions", [False, True])
 def test_one_old_answer_among_thousands_at_once_is_found(versions: bool) -> None:
-    register = Register(
+    register = SimulatedRegister(
         random.Random(1), processes=50, values=20_000, kinds=STRONG_KINDS, unknown=0.02, versions=versions
     )
     events = register.run(3000)
@@ -132,7 +136,7 @@ def test_one_old_answer_among_thousands_at_once_is_found(versions: bool) -> None
 @settings(max_examples=100)
 @given(st.integers(0, 2**32), st.booleans(), st.sampled_from((1, 3, 8)), st.integers(1, 150))
 def test_what_a_register_really_did_has_an_order(seed: int, versions: bool, processes: int, operations: int) -> None:
-    register = Register(random.Random(seed), processes=processes, values=5, versions=versions)
+    register = SimulatedRegister(random.Random(seed), processes=processes, values=5, versions=versions)
 
     assert registers.check(history(*register.run(operations))).verdict is not Verdict.VIOLATED
 
@@ -140,7 +144,7 @@ def test_what_a_register_really_did_has_an_order(seed: int, versions: bool, proc
 @settings(max_examples=100)
 @given(st.integers(0, 2**32))
 def test_what_texts_really_became_has_an_order(seed: int) -> None:
-    register = Register(random.Random(seed), processes=5, kinds=TEXTS, unknown=0.02)
+    register = SimulatedRegister(random.Random(seed), processes=5, kinds=TEXTS, unknown=0.02)
 
     assert registers.check(history(*register.run(60))).verdict is not Verdict.VIOLATED
 
@@ -162,9 +166,9 @@ def test_an_explanation_is_itself_a_violation_and_nothing_in_it_can_go(judged: H
 
 def test_an_explanation_of_a_long_history_is_short() -> None:
     strong = (OperationKind.READ, OperationKind.PUT, OperationKind.CAS)
-    events = Register(random.Random(1), processes=5, values=1000, kinds=strong, unknown=0.0).run(200)
+    events = SimulatedRegister(random.Random(1), processes=5, values=1000, kinds=strong, unknown=0.0).run(200)
     old = next(event["value"] for event in events if event["type"] == "ok" and event.get("value"))
-    events += [*one("w", "put", value="new"), *one("r", "read", told_value=old)]
+    events += [*operation("w", "put", value="new"), *operation("r", "read", result_value=old)]
     judged = history(*events)
 
     (finding,) = registers.check(judged, explain=explain_register).findings
@@ -173,13 +177,13 @@ def test_an_explanation_of_a_long_history_is_short() -> None:
 
 
 def test_a_stale_read_is_explained_by_three_operations() -> None:
-    judged = in_a_row(
-        one(1, "put", value="a"),
-        one(3, "read", told_value="a"),
-        one(2, "put", value="b"),
-        one(3, "read", told_value="b"),
-        one(3, "read", told_value="a"),
-        one(1, "put", value="c"),
+    judged = sequential(
+        operation(1, "put", value="a"),
+        operation(3, "read", result_value="a"),
+        operation(2, "put", value="b"),
+        operation(3, "read", result_value="b"),
+        operation(3, "read", result_value="a"),
+        operation(1, "put", value="c"),
     )
 
     (finding,) = registers.check(judged, explain=explain_register).findings
@@ -192,7 +196,7 @@ def test_a_stale_read_is_explained_by_three_operations() -> None:
 
 
 def test_what_nobody_wrote_is_told_as_such() -> None:
-    judged = in_a_row(one(1, "put", value="a"), one(2, "read", told_value="z"))
+    judged = sequential(operation(1, "put", value="a"), operation(2, "read", result_value="z"))
 
     (finding,) = registers.check(judged, explain=explain_register).findings
 
@@ -202,19 +206,19 @@ def test_what_nobody_wrote_is_told_as_such() -> None:
 
 @pytest.mark.parametrize("outcome", ["ok", "unknown"])
 def test_a_weak_write_may_take_effect_late_or_never_whatever_was_said(outcome: str) -> None:
-    late = in_a_row(
-        one(1, "weak-put", "k", outcome, value="w"),
-        one(2, "put", value="s"),
-        one(3, "read", told_value="s"),
-        one(3, "read", told_value="w"),
+    late = sequential(
+        operation(1, "weak-put", "k", outcome, value="w"),
+        operation(2, "put", value="s"),
+        operation(3, "read", result_value="s"),
+        operation(3, "read", result_value="w"),
     )
-    never = in_a_row(one(1, "weak-put", "k", outcome, value="w"), one(3, "read", told_value=None))
-    twice = in_a_row(
-        one(1, "weak-put", "k", outcome, value="w"),
-        one(3, "read", told_value="w"),
-        one(2, "put", value="s"),
-        one(3, "read", told_value="s"),
-        one(3, "read", told_value="w"),
+    never = sequential(operation(1, "weak-put", "k", outcome, value="w"), operation(3, "read", result_value=None))
+    twice = sequential(
+        operation(1, "weak-put", "k", outcome, value="w"),
+        operation(3, "read", result_value="w"),
+        operation(2, "put", value="s"),
+        operation(3, "read", result_value="s"),
+        operation(3, "read", result_value="w"),
     )
 
     assert registers.check(late).verdict is Verdict.VALID
@@ -224,27 +228,29 @@ def test_a_weak_write_may_take_effect_late_or_never_whatever_was_said(outcome: s
 
 def test_a_weak_write_of_long_ago_may_still_explain_what_is_read() -> None:
     """So it stays where one looks at the end alone."""
-    judged = in_a_row(one(1, "weak-put", value="w"), one(2, "put", value="s"), one(3, "read", told_value="w"))
+    judged = sequential(
+        operation(1, "weak-put", value="w"), operation(2, "put", value="s"), operation(3, "read", result_value="w")
+    )
 
     assert [op.kind for op in suffix_since(judged.operations, 4)] == ["weak-put", "read"]
 
 
 def test_what_is_proved_not_done_is_never_seen() -> None:
-    judged = in_a_row(one(1, "put", "k", "fail", value="x"), one(2, "read", told_value="x"))
+    judged = sequential(operation(1, "put", "k", "fail", value="x"), operation(2, "read", result_value="x"))
 
     assert registers.check(judged).verdict is Verdict.VIOLATED
 
 
 def test_a_conflict_is_an_observation() -> None:
-    seen = in_a_row(
-        one(1, "put", value="a"),
-        one(2, "cas", "k", "conflict", value="c", expected="b", told_value="a"),
+    seen = sequential(
+        operation(1, "put", value="a"),
+        operation(2, "cas", "k", "conflict", value="c", expected="b", result_value="a"),
     )
-    absent = in_a_row(
-        one(1, "put", value="a"),
-        one(2, "cas", "k", "conflict", value="c", expected="b", told_version=None),
+    absent = sequential(
+        operation(1, "put", value="a"),
+        operation(2, "cas", "k", "conflict", value="c", expected="b", result_version=None),
     )
-    it_held = in_a_row(one(1, "put", value="a"), one(2, "cas", "k", "conflict", value="c", expected="a"))
+    it_held = sequential(operation(1, "put", value="a"), operation(2, "cas", "k", "conflict", value="c", expected="a"))
 
     assert registers.check(seen).verdict is Verdict.VALID
     assert registers.check(absent).verdict is Verdict.VIOLATED
@@ -253,22 +259,30 @@ def test_a_conflict_is_an_observation() -> None:
 
 def test_versions_tell_writes_of_one_value_apart() -> None:
     calls = [
-        one(1, "put", value="a", told_version=1),
-        one(1, "put", value="a", told_version=2),
-        one(2, "cas", value="b", expected_version=1, told_version=3),
+        operation(1, "put", value="a", result_version=1),
+        operation(1, "put", value="a", result_version=2),
+        operation(2, "cas", value="b", expected_version=1, result_version=3),
     ]
-    by_value = [one(1, "put", value="a"), one(1, "put", value="a"), one(2, "cas", value="b", expected="a")]
+    by_value = [
+        operation(1, "put", value="a"),
+        operation(1, "put", value="a"),
+        operation(2, "cas", value="b", expected="a"),
+    ]
 
-    assert registers.check(in_a_row(*calls)).verdict is Verdict.VIOLATED
-    assert registers.check(in_a_row(*by_value)).verdict is Verdict.VALID
+    assert registers.check(sequential(*calls)).verdict is Verdict.VIOLATED
+    assert registers.check(sequential(*by_value)).verdict is Verdict.VALID
 
 
 def test_values_of_different_types_differ() -> None:
     assert (
-        registers.check(in_a_row(one(1, "put", value=1), one(2, "read", told_value=True))).verdict is Verdict.VIOLATED
+        registers.check(sequential(operation(1, "put", value=1), operation(2, "read", result_value=True))).verdict
+        is Verdict.VIOLATED
     )
-    assert registers.check(in_a_row(one(1, "put", value=1), one(2, "read", told_value="1"))).verdict is Verdict.VIOLATED
-    same = in_a_row(one(1, "put", value={"a": 1, "b": 2}), one(2, "read", told_value={"b": 2, "a": 1}))
+    assert (
+        registers.check(sequential(operation(1, "put", value=1), operation(2, "read", result_value="1"))).verdict
+        is Verdict.VIOLATED
+    )
+    same = sequential(operation(1, "put", value={"a": 1, "b": 2}), operation(2, "read", result_value={"b": 2, "a": 1}))
     assert registers.check(same).verdict is Verdict.VALID
 
 
@@ -277,11 +291,13 @@ def hard(key: str, writers: int = 22) -> list[dict[str, Any]]:
     texts = ["0" * (n + 1) for n in range(writers)]
     events = [begin(f"{key}{n}", "append", key, value=text) for n, text in enumerate(texts)]
     events += [end(f"{key}{n}") for n in range(writers)]
-    return [*events, *one(f"{key}r", "read", key, told_value="".join(texts)[:-1] + "x")]
+    return [*events, *operation(f"{key}r", "read", key, result_value="".join(texts)[:-1] + "x")]
 
 
 def test_an_illegal_key_is_found_although_others_are_hard() -> None:
-    judged = history(*hard("a"), *hard("b"), *one(1, "put", "z", value="a"), *one(2, "read", "z", told_value="b"))
+    judged = history(
+        *hard("a"), *hard("b"), *operation(1, "put", "z", value="a"), *operation(2, "read", "z", result_value="b")
+    )
 
     judgement = registers.check(judged, budget=SearchBudget(steps_per_key=5_000))
 
@@ -292,8 +308,8 @@ def test_an_illegal_key_is_found_although_others_are_hard() -> None:
 
 def test_every_key_is_looked_at_and_the_first_few_are_explained() -> None:
     wrong = [f"k{number}" for number in range(registers.EXPLAINED_MAX + 3)]
-    calls = [[*one(1, "put", key, value="a"), *one(2, "read", key, told_value="b")] for key in wrong]
-    judged = in_a_row(*calls, one(1, "put", "right", value="a"), hard("a"))
+    calls = [[*operation(1, "put", key, value="a"), *operation(2, "read", key, result_value="b")] for key in wrong]
+    judged = sequential(*calls, operation(1, "put", "right", value="a"), hard("a"))
 
     judgement = registers.check(judged, explain=explain_register)
 
@@ -308,7 +324,7 @@ def test_what_is_left_when_the_verdict_is_sure_gets_less(monkeypatch: pytest.Mon
     """Each of the hard keys could take the whole budget."""
     monkeypatch.setattr(registers, "TOTAL_STEPS_AFTER_VIOLATION", 10_000)
     events = [event for number in range(10) for event in hard(f"h{number}")]
-    judged = history(*events, *one(1, "put", "z", value="a"), *one(2, "read", "z", told_value="b"))
+    judged = history(*events, *operation(1, "put", "z", value="a"), *operation(2, "read", "z", result_value="b"))
 
     stuck, undecided = registers.search_all(judged.by_key(*KINDS), None, SearchBudget(), lambda done, of: None)
 
@@ -322,7 +338,7 @@ def test_what_is_left_when_the_verdict_is_sure_gets_less(monkeypatch: pytest.Mon
 @settings(max_examples=150)
 @given(st.integers(0, 2**32), st.booleans(), st.sampled_from((2, 3, 1000)), st.integers(20, 120))
 def test_no_stretch_of_what_really_happened_is_wrong(seed: int, versions: bool, values: int, operations: int) -> None:
-    register = Register(random.Random(seed), processes=6, values=values, versions=versions, unknown=0.3)
+    register = SimulatedRegister(random.Random(seed), processes=6, values=values, versions=versions, unknown=0.3)
     judged = history(*register.run(operations))
 
     with pytest.MonkeyPatch.context() as patch:
@@ -333,10 +349,10 @@ def test_no_stretch_of_what_really_happened_is_wrong(seed: int, versions: bool, 
 @pytest.mark.parametrize("versions", [False, True])
 def test_a_stale_read_after_much_that_may_have_happened_is_found(versions: bool) -> None:
     """Hundreds of weak and unknown writes of four values: the search alone would try all ways to use them."""
-    events = Register(random.Random(5), processes=5, values=4, versions=versions, unknown=0.05).run(1500)
-    told = [{"told_version": 10**6 + number} if versions else {} for number in range(2)]
-    events += [*one("w", "put", value="new", **told[0]), *one("r", "read", told_value="new", **told[0])]
-    events += [*one("w", "put", value="newer", **told[1]), *one("r", "read", told_value="new", **told[0])]
+    events = SimulatedRegister(random.Random(5), processes=5, values=4, versions=versions, unknown=0.05).run(1500)
+    told = [{"result_version": 10**6 + number} if versions else {} for number in range(2)]
+    events += [*operation("w", "put", value="new", **told[0]), *operation("r", "read", result_value="new", **told[0])]
+    events += [*operation("w", "put", value="newer", **told[1]), *operation("r", "read", result_value="new", **told[0])]
 
     judgement = registers.check(history(*events), explain=explain_register)
 
@@ -346,9 +362,9 @@ def test_a_stale_read_after_much_that_may_have_happened_is_found(versions: bool)
 
 def test_a_lost_update_after_thousands_of_calls_on_one_key_is_found() -> None:
     """However long the history is: the search alone would try all ways to use what is unknown."""
-    events = Register(random.Random(0), processes=12, values=4, kinds=STRONG_KINDS, unknown=0.02).run(6000)
-    events += [*one("w", "put", value="new"), *one("w", "cas", value="one", expected="new")]
-    events += one("r", "cas", value="other", expected="new")
+    events = SimulatedRegister(random.Random(0), processes=12, values=4, kinds=STRONG_KINDS, unknown=0.02).run(6000)
+    events += [*operation("w", "put", value="new"), *operation("w", "cas", value="one", expected="new")]
+    events += operation("r", "cas", value="other", expected="new")
 
     assert registers.check(history(*events)).verdict is Verdict.VIOLATED
 
