@@ -15,7 +15,7 @@ from kvstore.cluster.membership.peer_history import PEERS, PeerHistory
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import WriteRequest
 from tests.simulation.machine import PLENTY_BYTES, RESERVE_BYTES, Machine, NodeProcess
-from tests.support.memory_engine import MemoryFolder
+from tests.support.memory_engine import MemoryDirectory
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld
@@ -32,7 +32,7 @@ class FaultInjector:
         self._random = Random(seed)
         self._loop = world.loop
         self._options = world.options
-        self._copies: dict[int, MemoryFolder] = {}
+        self._copies: dict[int, MemoryDirectory] = {}
         self.event_counts: dict[str, int] = {}
 
     def fault_loops(self) -> list[Awaitable[None]]:
@@ -145,7 +145,7 @@ class FaultInjector:
         await self._sleep(0.05 if loses == "some" else random.expovariate(1 / options.down_s))
         self._start(machine)
 
-    def _replacement_directory(self, machine: Machine, loses: str) -> MemoryFolder | None:
+    def _replacement_directory(self, machine: Machine, loses: str) -> MemoryDirectory | None:
         """Return the data directory that replaces the machine's own, or None if the machine must keep its state."""
         world = self._world
         if loses == "nothing" or not world.may_lose_state():
@@ -306,12 +306,12 @@ class FaultInjector:
         if machine.process is None or not states or not world.may_lose_state():
             return
         if machine not in world.members or any(
-            other.directory.damaged for other in world.machines if other is not machine
+            other.directory.corrupt_rows for other in world.machines if other is not machine
         ):
             return
         key = random.choice(sorted(states))
         self._record(f"the row of {key!r} becomes corrupt at {machine.name}", "corrupt record")
-        machine.directory.damaged[key] = "a bit has flipped"
+        machine.directory.corrupt_rows[key] = "a bit has flipped"
         world.note_corruption(machine, key)
 
 

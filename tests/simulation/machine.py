@@ -26,7 +26,7 @@ from kvstore.storage.group_commit import GroupCommit
 from tests.simulation.loop import WALL_START_MS, Lifetime, SimulationLoop
 from tests.simulation.network import ADDRESS, FIRST_PORT, SimulatedNetwork, SimulatedTransport
 from tests.simulation.options import SimulationOptions
-from tests.support.memory_engine import MemoryEngine, MemoryFolder
+from tests.support.memory_engine import MemoryDirectory, MemoryEngine
 
 Result = TypeVar("Result")
 CLUSTER_NAME = "simulation"
@@ -253,9 +253,9 @@ class Machine:
         flags |= {"http": f"{ADDRESS}:{FIRST_PORT - 1}", "partitions": str(self.first_topology.partitions)}
         return load_config(flags | ({"join": ",".join(peers)} if self.joins else {"members": members}), {})
 
-    def new_directory(self) -> MemoryFolder:
+    def new_directory(self) -> MemoryDirectory:
         """Return an empty data directory."""
-        return MemoryFolder(incarnation=f"{self.random.getrandbits(128):032x}")
+        return MemoryDirectory(incarnation=f"{self.random.getrandbits(128):032x}")
 
     def start(self, admitted_to: Topology | None = None) -> None:
         """Start a process on the data directory, unless `stays_dead` is set."""
@@ -315,7 +315,7 @@ class Machine:
             if not response.done():
                 response.set_result(CONNECTION_BROKEN)
 
-    def copy_directory(self) -> MemoryFolder:
+    def copy_directory(self) -> MemoryDirectory:
         """Return a copy of the data directory with everything that is committed at this moment."""
         copy = deepcopy(self.directory)
         copy.in_use = False

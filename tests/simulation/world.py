@@ -48,7 +48,7 @@ from tests.simulation.trace import Trace
 from tests.simulation.transaction_checks import TransactionHistory
 from tests.simulation.transaction_clients import TransactingLockClient, TransactionClient
 from tests.simulation.weak_races import Race, RaceClient
-from tests.support.memory_engine import MemoryFolder
+from tests.support.memory_engine import MemoryDirectory
 
 LIVENESS_S = 150.0
 """The time within which the cluster must converge after all faults are healed.
@@ -157,10 +157,10 @@ class SimulatedWorld:
         health = process.node.health
         corrupt = process.node.replica.states.corrupt
         return not (
-            health.flags & (HealthFlag.RECOVERING | HealthFlag.UNVERIFIED) or corrupt or machine.directory.damaged
+            health.flags & (HealthFlag.RECOVERING | HealthFlag.UNVERIFIED) or corrupt or machine.directory.corrupt_rows
         )
 
-    def note_state_loss(self, machine: Machine, directory: MemoryFolder, is_rolled_back: bool) -> None:
+    def note_state_loss(self, machine: Machine, directory: MemoryDirectory, is_rolled_back: bool) -> None:
         """Replace the machine's data directory with an empty one or an older copy, and record the loss."""
         machine.directory = directory
         if self.topology.is_changed:  # A sole founder must use --join, or it would found a second cluster.
@@ -325,7 +325,7 @@ class SimulatedWorld:
                 return f"{machine.name} has {len(node.context.deadlines)} protocol runs in progress"
             if len(node.locks.proxy):
                 return f"{machine.name} has {len(node.locks.proxy)} lock waiters"
-            if node.replica.states.corrupt or machine.directory.damaged:
+            if node.replica.states.corrupt or machine.directory.corrupt_rows:
                 return f"{machine.name} has corrupt records"
         return ""
 

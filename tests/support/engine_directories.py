@@ -13,7 +13,7 @@ from kvstore.storage.ballot import BALLOT_MAX
 from kvstore.storage.engine import StorageEngine
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
-from tests.support.memory_engine import MemoryEngine, MemoryFolder
+from tests.support.memory_engine import MemoryDirectory, MemoryEngine
 
 
 class Folders:
@@ -22,7 +22,7 @@ class Folders:
     def __init__(self, kind: str, root: Path) -> None:
         self.kind = kind
         self._root = root
-        self._memory: dict[str, MemoryFolder] = {}
+        self._memory: dict[str, MemoryDirectory] = {}
         self._made: list[StorageEngine] = []
 
     def engine(self, name: str = "folder") -> StorageEngine:
@@ -30,7 +30,7 @@ class Folders:
         if self.kind == "sqlite":
             engine = SqliteEngine(self._root / name)
         else:
-            engine = MemoryEngine(self._memory.setdefault(name, MemoryFolder()))
+            engine = MemoryEngine(self._memory.setdefault(name, MemoryDirectory()))
         self._made.append(engine)
         return engine
 
@@ -42,7 +42,7 @@ class Folders:
     async def rot(self, engine: StorageEngine, key: bytes) -> None:
         """Changes what the closed engine's folder holds of the key, without its checksum."""
         if isinstance(engine, MemoryEngine):
-            engine.damage(key, "rotten")
+            engine.corrupt_row(key, "rotten")
             return
         with sqlite3.connect(self._root / "folder" / "kvstore.db") as database:
             changed = database.execute("UPDATE records SET promised = promised + 1 WHERE key = ?", (key,))
@@ -52,7 +52,7 @@ class Folders:
     async def lose_leaves(self, engine: StorageEngine) -> None:
         """Rots what the closed engine's folder holds of the hash trees."""
         if isinstance(engine, MemoryEngine):
-            engine.folder.leaves_are_corrupt = True
+            engine.directory.leaves_are_corrupt = True
             return
         with sqlite3.connect(self._root / "folder" / "kvstore.db") as database:
             changed = database.execute("UPDATE tree_journal SET changes = zeroblob(length(changes))")
@@ -62,7 +62,7 @@ class Folders:
     async def rot_hint(self, engine: StorageEngine, number: int) -> None:
         """Changes a hint in the closed engine's folder, without its checksum."""
         if isinstance(engine, MemoryEngine):
-            engine.folder.damaged_hints[number] = "rotten"
+            engine.directory.corrupt_hints[number] = "rotten"
             return
         with sqlite3.connect(self._root / "folder" / "kvstore.db") as database:
             assert database.execute("UPDATE hints SET sole = 1 - sole WHERE number = ?", (number,)).rowcount == 1

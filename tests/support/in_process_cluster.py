@@ -54,7 +54,7 @@ from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.ballot import NONE
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Record
-from tests.support.memory_engine import MemoryEngine, MemoryFolder
+from tests.support.memory_engine import MemoryDirectory, MemoryEngine
 from tests.support.virtual_time import VirtualClock
 
 PARTITIONS = 8
@@ -224,7 +224,7 @@ class Cluster:
         self.anti_entropy_interval_s = NEVER_S
         """Of nodes that start from now on."""
 
-    async def add(self, node_id: int, *, folder: MemoryFolder | None = None, wall_step_ms: int = 0) -> None:
+    async def add(self, node_id: int, *, folder: MemoryDirectory | None = None, wall_step_ms: int = 0) -> None:
         disk = asyncio.Event()
         clock = VirtualClock()
         tasks = Tasks()
@@ -260,13 +260,13 @@ class Cluster:
         self.starts += 1
         self.nodes[node_id : node_id + 1] = [node]
 
-    async def end(self, node_id: int) -> MemoryFolder:
+    async def end(self, node_id: int) -> MemoryDirectory:
         """The node is killed at rest, and everybody knows it; its folder, of which copy.deepcopy makes another."""
         self.network.cut_off(node_id)
         await self._end(self.nodes[node_id])
-        return self.nodes[node_id].engine.folder
+        return self.nodes[node_id].engine.directory
 
-    async def begin(self, node_id: int, folder: MemoryFolder | None = None) -> Node:
+    async def begin(self, node_id: int, folder: MemoryDirectory | None = None) -> Node:
         """The node that has ended starts on this folder, a new one if none is given; nothing is waited for."""
         await self.add(node_id, folder=folder)
         self.network.rejoin(node_id)
@@ -283,7 +283,7 @@ class Cluster:
 
     async def restart_all(self) -> None:
         """Every node is killed at rest and starts again on its folder, with its wall clock right."""
-        folders = [node.engine.folder for node in self.nodes]
+        folders = [node.engine.directory for node in self.nodes]
         for node in self.nodes:
             await self._end(node)
         self.nodes.clear()
@@ -369,7 +369,7 @@ class Cluster:
 
     def values_on_disk(self, key: bytes) -> list[bytes | None]:
         """What each node has committed under the key, by slot."""
-        states = [node.engine.folder.states.get(key) for node in self.nodes]
+        states = [node.engine.directory.states.get(key) for node in self.nodes]
         return [state.record.value if state is not None and state.record is not None else None for state in states]
 
     @staticmethod
@@ -386,7 +386,7 @@ async def form_cluster(
     without: Collection[int] = (),
     partitions: int = PARTITIONS,
     anti_entropy_interval_s: float = NEVER_S,
-    folders: Mapping[int, MemoryFolder] = MappingProxyType({}),
+    folders: Mapping[int, MemoryDirectory] = MappingProxyType({}),
 ) -> Cluster:
     """That many nodes, all at work but those that are cut off from the start.
 

@@ -1,7 +1,7 @@
 """MemoryEngine: the engine's meaning in dictionaries, and a disk that tests and the simulator can pull the plug on.
 
 No threads, no clock, no dice but the incarnation, which can be given: with a deterministic event loop, a run is
-repeatable. What survives a crash is in the MemoryFolder; what does not is in the MemoryEngine.
+repeatable. What survives a crash is in the MemoryDirectory; what does not is in the MemoryEngine.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ async def _one_turn() -> None:
 
 
 @dataclass(slots=True)
-class MemoryFolder:
+class MemoryDirectory:
     """What is committed: the disk of a MemoryEngine. Survives its engine, and serves one at a time."""
 
     incarnation: str = field(default_factory=_new_incarnation)
@@ -62,13 +62,13 @@ class MemoryFolder:
     hints: dict[int, Hint] = field(default_factory=dict)
     numbers: dict[bytes, int] = field(default_factory=dict)
     """The number of each key's row. A row that is made takes the one behind the highest, as a table's do."""
-    damaged: dict[bytes, str] = field(default_factory=dict)
+    corrupt_rows: dict[bytes, str] = field(default_factory=dict)
     """Keys whose row has rotted, with the reason; writing the key anew mends it."""
-    damaged_hints: dict[int, str] = field(default_factory=dict)
+    corrupt_hints: dict[int, str] = field(default_factory=dict)
     """Hints that have rotted, with the reason."""
     log_truncation_reason: str | None = None
     """Set by a test that takes commits away; None again once the fact LOG_TRUNCATED_METADATA is written empty."""
-    condemned: str | None = None
+    corruption_reason: str | None = None
     """Why it must not be opened again."""
     bytes_free: int = 1 << 40
     """Room on the disk; a write into less than none of it fails with OutOfDiskSpace."""
@@ -80,7 +80,7 @@ class MemoryFolder:
         self.states.update((key, _as_stored(state)) for key, state in batch.states.items())
         for key in batch.states:
             self.number_of(key)
-            self.damaged.pop(key, None)
+            self.corrupt_rows.pop(key, None)
         for key in batch.drop:
             self.remove(key)
         if batch.replaces_all_leaves:
@@ -92,7 +92,7 @@ class MemoryFolder:
         for number in batch.drop_hints:
             self.hints.pop(number, None)
         for number in (*batch.hints, *batch.drop_hints):
-            self.damaged_hints.pop(number, None)
+            self.corrupt_hints.pop(number, None)
         self.displaced_writes.update(batch.displaced)
         for kept in batch.drop_displaced:
             self.displaced_writes.pop(kept, None)
@@ -112,19 +112,19 @@ class MemoryFolder:
         """Removes the key's row, if there is one."""
         self.states.pop(key, None)
         self.numbers.pop(key, None)
-        self.damaged.pop(key, None)
+        self.corrupt_rows.pop(key, None)
 
 
 class MemoryEngine:
-    """An Engine over a MemoryFolder.
+    """An Engine over a MemoryDirectory.
 
     commit_delay is awaited between the start of a write and its commit: the time in which a crash loses it.
     """
 
     def __init__(
-        self, folder: MemoryFolder | None = None, *, commit_delay: Callable[[], Awaitable[None]] = _one_turn
+        self, directory: MemoryDirectory | None = None, *, commit_delay: Callable[[], Awaitable[None]] = _one_turn
     ) -> None:
-        self.folder = folder if folder is not None else MemoryFolder()
+        self.directory = directory if directory is not None else MemoryDirectory()
         self._commit_delay = commit_delay
         self._last_write: asyncio.Task[None] | None = None
         self._unusable: StorageError | None = StorageError("this engine is not open. Nothing was read or written.")
@@ -134,30 +134,32 @@ class MemoryEngine:
     @property
     def incarnation(self) -> str:
         """See Engine."""
-        return self.folder.incarnation
+        return self.directory.incarnation
 
     @property
     def commit_sequence(self) -> int:
         """See Engine."""
-        return self.folder.commit_sequence
+        return self.directory.commit_sequence
 
     @property
     def metadata(self) -> Mapping[str, bytes]:
         """See Engine."""
-        return MappingProxyType(self.folder.metadata)
+        return MappingProxyType(self.directory.metadata)
 
     async def open(self) -> None:
         """See Engine."""
-        if self.folder.in_use:
-            raise DataDirectoryLocked("another engine uses this folder; Nothing was changed. Close or crash it first")
-        if self.folder.condemned is not None:
-            raise DataDirectoryCorrupt(
-                f"this folder was found to be damaged when it was last used: {self.folder.condemned}"
+        if self.directory.in_use:
+            raise DataDirectoryLocked(
+                "another engine uses this directory; Nothing was changed. Close or crash it first"
             )
-        self.folder.in_use = True
+        if self.directory.corruption_reason is not None:
+            raise DataDirectoryCorrupt(
+                f"this directory was found to be damaged when it was last used: {self.directory.corruption_reason}"
+            )
+        self.directory.in_use = True
         self._unusable = None
-        if not self.folder.leaves_are_corrupt:
-            self._leaves = {leaf: total for leaf, total in self.folder.leaves.items() if total}
+        if not self.directory.leaves_are_corrupt:
+            self._leaves = {leaf: total for leaf, total in self.directory.leaves.items() if total}
 
     async def write(self, batch: StorageBatch) -> None:
         """See Engine. In a task of its own, because cancelling the caller must not undo it."""
@@ -168,17 +170,17 @@ class MemoryEngine:
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """See Engine."""
         self._refuse_if_unusable()
-        damaged = self.folder.damaged
+        damaged = self.directory.corrupt_rows
         return {
-            key: CorruptState(damaged[key]) if key in damaged else self.folder.states.get(key, _NEVER_HEARD_OF)
+            key: CorruptState(damaged[key]) if key in damaged else self.directory.states.get(key, _NEVER_HEARD_OF)
             for key in keys
         }
 
     async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
         """See Engine."""
         self._refuse_if_unusable()
-        records = {key: self.folder.states.get(key, _NEVER_HEARD_OF).record for key in keys}
-        damaged = self.folder.damaged
+        records = {key: self.directory.states.get(key, _NEVER_HEARD_OF).record for key in keys}
+        damaged = self.directory.corrupt_rows
         return [
             ScanEntry.from_record(key, one, values=False) for key, one in records.items() if one and key not in damaged
         ]
@@ -190,11 +192,11 @@ class MemoryEngine:
         self._refuse_if_unusable()
         entries: list[ScanEntry] = []
         value_bytes = 0
-        for key in sorted(key for key in self.folder.states if key.startswith(prefix)):
+        for key in sorted(key for key in self.directory.states if key.startswith(prefix)):
             if after is not None and key <= after:
                 continue
-            record = self.folder.states[key].record
-            reason = self.folder.damaged.get(key)
+            record = self.directory.states[key].record
+            reason = self.directory.corrupt_rows.get(key)
             if record is None and reason is None:
                 continue
             if len(entries) >= limit or (values and entries and value_bytes >= value_bytes_max):
@@ -209,12 +211,12 @@ class MemoryEngine:
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         """See Engine."""
         self._refuse_if_unusable()
-        return dict(self.folder.displaced_writes)
+        return dict(self.directory.displaced_writes)
 
     @property
     def log_truncation_reason(self) -> str | None:
         """See Engine."""
-        return self.folder.log_truncation_reason
+        return self.directory.log_truncation_reason
 
     @property
     def leaves(self) -> Mapping[int, int]:
@@ -224,28 +226,28 @@ class MemoryEngine:
     @property
     def leaves_are_corrupt(self) -> bool:
         """See Engine."""
-        return self.folder.leaves_are_corrupt
+        return self.directory.leaves_are_corrupt
 
     async def keys(self, after: bytes, limit: int) -> list[bytes]:
         """See Engine."""
         self._refuse_if_unusable()
-        return sorted(key for key in {*self.folder.states, *self.folder.damaged} if key > after)[:limit]
+        return sorted(key for key in {*self.directory.states, *self.directory.corrupt_rows} if key > after)[:limit]
 
     async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
         """See Engine."""
         self._refuse_if_unusable()
         places = sorted(
             (place, key)
-            for key in self.folder.states
+            for key in self.directory.states
             if start <= (place := hash_of(key)) < end and (after is None or (place, key) > after)
         )
-        rows = [_row_of(key, self.folder.states[key]) for _, key in places[:limit]]
+        rows = [_row_of(key, self.directory.states[key]) for _, key in places[:limit]]
         return RowPage(rows, complete=len(places) <= limit)
 
     async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
         """See Engine."""
         self._refuse_if_unusable()
-        records = {key: state.record for key, state in self.folder.states.items() if start <= hash_of(key) < end}
+        records = {key: state.record for key, state in self.directory.states.items() if start <= hash_of(key) < end}
         sizes = [len(key) + len(one.value) for key, one in records.items() if one is not None and one.value is not None]
         return len(sizes), sum(sizes)
 
@@ -253,13 +255,13 @@ class MemoryEngine:
         self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int
     ) -> list[tuple[bytes, int]]:
         """See Engine."""
-        page = await self.scan(prefix, after, len(self.folder.states), False, 0)
+        page = await self.scan(prefix, after, len(self.directory.states), False, 0)
         moments = [(entry.key, entry.record.expires_at_ms) for entry in page.entries]
         return [one for one in moments if from_ms <= one[1] <= until_ms][:limit]
 
     async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
         """See Engine."""
-        page = await self.rows(start, end, None, len(self.folder.states))
+        page = await self.rows(start, end, None, len(self.directory.states))
         return [
             row.key
             for row in page.rows
@@ -274,40 +276,40 @@ class MemoryEngine:
         found: dict[int, Hint] = {}
         damaged: dict[int, str] = {}
         size = 0
-        for number in sorted(number for number in self.folder.hints if number > after):
+        for number in sorted(number for number in self.directory.hints if number > after):
             if len(found) >= limit or (found and size >= value_bytes_max):
                 return HintPage(found, complete=False, corrupt=damaged)
-            if number in self.folder.damaged_hints:
-                damaged[number] = self.folder.damaged_hints[number]
+            if number in self.directory.corrupt_hints:
+                damaged[number] = self.directory.corrupt_hints[number]
                 continue
-            found[number] = self.folder.hints[number]
+            found[number] = self.directory.hints[number]
             size += len(found[number].record.value or b"")
         return HintPage(found, complete=True, corrupt=damaged)
 
     async def scrub(self, after: int, limit: int) -> ScrubPage:
         """See Engine."""
         self._refuse_if_unusable()
-        keys = {self.folder.number_of(key): key for key in self.folder.states}
+        keys = {self.directory.number_of(key): key for key in self.directory.states}
         rows = sorted(number for number in keys if number > after)
         some = rows[:limit]
-        damaged = self.folder.damaged
+        damaged = self.directory.corrupt_rows
         rotten = [CorruptRow(row, keys[row], damaged[keys[row]]) for row in some if keys[row] in damaged]
         if len(rows) > limit:
             return ScrubPage(len(some), rotten, some[-1])
         rotten += [
-            CorruptRow(0, self.folder.hints[number].key, reason)
-            for number, reason in sorted(self.folder.damaged_hints.items())
+            CorruptRow(0, self.directory.hints[number].key, reason)
+            for number, reason in sorted(self.directory.corrupt_hints.items())
         ]
-        others = len(self.folder.displaced_writes) + len(self.folder.hints)
+        others = len(self.directory.displaced_writes) + len(self.directory.hints)
         return ScrubPage(len(some) + others, rotten, None)
 
     async def repair_rows(self, rows: Sequence[int]) -> None:
         """See Engine."""
         self._refuse_if_unusable()
-        still = [key for key in self.folder.damaged if self.folder.number_of(key) in rows]
+        still = [key for key in self.directory.corrupt_rows if self.directory.number_of(key) in rows]
         for key in still:
-            self.folder.remove(key)
-        self.folder.commit_sequence += bool(still)
+            self.directory.remove(key)
+        self.directory.commit_sequence += bool(still)
 
     async def compact(self, remaining: range | None, limit: int) -> range:
         """See Engine. There are no gaps."""
@@ -321,7 +323,7 @@ class MemoryEngine:
 
     def free_bytes(self) -> tuple[int, int]:
         """See Engine."""
-        return self.folder.bytes_free, self.folder.bytes_total
+        return self.directory.bytes_free, self.directory.bytes_total
 
     def log_bytes(self) -> int:
         """See Engine. There is none."""
@@ -329,7 +331,7 @@ class MemoryEngine:
 
     def mark_corrupt(self, reason: str) -> None:
         """See Engine."""
-        self.folder.condemned = reason
+        self.directory.corruption_reason = reason
 
     async def close(self) -> None:
         """See Engine."""
@@ -340,7 +342,7 @@ class MemoryEngine:
     def crash(self) -> None:
         """The plug is pulled: a write under way is lost and its caller cancelled; this engine refuses everything.
 
-        What was committed is in `folder`, for a new engine: `MemoryEngine(crashed.folder)`.
+        What was committed is in `directory`, for a new engine: `MemoryEngine(crashed.directory)`.
         """
         if self._last_write is not None:
             self._last_write.cancel()
@@ -350,29 +352,29 @@ class MemoryEngine:
         """Makes the next commit raise CommitFailed, after it was applied or without: a real disk does either."""
         self._failing = (reason, applied)
 
-    def damage(self, key: bytes, reason: str) -> None:
+    def corrupt_row(self, key: bytes, reason: str) -> None:
         """Rots the row of a key: it loads as Damaged, and a scan that meets it fails, until it is written anew."""
-        self.folder.damaged[key] = reason
+        self.directory.corrupt_rows[key] = reason
 
     async def _commit(self, batch: StorageBatch, previous: asyncio.Task[None] | None) -> None:
         if previous is not None and not previous.done():  # its caller was cancelled, it was not
             await asyncio.wait([previous])
         await self._commit_delay()
         self._refuse_if_unusable()
-        if self.folder.bytes_free <= 0:
+        if self.directory.bytes_free <= 0:
             raise OutOfDiskSpace("Disk full. Nothing was written.")
         if self._failing is None:
-            self.folder.apply(batch)
+            self.directory.apply(batch)
             return
         reason, applied = self._failing
         if applied:
-            self.folder.apply(batch)
+            self.directory.apply(batch)
         self._unusable = CommitFailed(f"{reason}; what was being written may or may not be on disk")
         raise self._unusable
 
     def _leave(self, why: StorageError) -> None:
         if isinstance(self._unusable, CommitFailed) or self._unusable is None:
-            self.folder.in_use = False
+            self.directory.in_use = False
         self._unusable = why
 
     def _refuse_if_unusable(self) -> None:

@@ -94,7 +94,7 @@ async def test_room_is_told_in_bytes_and_nothing_deleted_gives_none_back(engine:
 async def set_room(engine: StorageEngine, pages: int) -> None:
     """Room for a database of so many pages, or as many as there are: SQLite's own idea of a full disk."""
     if isinstance(engine, MemoryEngine):
-        engine.folder.bytes_free = (pages - 1) * 4096
+        engine.directory.bytes_free = (pages - 1) * 4096
     else:
         assert isinstance(engine, SqliteEngine)
         connection = engine._writer._connection

@@ -42,7 +42,7 @@ from kvstore.storage.engine import RowPage, RowSummary
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.in_process_cluster import MANY_KEYS, Cluster, Fate, Node, Rule, form_cluster, until
-from tests.support.memory_engine import MemoryFolder
+from tests.support.memory_engine import MemoryDirectory
 
 INTERVAL_S = 1.0
 ROUNDS_S = 3 * INTERVAL_S
@@ -68,7 +68,7 @@ async def plant(cluster: Cluster, key: bytes, record: Record, node_ids: Iterable
 
 def held(cluster: Cluster, key: bytes) -> list[Record | None]:
     """What the replicas of the key have on disk."""
-    states = [cluster.nodes[node_id].engine.folder.states.get(key) for node_id in cluster.topology.replicas_of(key)]
+    states = [cluster.nodes[node_id].engine.directory.states.get(key) for node_id in cluster.topology.replicas_of(key)]
     return [state.record if state is not None else None for state in states]
 
 
@@ -84,7 +84,7 @@ def all_hold(cluster: Cluster, records: dict[bytes, Record]) -> bool:
 
 
 def are_equal(cluster: Cluster) -> bool:
-    return all(len(set(held(cluster, key))) == 1 for node in cluster.nodes for key in node.engine.folder.states)
+    return all(len(set(held(cluster, key))) == 1 for node in cluster.nodes for key in node.engine.directory.states)
 
 
 def watch(cluster: Cluster) -> list[tuple[int, int, PeerRequest]]:
@@ -133,13 +133,13 @@ async def test_equal_replicas_exchange_only_roots_and_one_of_two_asks() -> None:
 async def test_what_a_comparison_of_many_keys_moves() -> None:
     """Equal: a few bytes a partition. Different: 2 KiB for each partition that is, and a leaf for each key that is."""
     keys = [b"user/%07d" % number for number in range(20_000)]
-    base = MemoryFolder()
+    base = MemoryDirectory()
     trees = HashTrees(64, {})
     for number, key in enumerate(keys, start=1):
         base.states[key] = ReplicaState(number, Record(number, number, False, b"value"))
         leaf, total = trees.replace_digest(hash_of(key), 0, digest(key, number))
         base.leaves[leaf] = total
-    folders = {node_id: MemoryFolder(states=dict(base.states), leaves=dict(base.leaves)) for node_id in range(2)}
+    folders = {node_id: MemoryDirectory(states=dict(base.states), leaves=dict(base.leaves)) for node_id in range(2)}
     cluster = await form_cluster(2, partitions=64, anti_entropy_interval_s=INTERVAL_S, folders=folders)
     for node in cluster.nodes:
         index(node, keys)
@@ -165,7 +165,7 @@ def index(node: Node, keys: Iterable[bytes]) -> None:
     async def rows(first: int, behind: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
         start = bisect_left(places, (first, b"")) if after is None else bisect_right(places, after)
         found = places[start : bisect_left(places, (behind, b""))]
-        states = [(key, node.engine.folder.states[key]) for _, key in found[:limit]]
+        states = [(key, node.engine.directory.states[key]) for _, key in found[:limit]]
         page = [
             RowSummary(
                 key, state.promised, state.ballot, state.version, state.record is not None and not state.record.value, 0
@@ -296,7 +296,7 @@ async def test_five_nodes_of_which_three_hold_each_key() -> None:
         await plant(cluster, key, records[key], [cluster.topology.replicas_of(key)[number % 3]])
     await until(partial(all_hold, cluster, records), 30)
     for node_id, node in enumerate(cluster.nodes):
-        assert all(node_id in cluster.topology.replicas_of(key) for key in node.engine.folder.states)
+        assert all(node_id in cluster.topology.replicas_of(key) for key in node.engine.directory.states)
 
 
 async def test_more_differences_than_fit_a_reply_or_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -465,7 +465,7 @@ async def test_a_replica_without_room_is_not_pressed_and_gives_what_it_has() -> 
     newer_here = new_record(cluster)
     await plant(cluster, b"there", newer_there, [2])
     await plant(cluster, b"here", newer_here, [0])
-    cluster.nodes[2].engine.folder.bytes_free = 1 << 10
+    cluster.nodes[2].engine.directory.bytes_free = 1 << 10
     await until(lambda: cluster.nodes[2].health.flags & HealthFlag.READ_ONLY)
     await until(lambda: cluster.nodes[0].peer_health.flags.get(2))
     said = watch(cluster)
@@ -475,7 +475,7 @@ async def test_a_replica_without_room_is_not_pressed_and_gives_what_it_has() -> 
     asked = kinds((one for one in said if one[:2] == (0, 2)), CompareRoots)["CompareRoots"]
     assert asked >= 3
     assert all(node.anti_entropy.stats.sync_status().differing == 1 for node in cluster.nodes[::2])
-    cluster.nodes[2].engine.folder.bytes_free = 1 << 40
+    cluster.nodes[2].engine.directory.bytes_free = 1 << 40
     await until(partial(all_hold, cluster, {b"here": newer_here}), 60)
 
 
@@ -801,7 +801,7 @@ async def test_a_leaf_whose_sum_is_wrong_is_summed_up_anew() -> None:
         cluster.nodes[node_id].trees.set_sum(leaf, 12345 + node_id)
     await until(lambda: all(node.trees.sum_of(leaf) == right for node in cluster.nodes), 20)
     await asyncio.sleep(0.1)
-    assert all(node.engine.folder.leaves[leaf] == right for node in cluster.nodes)
+    assert all(node.engine.directory.leaves[leaf] == right for node in cluster.nodes)
 
 
 # -- what is told --------------------------------------------------------------------------------------------------

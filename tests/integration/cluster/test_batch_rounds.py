@@ -306,7 +306,7 @@ def overhear_writes(cluster: Cluster) -> set[tuple[bytes, bytes | None]]:
 
 async def on_disk(node: Node) -> tuple[object, ...]:
     """All that it has written; the sums beside its rows are those that the rows have."""
-    folder = node.engine.folder
+    folder = node.engine.directory
     sums = await HashTrees(PARTITIONS, {}).rebuild(node.engine)
     assert {leaf: total for leaf, total in folder.leaves.items() if total} == sums
     return folder.states, folder.displaced_writes, sums

@@ -27,10 +27,10 @@ async def with_damage(*node_ids: int) -> Cluster:
     for node_id in node_ids:
         cluster.network.treat(Fate.SILENT, Prepare, source=node_id)
         for key in DAMAGED:
-            cluster.nodes[node_id].engine.damage(key, "its checksum is wrong")
+            cluster.nodes[node_id].engine.corrupt_row(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
     for node_id in node_ids:
-        assert not set(DAMAGED) & cluster.nodes[node_id].engine.folder.states.keys(), "they are gone from the disk"
+        assert not set(DAMAGED) & cluster.nodes[node_id].engine.directory.states.keys(), "they are gone from the disk"
     return cluster
 
 

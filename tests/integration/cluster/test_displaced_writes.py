@@ -36,7 +36,7 @@ async def test_what_is_kept_aside_comes_back_under_its_own_origin_and_is_forgott
     assert read.record is not None
     assert (read.record.value, read.record.version) == (b"kept", record.version)
     await asyncio.sleep(INTERVAL_S)
-    assert cluster.nodes[1].engine.folder.displaced_writes == {}
+    assert cluster.nodes[1].engine.directory.displaced_writes == {}
     assert len(cluster.nodes[1].displaced_writes) == 0
 
 
@@ -147,7 +147,7 @@ async def test_a_merge_brings_along_the_replica_that_refused_although_a_majority
     await kept.wait()
     await asyncio.sleep(2 * INTERVAL_S)
     assert cluster.values_on_disk(b"key") == [b"value"] * 3
-    assert cluster.nodes[1].engine.folder.displaced_writes == {}
+    assert cluster.nodes[1].engine.directory.displaced_writes == {}
 
 
 async def test_the_oldest_that_is_kept_aside_is_known_by_partition() -> None:

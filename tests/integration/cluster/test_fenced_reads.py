@@ -125,12 +125,14 @@ async def test_to_read_again_under_the_same_fence_writes_nothing(at: int, is_the
     if is_there:
         await cluster.put(0, KEY, b"v", needed=3)
     assert (await record(cluster, at, fence=B)).fences == {"lock": 2}
-    states = [node.engine.folder.states[KEY] for node in cluster.nodes if KEY in node.engine.folder.states]
+    states = [node.engine.directory.states[KEY] for node in cluster.nodes if KEY in node.engine.directory.states]
     seen = count_accepts(cluster)
     for node_id in (at, *NODES):
         assert (await record(cluster, node_id, fence=B)).fences == {"lock": 2}
     assert not seen
-    assert [node.engine.folder.states[KEY] for node in cluster.nodes if KEY in node.engine.folder.states] == states
+    assert [
+        node.engine.directory.states[KEY] for node in cluster.nodes if KEY in node.engine.directory.states
+    ] == states
 
 
 async def test_after_a_while_it_costs_one_promise_and_then_nothing_again() -> None:
@@ -215,7 +217,7 @@ async def test_with_r_above_a_majority_so_many_replicas_remember_it() -> None:
 
 
 def fences(cluster: Cluster) -> Sequence[dict[str, int] | None]:
-    states = [node.engine.folder.states.get(KEY) for node in cluster.nodes]
+    states = [node.engine.directory.states.get(KEY) for node in cluster.nodes]
     return [state.record.fences if state is not None and state.record is not None else None for state in states]
 
 

@@ -61,7 +61,7 @@ async def grant(cluster: Cluster, lock: str, highest: int) -> None:
 
 
 def held(cluster: Cluster, key: bytes = KEY) -> list[Record | None]:
-    states = [node.engine.folder.states.get(key) for node in cluster.nodes]
+    states = [node.engine.directory.states.get(key) for node in cluster.nodes]
     return [state.record if state is not None else None for state in states]
 
 
@@ -73,11 +73,11 @@ def assert_trees_are_right(cluster: Cluster) -> None:
     """What is on disk of the hash trees, and in memory, is the sum of the rows."""
     for node in cluster.nodes:
         sums = Counter[int]()
-        for key, state in node.engine.folder.states.items():
+        for key, state in node.engine.directory.states.items():
             if (record := state.record) is not None:
                 sums[node.trees.leaf_of(key)] += digest(key, record.ballot, fences_digest(record.fences))
         expected = {leaf: total & (1 << 64) - 1 for leaf, total in sums.items()}
-        assert {leaf: total for leaf, total in node.engine.folder.leaves.items() if total} == expected
+        assert {leaf: total for leaf, total in node.engine.directory.leaves.items() if total} == expected
         assert all(node.trees.sum_of(leaf) == total for leaf, total in expected.items())
 
 
@@ -372,7 +372,7 @@ async def test_recovery_loses_no_fence(missed: int, forgets: int, is_older: bool
     cluster = await form()
     folder = None
     if is_older:
-        folder = deepcopy(cluster.nodes[forgets].engine.folder)
+        folder = deepcopy(cluster.nodes[forgets].engine.directory)
         folder.in_use = False
     await missed_by(cluster, missed)
     await cluster.end(forgets)
@@ -392,7 +392,7 @@ async def test_an_older_folder_keeps_the_fences_that_only_it_was_told_of() -> No
     record = held(cluster)[0]
     assert record is not None
     await plant(cluster, record.with_fences({"lock": 7}), [2])
-    folder = deepcopy(cluster.nodes[2].engine.folder)
+    folder = deepcopy(cluster.nodes[2].engine.directory)
     folder.in_use = False
     await cluster.put(0, b"another key", b"x", needed=3)
     await cluster.end(2)
@@ -406,10 +406,10 @@ async def test_a_damaged_record_comes_back_with_all_fences(damaged: int) -> None
     cluster = await form_cluster()
     await unequal(cluster)
     node = cluster.nodes[damaged]
-    row = node.engine.folder.number_of(KEY)
-    node.engine.damage(KEY, "its checksum is wrong")
+    row = node.engine.directory.number_of(KEY)
+    node.engine.corrupt_row(KEY, "its checksum is wrong")
     await node.state_loss.quarantine.handle_corrupt_rows([CorruptRow(row, KEY, "its checksum is wrong")])
-    await until(lambda: KEY not in node.replica.states.corrupt and KEY in node.engine.folder.states)
+    await until(lambda: KEY not in node.replica.states.corrupt and KEY in node.engine.directory.states)
     of_the_others = ({"lock": 5, "other": 3}, {"lock": 7, "other": 1}, {"lock": 7, "other": 3})
     assert fences(cluster)[damaged] == of_the_others[damaged]
     await asyncio.sleep(1)  # its leaf is summed up anew
@@ -427,7 +427,7 @@ async def test_leaves_that_are_summed_up_anew_have_the_fences_in_them() -> None:
     node.trees.set_sum(leaf, 4711)
     await node.replica.restorer.rebuild_leaf(leaf)
     assert_trees_are_right(cluster)
-    sums = {leaf: total for leaf, total in node.engine.folder.leaves.items() if total}
+    sums = {leaf: total for leaf, total in node.engine.directory.leaves.items() if total}
     assert await node.trees.rebuild(node.engine) == sums
 
 

@@ -12,13 +12,13 @@ from kvstore.cluster.model.requests import ListOk, NoDiskSpace, ReadOk, Replicas
 from kvstore.cluster.protocol.messages import Prepare, ReadRecord, RecordReply, Unhealthy
 from kvstore.cluster.recovery.startup_check import UNVERIFIED_FROM
 from tests.support.in_process_cluster import Cluster, Node, form_cluster, until
-from tests.support.memory_engine import MemoryFolder
+from tests.support.memory_engine import MemoryDirectory
 
 KEY = b"key"
 A_WHILE_S = 3.0
 
 
-async def started_without_room() -> tuple[Cluster, Node, MemoryFolder]:
+async def started_without_room() -> tuple[Cluster, Node, MemoryDirectory]:
     """n2 has started on its own folder, and nothing that it writes finds room."""
     cluster = await form_cluster()
     assert isinstance(await cluster.put(0, KEY, b"value", needed=3), WriteOk)

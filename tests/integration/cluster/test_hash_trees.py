@@ -123,7 +123,7 @@ async def test_rebuilding_goes_through_all_rows_and_forgets_what_was_there(monke
 def assert_sound(cluster: Cluster) -> None:
     """On each node the sums in memory and on disk are those of the rows on disk."""
     for node in cluster.nodes:
-        folder = node.engine.folder
+        folder = node.engine.directory
         rows = HashTrees(cluster.topology.partitions, {})
         for key, state in folder.states.items():
             change(rows, key, NONE, state.ballot)

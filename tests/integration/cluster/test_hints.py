@@ -68,13 +68,13 @@ def outsider_of(cluster: Cluster, key: bytes) -> int:
 
 def held(node: Node, key: bytes = KEY) -> Record | None:
     """What the node has on its disk."""
-    state = node.engine.folder.states.get(key)
+    state = node.engine.directory.states.get(key)
     return state.record if state is not None else None
 
 
 def hints_of(node: Node) -> list[tuple[bytes, bytes | None, tuple[int, ...], bool]]:
     """(key, value, targets, sole) of the hints on its disk, in order."""
-    folder = node.engine.folder
+    folder = node.engine.directory
     assert len(node.hints) == len(folder.hints)
     return [
         (hint.key, hint.record.value, hint.targets, hint.is_only_copy)
@@ -178,11 +178,11 @@ async def test_a_replica_that_seems_alive_and_to_which_the_link_broke_is_left_a_
 
 async def test_a_replica_that_is_alive_and_takes_no_writes_is_left_a_hint() -> None:
     cluster = await form_cluster()
-    cluster.nodes[2].engine.folder.bytes_free = 0
+    cluster.nodes[2].engine.directory.bytes_free = 0
     await asyncio.sleep(2)
     hinted(await cluster.put(0, KEY, b"value", level=Level.WEAK))
     assert hints_of(cluster.nodes[0]) == [(KEY, b"value", (2,), False)]
-    cluster.nodes[2].engine.folder.bytes_free = 1 << 40
+    cluster.nodes[2].engine.directory.bytes_free = 1 << 40
     await asyncio.sleep(2 + REPLAYED_S)
     assert cluster.values_on_disk(KEY) == [b"value"] * 3
 
@@ -367,7 +367,7 @@ async def test_an_eventual_write_that_is_refused_and_cant_be_merged_is_kept_asid
     await promise_to_others(cluster, key)
     written = hinted(await cluster.put(3, key, b"eventual", level=Level.EVENTUAL))
     assert (written.acks, written.replicas) == (1, ("n3",))
-    assert {record.value for record in outsider.engine.folder.displaced_writes.values()} == {b"weak", b"eventual"}
+    assert {record.value for record in outsider.engine.directory.displaced_writes.values()} == {b"weak", b"eventual"}
     assert hints_of(outsider) == []
     outsider.context.submit = hand_over
     await asyncio.sleep(REPLAYED_S)
@@ -375,7 +375,7 @@ async def test_an_eventual_write_that_is_refused_and_cant_be_merged_is_kept_asid
     assert isinstance(read, ReadOk)
     assert read.record is not None
     assert (read.record.value, read.record.version) == (b"eventual", written.version)
-    assert outsider.engine.folder.displaced_writes == {}
+    assert outsider.engine.directory.displaced_writes == {}
 
 
 async def test_an_eventual_write_that_a_record_from_a_wrong_clock_may_have_beaten_is_unknown() -> None:
@@ -413,13 +413,13 @@ async def test_hints_outlive_a_restart_of_their_keeper_and_their_numbers_go_on()
     cluster = await without(2)
     for number in range(3):
         hinted(await cluster.put(0, KEY, b"%d" % number, level=Level.WEAK))
-    before = set(cluster.nodes[0].engine.folder.hints)
+    before = set(cluster.nodes[0].engine.directory.hints)
     keeper = await cluster.begin(0, await cluster.end(0))
     leave(cluster, 2)
     await asyncio.sleep(2)
     assert (len(keeper.hints), keeper.hints.counts_by_target()) == (3, {2: 3})
     hinted(await cluster.put(0, KEY, b"last", level=Level.WEAK))
-    assert max(keeper.engine.folder.hints) > max(before)
+    assert max(keeper.engine.directory.hints) > max(before)
     accepts = Accepts(cluster.nodes[2])
     come_back(cluster)
     await asyncio.sleep(REPLAYED_S)
@@ -495,8 +495,8 @@ async def test_a_damaged_hint_is_dropped_and_stops_no_other(found: str) -> None:
     keeper = cluster.nodes[0]
     for key in (b"1", b"2", b"3"):
         hinted(await cluster.put(0, key, b"value", level=Level.WEAK))
-    rotten = sorted(keeper.engine.folder.hints)[1]
-    keeper.engine.folder.damaged_hints[rotten] = "damaged for a test"
+    rotten = sorted(keeper.engine.directory.hints)[1]
+    keeper.engine.directory.corrupt_hints[rotten] = "damaged for a test"
     if found == "at the start":
         keeper = await cluster.begin(0, await cluster.end(0))
         assert len(keeper.hints) == 2
@@ -517,7 +517,7 @@ async def test_a_hint_that_is_superseded_is_done_with() -> None:
     await asyncio.sleep(REPLAYED_S)
     assert cluster.values_on_disk(KEY)[2] == b"newer"
     assert hints_of(cluster.nodes[0]) == []
-    assert cluster.nodes[0].engine.folder.displaced_writes == {}
+    assert cluster.nodes[0].engine.directory.displaced_writes == {}
     assert len(cluster.nodes[0].displaced_writes) == 0
 
 
@@ -534,7 +534,7 @@ async def test_a_hint_that_a_promise_refuses_is_merged() -> None:
     assert (record.value, record.version) == (b"value", written.version)
     assert record.ballot > written.version + ONE_HOUR / 2, "no accept went past the promise"
     assert hints_of(cluster.nodes[0]) == []
-    assert cluster.nodes[0].engine.folder.displaced_writes == {}
+    assert cluster.nodes[0].engine.directory.displaced_writes == {}
 
 
 async def test_a_hint_steps_back_where_a_strong_proposer_is_at_work() -> None:
@@ -549,7 +549,7 @@ async def test_a_hint_steps_back_where_a_strong_proposer_is_at_work() -> None:
     come_back(cluster)
     await asyncio.sleep(REPLAYED_S)
     assert held(target) is None
-    assert len(keeper.engine.folder.displaced_writes) == 1
+    assert len(keeper.engine.directory.displaced_writes) == 1
 
 
 async def test_a_target_that_returns_while_its_hint_is_on_its_way_to_the_disk_gets_it() -> None:
@@ -591,7 +591,7 @@ async def test_a_hint_is_never_gone_before_it_is_kept_aside() -> None:
         None,
         written.version,
     )
-    assert list(keeper.engine.folder.displaced_writes) == [(KEY, written.version)]
+    assert list(keeper.engine.directory.displaced_writes) == [(KEY, written.version)]
 
 
 async def test_a_hint_older_than_a_floor_is_dropped() -> None:
@@ -711,7 +711,7 @@ async def test_what_is_kept_aside_counts_at_the_bound_and_is_not_dropped() -> No
         await kept.wait()
     refused = await cluster.put(outsider.node_id, key, b"x", level=Level.EVENTUAL)
     assert isinstance(refused, ReplicasUnavailable)
-    assert len(outsider.engine.folder.displaced_writes) == 2
+    assert len(outsider.engine.directory.displaced_writes) == 2
 
 
 async def test_without_room_a_refused_write_is_not_kept_aside_and_nobody_calls_it_written() -> None:
@@ -723,7 +723,7 @@ async def test_without_room_a_refused_write_is_not_kept_aside_and_nobody_calls_i
     for level in (Level.WEAK, Level.EVENTUAL):
         await promise_to_others(cluster, key)
         assert isinstance(await cluster.put(3, key, b"value", level=level, timeout_s=1), ReplicasUnavailable | Unknown)
-    assert outsider.engine.folder.displaced_writes == {}
+    assert outsider.engine.directory.displaced_writes == {}
 
 
 # -- what floors and people ask ----------------------------------------------------------------------------------------

@@ -28,7 +28,7 @@ from kvstore.cluster.protocol.lock_messages import LockAcquire, LockConfirm, Loc
 from tests.integration.cluster.lock_clients import Connection, Locker, lock_led_by
 from tests.integration.cluster.lock_schedules import Violation, run_schedule
 from tests.support.in_process_cluster import TURN_S, Cluster, Fate, form_cluster, until
-from tests.support.memory_engine import MemoryFolder
+from tests.support.memory_engine import MemoryDirectory
 
 LEASES_S = 60.0
 SEEDS = 4
@@ -544,7 +544,7 @@ async def test_a_rule_that_is_left_out_is_missed(
 
 def state_of(cluster: Cluster, lock: str) -> LockState:
     """What the newest replica has on disk."""
-    folders: list[MemoryFolder] = [node.engine.folder for node in cluster.nodes]
+    folders: list[MemoryDirectory] = [node.engine.directory for node in cluster.nodes]
     states = [folder.states[lock_key(lock)] for folder in folders if lock_key(lock) in folder.states]
     records = [state.record for state in states if state.record is not None]
     return decode(max(records, key=lambda record: record.version).value) if records else LockState()

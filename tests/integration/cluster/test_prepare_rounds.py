@@ -201,7 +201,7 @@ async def test_no_replica_promises_before_it_is_on_its_disk() -> None:
     cluster.nodes[1].disk.set()
     await asyncio.sleep(0.5)
     assert replies == [PromisedMany([])]
-    state = cluster.nodes[1].engine.folder.states.get(key)
+    state = cluster.nodes[1].engine.directory.states.get(key)
     assert state is not None
     assert state.promised == ballot
 

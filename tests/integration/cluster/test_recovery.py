@@ -34,7 +34,7 @@ from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.engine import CorruptRow, DataDirectoryCorrupt, ScrubPage
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import MANY_KEYS, Cluster, Fate, Node, form_cluster, until
-from tests.support.memory_engine import MemoryEngine, MemoryFolder
+from tests.support.memory_engine import MemoryDirectory, MemoryEngine
 from tests.support.virtual_time import WALL_START_MS
 
 BARS = HealthFlag.UNVERIFIED | HealthFlag.RECOVERING
@@ -54,15 +54,15 @@ async def wiped(cluster: Cluster, node_id: int) -> Node:
     return await cluster.begin(node_id)
 
 
-def copied(node: Node) -> MemoryFolder:
+def copied(node: Node) -> MemoryDirectory:
     """The folder as it is on disk now, for another start."""
-    copy = deepcopy(node.engine.folder)
+    copy = deepcopy(node.engine.directory)
     copy.in_use = False
     return copy
 
 
 def records(node: Node) -> dict[bytes, Record]:
-    return {key: state.record for key, state in node.engine.folder.states.items() if state.record is not None}
+    return {key: state.record for key, state in node.engine.directory.states.items() if state.record is not None}
 
 
 def assert_trees_are_right(node: Node) -> None:
@@ -71,7 +71,7 @@ def assert_trees_are_right(node: Node) -> None:
     for key, record in records(node).items():
         sums[node.trees.leaf_of(key)] += digest(key, record.ballot)
     expected = {leaf: total & (1 << 64) - 1 for leaf, total in sums.items()}
-    assert {leaf: total for leaf, total in node.engine.folder.leaves.items() if total} == expected
+    assert {leaf: total for leaf, total in node.engine.directory.leaves.items() if total} == expected
     assert all(node.trees.sum_of(leaf) == total for leaf, total in expected.items())
 
 
@@ -179,7 +179,7 @@ async def test_an_empty_folder_is_filled_before_it_votes() -> None:
     assert_equal(cluster)
     assert (await cluster.get(2, KEYS[3], level=Level.EVENTUAL)).record.value == b"first 3"  # type: ignore[union-attr]
     assert isinstance(await cluster.put(2, KEYS[1], b"with all three", needed=3), WriteOk)
-    assert node.engine.folder.metadata[RECOVERY] == b""
+    assert node.engine.directory.metadata[RECOVERY] == b""
 
 
 async def test_an_older_folder_gets_what_it_missed_and_keeps_what_only_it_has() -> None:
@@ -472,7 +472,7 @@ async def test_what_a_floor_covers_does_not_come_back_with_an_old_folder() -> No
         assert isinstance(await cluster.ask(node_id, Accept(gone, deletion, NONE)), Accepted)
         _, ticket = await node.replica.partitions.purge(partition, floor, 0)
         await node.commits.wait(ticket)
-        assert gone not in node.engine.folder.states
+        assert gone not in node.engine.directory.states
         node.state_loss.peers.note_commit_sequence(2, cluster.nodes[2].state_loss.boot_id, old.commit_sequence + 1)
     node = await cluster.begin(2, old)
     await until(lambda: node.health.flags & HealthFlag.RECOVERING)
@@ -510,7 +510,7 @@ async def test_a_record_found_damaged_when_it_is_read_becomes_whole_and_nobody_s
     key = next(key for key in KEYS[1:] if cluster.topology.replicas_of(key)[0] == 0)
     value = records(cluster.nodes[0])[key].value
     folder = await cluster.end(2)
-    folder.damaged[key] = "its checksum is wrong"
+    folder.corrupt_rows[key] = "its checksum is wrong"
     node = await cluster.begin(2, folder)
     await recovered(node)
     cluster.network.treat(Fate.SILENT, Prepare, source=2)
@@ -527,7 +527,7 @@ async def test_a_record_found_damaged_when_it_is_read_becomes_whole_and_nobody_s
     assert isinstance(held, RecordReply)
     assert held.record is not None
     assert held.record.value == b"without it"
-    assert folder.damaged == {}
+    assert folder.corrupt_rows == {}
     await asyncio.sleep(A_WHILE_S)
     assert_equal(cluster)
 
@@ -536,9 +536,9 @@ async def test_a_record_that_rots_unread_is_found_by_the_scrub() -> None:
     cluster = await filled()
     node = cluster.nodes[2]
     key = KEYS[5]
-    node.engine.damage(key, "its checksum is wrong")
+    node.engine.corrupt_row(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
-    assert node.engine.folder.damaged == {}
+    assert node.engine.directory.corrupt_rows == {}
     assert node.replica.states.corrupt == {}
     assert_equal(cluster)
     assert node.state_loss.scrubber.rows >= len(KEYS)
@@ -549,16 +549,16 @@ async def test_a_record_that_was_removed_is_not_taken_for_an_absence_after_a_res
     node = cluster.nodes[2]
     key = KEYS[5]
     cluster.network.treat(Fate.SILENT, Prepare, source=2)
-    node.engine.damage(key, "its checksum is wrong")
+    node.engine.corrupt_row(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
-    assert key not in node.engine.folder.states
+    assert key not in node.engine.directory.states
     assert isinstance(await cluster.ask(2, ReadRecord(key, value=True)), Unhealthy)  # though it was in memory
     folder = await cluster.end(2)
     node = await cluster.begin(2, folder)
     await recovered(node)
     assert isinstance(await cluster.ask(2, ReadRecord(key, value=True)), Unhealthy)
     cluster.network.heal()
-    await until(lambda: key in node.engine.folder.states)
+    await until(lambda: key in node.engine.directory.states)
     await asyncio.sleep(A_WHILE_S)
     assert_equal(cluster)
     folder = await cluster.end(2)
@@ -573,7 +573,7 @@ async def test_the_promise_that_rotted_with_a_record_is_kept() -> None:
     older = cluster.nodes[0].ballots.next_ballot()
     newer = cluster.nodes[1].ballots.next_ballot(older)
     assert isinstance(await cluster.ask(2, Prepare(key, newer)), Promised)
-    node.engine.damage(key, "its checksum is wrong")
+    node.engine.corrupt_row(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
     assert node.replica.states.corrupt == {}
     assert isinstance(await cluster.ask(2, Accept(key, Record(older, older, False, b"x"), NONE)), Refused)
@@ -582,10 +582,10 @@ async def test_the_promise_that_rotted_with_a_record_is_kept() -> None:
 async def test_a_row_that_lost_its_key_sends_the_whole_node_into_recovery() -> None:
     cluster = await filled()
     node = cluster.nodes[2]
-    states = node.engine.folder.states
+    states = node.engine.directory.states
     states[b"rotten"] = states.pop(KEYS[5])
-    node.engine.damage(b"rotten", "its checksum is wrong")
-    row = node.engine.folder.number_of(b"rotten")
+    node.engine.corrupt_row(b"rotten", "its checksum is wrong")
+    row = node.engine.directory.number_of(b"rotten")
 
     async def scrub(after: int, limit: int) -> object:
         return ScrubPage(1, [CorruptRow(row, None, "its key has rotted")] if b"rotten" in states else [], None)
@@ -638,7 +638,7 @@ async def test_a_damaged_record_is_settled_above_what_it_may_have_promised() -> 
     cluster.nodes[1].ballots.absorb(ahead)
     assert isinstance(await cluster.ask(2, Prepare(key, ahead)), Promised)
     folder = await cluster.end(2)
-    folder.damaged[key] = "its checksum is wrong"
+    folder.corrupt_rows[key] = "its checksum is wrong"
     node = await cluster.begin(2, folder)
     await recovered(node)
     assert isinstance(await cluster.ask(2, ReadRecord(key, value=True)), Unhealthy)
@@ -652,7 +652,7 @@ async def test_what_recovers_keeps_the_promises_that_it_gave_for_the_whole_parti
     node = cluster.nodes[2]
     key = KEYS[5]
     cluster.network.treat(Fate.SILENT, Prepare, source=2)
-    node.engine.damage(key, "its checksum is wrong")
+    node.engine.corrupt_row(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
     promised = cluster.nodes[1].ballots.next_ballot() + (3_600_000 << 22)
     granted = await cluster.ask(2, RaisePromise(node.trees.partition_of(key), promised))  # type: ignore[arg-type]
@@ -695,7 +695,7 @@ async def test_a_row_that_is_written_anew_at_this_moment_is_left_to_that() -> No
     cluster = await filled()
     node = cluster.nodes[2]
     key = KEYS[5]
-    node.engine.damage(key, "its checksum is wrong")
+    node.engine.corrupt_row(key, "its checksum is wrong")
     node.disk.clear()
     accepting = asyncio.create_task(cluster.ask(2, Prepare(key, cluster.nodes[1].ballots.next_ballot())))
     await asyncio.sleep(A_WHILE_S)
@@ -704,4 +704,4 @@ async def test_a_row_that_is_written_anew_at_this_moment_is_left_to_that() -> No
     node.disk.set()
     assert isinstance(await accepting, Promised)
     await node.state_loss.scrubber.sweep()
-    assert node.engine.folder.damaged == {}
+    assert node.engine.directory.corrupt_rows == {}

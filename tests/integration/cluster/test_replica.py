@@ -87,7 +87,7 @@ async def test_a_weak_record_that_is_pushed_out_is_kept_aside_before_the_answer(
     strong = _record(cluster, 0, b"strong")
     await cluster.ask(0, Accept(KEY, weak, NONE))
     assert await cluster.ask(0, Accept(KEY, strong, NONE)) == Accepted(False)
-    assert cluster.nodes[0].engine.folder.displaced_writes == {(KEY, weak.version): weak}
+    assert cluster.nodes[0].engine.directory.displaced_writes == {(KEY, weak.version): weak}
 
 
 async def test_what_is_restored_replaces_what_left_memory_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,9 +110,9 @@ async def test_what_is_restored_replaces_what_left_memory_meanwhile(monkeypatch:
 
     monkeypatch.setattr(node.engine, "load", load_while_others_read)
     await node.commits.wait(await node.replica.restorer.restore({KEY: settled, b"missing": None}, settled.ballot))
-    assert node.engine.folder.displaced_writes == {(KEY, weak.version): weak}
+    assert node.engine.directory.displaced_writes == {(KEY, weak.version): weak}
     leaf = node.trees.leaf_of(KEY)
-    assert node.trees.sum_of(leaf) == node.engine.folder.leaves[leaf] == digest(KEY, settled.ballot)
+    assert node.trees.sum_of(leaf) == node.engine.directory.leaves[leaf] == digest(KEY, settled.ballot)
 
 
 @pytest.mark.parametrize("is_held_by_others", [False, True])
@@ -126,8 +126,8 @@ async def test_a_row_that_was_only_lost_is_not_thrown_away_with_what_is_restored
     await cluster.ask(0, Accept(KEY, weak, NONE))
     node.replica.states.mark_corrupt(KEY, "its index entry has rotted")
     await node.commits.wait(await node.replica.restorer.restore({KEY: settled}, newer.ballot))
-    assert node.engine.folder.states[KEY] == ReplicaState(newer.ballot, newer if is_held_by_others else weak)
-    assert node.engine.folder.displaced_writes == ({(KEY, weak.version): weak} if is_held_by_others else {})
+    assert node.engine.directory.states[KEY] == ReplicaState(newer.ballot, newer if is_held_by_others else weak)
+    assert node.engine.directory.displaced_writes == ({(KEY, weak.version): weak} if is_held_by_others else {})
     assert KEY not in node.replica.states.corrupt
 
 
@@ -197,7 +197,7 @@ async def test_a_damaged_record_takes_part_in_nothing() -> None:
     cluster = await form_cluster()
     await cluster.put(0, KEY, b"value")
     cluster.nodes[0].replica.states.cache.remove(KEY)
-    cluster.nodes[0].engine.damage(KEY, "the checksum does not match")
+    cluster.nodes[0].engine.corrupt_row(KEY, "the checksum does not match")
     for request in (ReadRecord(KEY, value=True), Prepare(KEY, cluster.nodes[1].ballots.next_ballot())):
         assert isinstance(await cluster.ask(0, request), Unhealthy)
     assert type(await cluster.put(1, KEY, b"value")).__name__ == "WriteOk"
@@ -300,7 +300,7 @@ async def test_purging_in_the_midst_of_everything_forgets_nothing(seed: int, mon
     random = Random(seed)
     cluster = await form_cluster(1, replicas=1, partitions=2)
     node = cluster.nodes[0]
-    folder = node.engine.folder
+    folder = node.engine.directory
     replica = node.replica
     monkeypatch.setattr(replica.states.cache, "_bytes_max", random.choice([1, 4 * ENTRY_OVERHEAD_BYTES, 1 << 20]))
     for name in ("load", "purgeable"):

@@ -20,7 +20,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.simulation.fault_injector import commits_heard
 from tests.support.in_process_cluster import Cluster, Fate, Node, form_cluster, until
-from tests.support.memory_engine import MemoryFolder
+from tests.support.memory_engine import MemoryDirectory
 
 BARS = HealthFlag.UNVERIFIED | HealthFlag.RECOVERING
 LONG_S = 5.0
@@ -329,13 +329,13 @@ async def test_an_ordinary_restart_is_whole_however_much_it_said_of_itself() -> 
             await cluster.put(0, b"key-%d" % number, b"again", needed=3)
         await asyncio.sleep(LONG_S)
         assert not node.health.flags
-        assert "recovery" not in node.engine.folder.metadata
+        assert "recovery" not in node.engine.directory.metadata
 
 
 async def test_what_an_unverified_run_commits_does_not_hide_that_the_folder_is_old() -> None:
     """Else a node that is started several times in vain would get past what others remember."""
     cluster = await form_cluster()
-    old = deepcopy(cluster.nodes[2].engine.folder)
+    old = deepcopy(cluster.nodes[2].engine.directory)
     old.in_use = False
     for number in range(10):
         await cluster.put(0, b"key-%d" % number, b"value", needed=3)
@@ -355,7 +355,7 @@ async def test_what_an_unverified_run_commits_does_not_hide_that_the_folder_is_o
 
 async def test_a_contradiction_that_comes_after_the_majority_bars_the_node_at_once() -> None:
     cluster = await form_cluster(5, replicas=5)
-    old = deepcopy(cluster.nodes[4].engine.folder)
+    old = deepcopy(cluster.nodes[4].engine.directory)
     old.in_use = False
     await cluster.end(4)
     for node_id in (0, 1):  # these two have forgotten it
@@ -392,7 +392,7 @@ async def test_two_processes_on_copies_of_one_folder_are_noticed() -> None:
     """The copy begins with the sequence that is remembered; the first one hears that another came after it."""
     cluster = await form_cluster()
     first = cluster.nodes[2]
-    copy = deepcopy(first.engine.folder)
+    copy = deepcopy(first.engine.directory)
     copy.in_use = False
     await cluster.add(2, folder=copy)
     await cluster.nodes[2].load()
@@ -407,13 +407,13 @@ async def test_what_is_remembered_is_on_disk_and_idle_nodes_come_to_rest() -> No
         await cluster.put(0, b"key-%d" % number, b"value", needed=3)
     await asyncio.sleep(3 * PERSIST_CHECK_S)
     for node in cluster.nodes:
-        written = PeerHistory(node.engine.folder.metadata[PEERS])
+        written = PeerHistory(node.engine.directory.metadata[PEERS])
         for other in cluster.nodes:
             if other is not node:
                 assert commits_heard(written, other.node_id) > other.engine.commit_sequence - 2 * PERSIST_AFTER_COMMITS
-    before = [node.engine.folder.metadata[PEERS] for node in cluster.nodes]
+    before = [node.engine.directory.metadata[PEERS] for node in cluster.nodes]
     await asyncio.sleep(600)
-    assert [node.engine.folder.metadata[PEERS] for node in cluster.nodes] == before
+    assert [node.engine.directory.metadata[PEERS] for node in cluster.nodes] == before
 
 
 async def test_one_that_goes_away_is_written_down() -> None:
@@ -423,7 +423,7 @@ async def test_one_that_goes_away_is_written_down() -> None:
     highest = cluster.nodes[2].engine.commit_sequence
     await cluster.end(2)
     await asyncio.sleep(2 * PERSIST_CHECK_S)
-    assert commits_heard(PeerHistory(cluster.nodes[0].engine.folder.metadata[PEERS]), 2) >= highest
+    assert commits_heard(PeerHistory(cluster.nodes[0].engine.directory.metadata[PEERS]), 2) >= highest
 
 
 async def test_every_acknowledgement_is_covered_by_what_is_remembered() -> None:
@@ -448,9 +448,9 @@ async def test_a_single_member_verifies_itself() -> None:
 # -- a folder that is lost soon after it was new -----------------------------------------------------------------
 
 
-async def killed(cluster: Cluster, node_id: int) -> MemoryFolder:
+async def killed(cluster: Cluster, node_id: int) -> MemoryDirectory:
     """Kill -9: the folder with what is committed at this moment, and nothing of what was about to be."""
-    folder = deepcopy(cluster.nodes[node_id].engine.folder)
+    folder = deepcopy(cluster.nodes[node_id].engine.directory)
     folder.in_use = False
     await cluster.end(node_id)
     return folder

@@ -54,7 +54,7 @@ async def put(cluster: Cluster, at: int, key: bytes, value: bytes, *, level: Lev
 
 def held(cluster: Cluster, key: bytes) -> list[bool]:
     """Whether each node has a row of the key on disk."""
-    return [key in node.engine.folder.states for node in cluster.nodes]
+    return [key in node.engine.directory.states for node in cluster.nodes]
 
 
 def partition_of(cluster: Cluster, key: bytes) -> int:
@@ -86,7 +86,7 @@ def old_floor(cluster: Cluster, node: int = 0) -> int:
 async def purged_key(cluster: Cluster, key: bytes = b"key") -> tuple[Record, int]:
     """A key that held a value, was deleted, and is purged; its old record, and the version of the deletion."""
     await put(cluster, 0, key, b"old")
-    state = cluster.nodes[0].engine.folder.states[key]
+    state = cluster.nodes[0].engine.directory.states[key]
     assert state.record is not None
     deletion = await delete(cluster, 1, key)
     await asyncio.sleep(LONG_AFTER_S)
@@ -112,7 +112,7 @@ async def test_a_deleted_key_leaves_nothing_behind_and_its_neighbours_everything
     assert cluster.values_on_disk(neighbour) == [b"stays"] * 3
     assert [node.gc_participant.purged for node in cluster.nodes] == [1, 1, 1]
     assert await is_absent(cluster, b"key")
-    leaves = [node.engine.folder.leaves.get(node.trees.leaf_of(b"key"), 0) for node in cluster.nodes]
+    leaves = [node.engine.directory.leaves.get(node.trees.leaf_of(b"key"), 0) for node in cluster.nodes]
     assert len(set(leaves)) == 1
     assert await put(cluster, 2, b"key", b"new") > max(floors(cluster, b"key"))
     assert cluster.values_on_disk(b"key") == [b"new"] * 3
@@ -288,11 +288,11 @@ async def test_a_member_that_holds_no_replica_holds_it_back_too() -> None:
     await delete(cluster, 3, key)
     cluster.network.cut_off(3)
     await asyncio.sleep(LONG_AFTER_S)
-    assert key in cluster.nodes[0].engine.folder.states
+    assert key in cluster.nodes[0].engine.directory.states
     assert "n3" in why(cluster, key)
     cluster.network.rejoin(3)
     await asyncio.sleep(2 * PASS_INTERVAL_S)
-    assert key not in cluster.nodes[0].engine.folder.states
+    assert key not in cluster.nodes[0].engine.directory.states
 
 
 async def test_a_replica_that_merely_missed_a_value_holds_it_back() -> None:
@@ -521,7 +521,7 @@ async def test_a_gate_is_answered_once_no_ballot_below_it_can_be_given_out_any_m
     ahead = ballot_of(node.ballots.now_ms() - 1, 0, 0)
     assert isinstance(await cluster.ask(1, RaiseBarrier(0, ahead)), BarrierReply)
     assert node.ballots.next_ballot() > ahead
-    assert int(node.engine.folder.metadata["clock_ceiling_ms"]) > unix_ms_of(ahead)
+    assert int(node.engine.directory.metadata["clock_ceiling_ms"]) > unix_ms_of(ahead)
 
 
 async def test_a_floor_ahead_of_the_clock_is_none() -> None:
@@ -561,7 +561,7 @@ async def test_a_value_that_is_written_while_its_tombstone_is_being_purged_stays
     node.engine.load = and_meanwhile  # type: ignore[method-assign]
     reply = await cluster.ask(1, Purge(partition, floor))
     assert isinstance(reply, Purged)
-    state = node.engine.folder.states[b"key"]
+    state = node.engine.directory.states[b"key"]
     assert state.record is not None
     assert state.record.value == b"new"
 
@@ -617,7 +617,7 @@ async def test_an_old_copy_of_a_folder_brings_nothing_back() -> None:
     """Its node remembers the value and not the deletion. It is known to have forgotten, and learns the floor."""
     cluster = await form_cluster(anti_entropy_interval_s=5.0)
     await put(cluster, 0, b"key", b"old")
-    copy = deepcopy(cluster.nodes[1].engine.folder)
+    copy = deepcopy(cluster.nodes[1].engine.directory)
     copy.in_use = False
     await delete(cluster, 0, b"key")
     await asyncio.sleep(LONG_AFTER_S)

@@ -358,7 +358,7 @@ async def test_what_was_acknowledged_with_a_wrong_clock_before_anybody_could_tel
 @asynccontextmanager
 async def full(cluster: Cluster, node_id: int, free: int = RESERVE_BYTES - 1) -> AsyncIterator[None]:
     """The disk of that node has only so much room left."""
-    folder = cluster.nodes[node_id].engine.folder
+    folder = cluster.nodes[node_id].engine.directory
     folder.bytes_free = free
     await asyncio.sleep(2 * INTERVAL_S + SOON_S)
     yield
@@ -407,7 +407,7 @@ async def test_a_write_is_done_while_two_nodes_take_each_other_for_its_primary(k
     cluster.nodes[third].health.on_healthy()
     await asyncio.sleep(HEARTBEAT_INTERVAL_S)
     cluster.network.treat(Fate.LOST, Heartbeat)
-    first.engine.folder.bytes_free = RESERVE_BYTES - 1
+    first.engine.directory.bytes_free = RESERVE_BYTES - 1
     await until(lambda: first.health.flags)
     assert isinstance(await cluster.put(0, key, None, condition=Condition(kind, written.version)), WriteOk)
     assert first.coordinator.forwarded <= REDIRECTS_MAX
@@ -435,7 +435,7 @@ async def test_deletions_and_locks_go_on_where_disks_are_full(are_full: list[int
     holder = Locker(cluster, "holder")
     assert isinstance(await holder.acquire(0, "job"), LockGranted)
     for node_id in are_full:
-        cluster.nodes[node_id].engine.folder.bytes_free = RESERVE_BYTES - 1
+        cluster.nodes[node_id].engine.directory.bytes_free = RESERVE_BYTES - 1
     await asyncio.sleep(2 * INTERVAL_S + SOON_S)
     for at, level in enumerate(LEVELS):
         deleted = await cluster.put(at, keys[at], None, level=level, needed=3)
@@ -473,7 +473,7 @@ async def test_a_node_with_a_full_disk_proposes_nothing() -> None:
     key = cluster.key_led_by(0)
     await soon()
     cluster.network.treat(Fate.SILENT, Heartbeat)  # nobody hears of it
-    cluster.nodes[0].engine.folder.bytes_free = 0
+    cluster.nodes[0].engine.directory.bytes_free = 0
     await asyncio.sleep(2 * INTERVAL_S)
     written = await cluster.put(1, key, b"through the next", needed=2)
     assert isinstance(written, WriteOk)
@@ -485,13 +485,13 @@ async def test_a_disk_at_the_edge_does_not_flap() -> None:
     cluster = await form_cluster()
     node = cluster.nodes[0]
     async with full(cluster, 0):
-        node.engine.folder.bytes_free = int(RESERVE_BYTES * RESUME_FACTOR) - 1
+        node.engine.directory.bytes_free = int(RESERVE_BYTES * RESUME_FACTOR) - 1
         await asyncio.sleep(2 * INTERVAL_S)
         assert node.health.flags == HealthFlag.READ_ONLY
-        node.engine.folder.bytes_free = int(RESERVE_BYTES * RESUME_FACTOR)
+        node.engine.directory.bytes_free = int(RESERVE_BYTES * RESUME_FACTOR)
         await asyncio.sleep(2 * INTERVAL_S)
         assert not node.health.flags
-        node.engine.folder.bytes_free = RESERVE_BYTES
+        node.engine.directory.bytes_free = RESERVE_BYTES
         await asyncio.sleep(2 * INTERVAL_S)
         assert not node.health.flags
 
@@ -500,11 +500,11 @@ async def test_a_small_disk_keeps_a_twentieth() -> None:
     cluster = await form_cluster()
     node = cluster.nodes[0]
     total = 20 << 20
-    node.engine.folder.bytes_total = total
-    node.engine.folder.bytes_free = total // 20
+    node.engine.directory.bytes_total = total
+    node.engine.directory.bytes_free = total // 20
     await asyncio.sleep(2 * INTERVAL_S)
     assert not node.health.flags
-    node.engine.folder.bytes_free = total // 20 - 1
+    node.engine.directory.bytes_free = total // 20 - 1
     await asyncio.sleep(2 * INTERVAL_S)
     assert node.health.flags == HealthFlag.READ_ONLY
 
@@ -515,7 +515,7 @@ async def test_a_disk_without_any_room_ends_nothing(reserve_bytes: int) -> None:
     cluster = await form_cluster()
     cluster.nodes[0].disk_monitor.reserve_bytes = reserve_bytes
     await cluster.put(0, KEY, b"before", needed=3)
-    folder = cluster.nodes[0].engine.folder
+    folder = cluster.nodes[0].engine.directory
     folder.bytes_free = 0
     written = asyncio.ensure_future(cluster.put(1, KEY, b"during", needed=3))
     await asyncio.sleep(4 * INTERVAL_S)

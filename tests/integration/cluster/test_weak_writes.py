@@ -97,7 +97,7 @@ async def test_what_was_refused_and_not_merged_is_kept_aside() -> None:
     outsider.context.submit = _no_room
     outcome = await cluster.put(3, key, b"refused", level=Level.WEAK, timeout_s=1)
     assert isinstance(outcome, Unknown)
-    assert [record.value for record in outsider.engine.folder.displaced_writes.values()] == [b"refused"]
+    assert [record.value for record in outsider.engine.directory.displaced_writes.values()] == [b"refused"]
 
 
 async def test_a_write_renews_its_key_once_at_a_time() -> None:

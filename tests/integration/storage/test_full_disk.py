@@ -15,7 +15,7 @@ from kvstore.storage.engine import StorageBatch
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import SqliteEngine
-from tests.integration.storage.test_durability import ROOT
+from tests.support.repository import ROOT
 
 MOUNT = 'mount -t tmpfs -o size=$1 none "$2" || exit 77; '
 CHILD = '"$3" -m tests.integration.storage.children '

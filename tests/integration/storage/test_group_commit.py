@@ -170,7 +170,7 @@ async def test_nobody_is_called_before_the_commit_and_all_are_in_order(disk: Dis
 async def test_a_callback_sees_its_state_on_disk(disk: Disk, commits: GroupCommit) -> None:
     seen: list[bool] = []
     ticket = commits.put(b"a", state(1))
-    commits.on_durable(ticket, lambda: seen.append(disk.engine.folder.states == {b"a": state(1)}))
+    commits.on_durable(ticket, lambda: seen.append(disk.engine.directory.states == {b"a": state(1)}))
     await commits.wait(ticket)
     assert seen == [True]
 
@@ -183,7 +183,7 @@ async def test_a_callback_may_put_more(disk: Disk, commits: GroupCommit) -> None
 
     commits.on_durable(commits.put(b"a", state(1)), again)
     await asyncio.wait_for(done.wait(), 5)
-    assert disk.engine.folder.states == {b"a": state(1), b"b": state(2)}
+    assert disk.engine.directory.states == {b"a": state(1), b"b": state(2)}
 
 
 async def test_a_callback_that_fails_stops_no_other(commits: GroupCommit) -> None:
@@ -235,7 +235,7 @@ async def test_stopping_commits_all_that_was_put(disk: Disk, commits: GroupCommi
     disk.let_go()
     await stopping
     await commits.stop()
-    assert disk.engine.folder.states == {b"a": state(1), b"b": state(2), b"c": state(3)}
+    assert disk.engine.directory.states == {b"a": state(1), b"b": state(2), b"c": state(3)}
     assert commits.backlog == 0
 
 
@@ -281,14 +281,14 @@ async def test_a_waiter_that_is_cancelled_undoes_nothing(disk: Disk, commits: Gr
     await turns()
     disk.let_go()
     await commits.wait(ticket)
-    assert disk.engine.folder.states == {b"a": state(1)}
+    assert disk.engine.directory.states == {b"a": state(1)}
 
 
 async def test_a_full_disk_holds_everything_back_in_order_until_there_is_room(
     disk: Disk, commits: GroupCommit, monkeypatch: pytest.MonkeyPatch, failures: list[BaseException]
 ) -> None:
     monkeypatch.setattr(group_commit, "RETRY_S", 0)
-    folder = disk.engine.folder
+    folder = disk.engine.directory
     await commits.wait(commits.put(b"before", state(1)))
     folder.bytes_free = 0
     called: list[int] = []
@@ -315,7 +315,7 @@ async def test_stopping_while_the_disk_is_full_ends_and_tells_those_who_wait(
     disk: Disk, commits: GroupCommit, monkeypatch: pytest.MonkeyPatch, failures: list[BaseException]
 ) -> None:
     monkeypatch.setattr(group_commit, "RETRY_S", 0)
-    disk.engine.folder.bytes_free = 0
+    disk.engine.directory.bytes_free = 0
     called: list[int] = []
     first = commits.put(b"a", state(1))
     commits.on_durable(first, lambda: called.append(1))
@@ -329,32 +329,32 @@ async def test_stopping_while_the_disk_is_full_ends_and_tells_those_who_wait(
             await waiter
     with pytest.raises(OutOfDiskSpace):
         await commits.wait(first)
-    disk.engine.folder.bytes_free = 1
+    disk.engine.directory.bytes_free = 1
     await turns(20)
-    assert (called, failures, disk.engine.folder.states) == ([], [], {})
+    assert (called, failures, disk.engine.directory.states) == ([], [], {})
 
 
 async def test_stopping_while_the_disk_is_full_writes_what_it_can_if_room_comes_in_time(
     disk: Disk, commits: GroupCommit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_commit, "RETRY_S", 0)
-    disk.engine.folder.bytes_free = 0
+    disk.engine.directory.bytes_free = 0
     commits.put(b"a", state(1))
     await until(lambda: commits.blocked_by is not None)
-    disk.engine.folder.bytes_free = 1
+    disk.engine.directory.bytes_free = 1
     await commits.stop()
-    assert disk.engine.folder.states == {b"a": state(1)}
+    assert disk.engine.directory.states == {b"a": state(1)}
 
 
 async def test_a_commit_that_fails_behind_a_full_disk_is_a_failure(
     disk: Disk, commits: GroupCommit, monkeypatch: pytest.MonkeyPatch, failures: list[BaseException]
 ) -> None:
     monkeypatch.setattr(group_commit, "RETRY_S", 0)
-    disk.engine.folder.bytes_free = 0
+    disk.engine.directory.bytes_free = 0
     commits.put(b"a", state(1))
     await until(lambda: commits.blocked_by is not None)
     disk.engine.fail_next_commit("fsync failed")
-    disk.engine.folder.bytes_free = 1
+    disk.engine.directory.bytes_free = 1
     await until(lambda: bool(failures))
     assert [type(failure) for failure in failures] == [CommitFailed]
 
@@ -366,7 +366,7 @@ async def test_of_dropping_and_putting_the_later_wins(disk: Disk, commits: Group
     await commits.wait(commits.put(b"b", state(2)))
     assert (disk.batches[0].states, disk.batches[0].drop) == ({b"b": state(2)}, {b"a"})
     await commits.wait(commits.drop(b"b"))
-    assert disk.engine.folder.states == {}
+    assert disk.engine.directory.states == {}
 
 
 async def test_of_keeping_and_dropping_a_hint_the_later_wins(disk: Disk, commits: GroupCommit) -> None:
@@ -377,7 +377,7 @@ async def test_of_keeping_and_dropping_a_hint_the_later_wins(disk: Disk, commits
     await commits.wait(commits.put_hint(2, hint))
     assert (disk.batches[0].hints, disk.batches[0].drop_hints) == ({2: hint}, {1})
     await commits.wait(commits.drop_hint(2))
-    assert disk.engine.folder.hints == {}
+    assert disk.engine.directory.hints == {}
 
 
 async def test_leaves_go_with_the_rows_that_changed_them(disk: Disk, commits: GroupCommit) -> None:
@@ -393,16 +393,16 @@ async def test_leaves_go_with_the_rows_that_changed_them(disk: Disk, commits: Gr
 
 
 async def test_all_leaves_are_written_in_place_of_what_was_lost(disk: Disk, commits: GroupCommit) -> None:
-    disk.engine.folder.leaves = {9: 9}
-    disk.engine.folder.leaves_are_corrupt = True
+    disk.engine.directory.leaves = {9: 9}
+    disk.engine.directory.leaves_are_corrupt = True
     commits.set_leaf(1, 10)
     commits.put(b"a", state(1))
     ticket = commits.set_all_leaves({1: 11, 2: 22})
     commits.set_leaf(2, 23)
     await commits.wait(ticket)
-    assert (disk.engine.folder.leaves, disk.engine.folder.leaves_are_corrupt) == ({1: 11, 2: 23}, False)
+    assert (disk.engine.directory.leaves, disk.engine.directory.leaves_are_corrupt) == ({1: 11, 2: 23}, False)
     await commits.wait(commits.set_all_leaves({}))
-    assert disk.engine.folder.leaves == {}, "a batch of nothing else is written too"
+    assert disk.engine.directory.leaves == {}, "a batch of nothing else is written too"
 
 
 async def test_the_ticket_stands_for_all_that_was_put_so_far(disk: Disk, commits: GroupCommit) -> None:
@@ -502,4 +502,4 @@ async def test_what_waits_when_the_writer_ends_is_told(disk: Disk, commits: Grou
 
 async def test_a_leaf_that_was_mended_is_written_though_no_row_is(disk: Disk, commits: GroupCommit) -> None:
     await commits.wait(commits.repair_leaf(3, 17))
-    assert disk.engine.folder.leaves == {3: 17}
+    assert disk.engine.directory.leaves == {3: 17}

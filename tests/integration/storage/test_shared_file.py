@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 
 from kvstore.storage.engine import OutOfDiskSpace
-from kvstore.storage.record import Record
 from kvstore.storage.shared_file import schema
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileUnusable
 from kvstore.storage.shared_file.file import SharedFile
@@ -26,10 +25,7 @@ from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import WriteTransaction
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.repository import ROOT
-
-NOW_MS = 1_800_000_000_000
-
-Work = Callable[[WriteTransaction], int]
+from tests.support.shared_files import NOW_MS, putting, value_at
 
 
 @pytest.fixture
@@ -42,20 +38,6 @@ def file(path: Path) -> Iterator[SharedFile]:
     shared = SharedFile(path)
     yield shared
     shared.close()
-
-
-def putting(key: bytes, value: bytes | None, now_ms: int = NOW_MS, fences: dict[str, int] | None = None) -> Work:
-    def work(file: WriteTransaction) -> int:
-        version = file.next_version(now_ms)
-        file.put(key, Record(version, version, False, value, "text/plain", 0, fences))
-        return version
-
-    return work
-
-
-def value_at(file: SharedFile, key: bytes) -> bytes | None:
-    record = file.read(lambda reading: reading.entry(key))
-    return None if record is None else record.value
 
 
 # -- what it refuses -----------------------------------------------------------------------------------------------

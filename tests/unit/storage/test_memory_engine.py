@@ -8,14 +8,14 @@ import pytest
 
 from kvstore.storage.engine import CommitFailed, StorageBatch, StorageError
 from kvstore.storage.record import Record, ReplicaState
-from tests.support.memory_engine import MemoryEngine, MemoryFolder
+from tests.support.memory_engine import MemoryDirectory, MemoryEngine
 
 
 def state(ballot: int) -> ReplicaState:
     return ReplicaState(ballot, Record(ballot, ballot, False, b"v"))
 
 
-async def opened(folder: MemoryFolder | None = None) -> MemoryEngine:
+async def opened(folder: MemoryDirectory | None = None) -> MemoryEngine:
     engine = MemoryEngine(folder)
     await engine.open()
     return engine
@@ -31,7 +31,7 @@ async def test_a_crash_forgets_what_was_not_committed_and_nothing_else() -> None
     assert lost.cancelled()
     with pytest.raises(StorageError, match="crashed"):
         await engine.load([b"a"])
-    again = await opened(engine.folder)
+    again = await opened(engine.directory)
     await engine.close()
     assert await again.load([b"a", b"b"]) == {b"a": state(1), b"b": ReplicaState()}
     assert (again.incarnation, again.commit_sequence, dict(again.metadata)) == (engine.incarnation, 1, {})
@@ -49,7 +49,7 @@ async def test_a_commit_that_fails_may_be_on_disk_and_ends_the_engine(applied: b
         with pytest.raises(CommitFailed):
             await refused
     await engine.close()
-    again = await opened(engine.folder)
+    again = await opened(engine.directory)
     assert await again.load([b"a"]) == {b"a": state(2 if applied else 1)}
 
 

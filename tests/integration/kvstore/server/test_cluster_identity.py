@@ -18,7 +18,7 @@ from kvstore.server.node.cluster_identity import TOPOLOGY, load_topology
 from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
-from tests.support.memory_engine import MemoryEngine, MemoryFolder
+from tests.support.memory_engine import MemoryDirectory, MemoryEngine
 
 KNOWN = initial_topology(
     "kvstore", {name: ("10.0.0.1", port) for port, name in enumerate(("n1", "n2", "n3"), 7101)}, {}, 3, 4
@@ -48,7 +48,7 @@ async def copy(*, is_torn: bool = False, place: bytes = b"here") -> MemoryEngine
     leaf, total = trees.replace_digest(hash_of(b"key"), 0, digest(b"key", RECORD.ballot))
     facts = {TOPOLOGY: encode_topology(KNOWN), PEERS: peers.pack(), RECOVERY: b"it is older", DIRECTORY_IDENTITY: place}
     hints = {1: Hint(b"key", RECORD, (0, 2), True), 2: Hint(b"key", RECORD, (1,), False)}
-    folder = MemoryFolder()
+    folder = MemoryDirectory()
     states = {} if is_torn else {b"key": ReplicaState(RECORD.ballot, RECORD)}
     folder.apply(StorageBatch(states=states, leaves={leaf: total}, metadata=facts, hints=hints))
     engine = MemoryEngine(folder)
@@ -77,7 +77,7 @@ async def test_a_copy_that_is_not_whole_learns_the_rest_from_the_others() -> Non
 async def test_hints_for_members_that_are_not_copied_go() -> None:
     engine = await copy()
     await load_topology(ALONE, engine, "there", 0)
-    assert {number: hint.targets for number, hint in engine.folder.hints.items()} == {1: (2,)}
+    assert {number: hint.targets for number, hint in engine.directory.hints.items()} == {1: (2,)}
 
 
 async def test_a_node_that_is_no_copy_does_not_leave_its_cluster() -> None:

@@ -14,7 +14,7 @@ from kvstore.storage.shared_file import group_commit
 from kvstore.storage.shared_file.errors import FileBusy
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.group_commit import WriteQueue
-from tests.integration.storage.test_shared_file import putting, value_at
+from tests.support.shared_files import putting, value_at
 
 
 @pytest.fixture(autouse=True)
