@@ -16,7 +16,7 @@ from kvstore.api.paths import LIVE
 
 
 @dataclass(frozen=True)
-class Says:
+class Respond:
     """An answer. A dictionary is sent as JSON."""
 
     status: int = 200
@@ -24,38 +24,38 @@ class Says:
     headers: Mapping[str, str] = field(default_factory=dict)
 
 
-class HangsUpUnread:
+class DisconnectUnread:
     """Ends the connection when the request's head has come, and reads nothing of its body."""
 
 
-class HangsUp:
+class Disconnect:
     """Reads the whole request and ends the connection."""
 
 
-class KeepsSilent:
+class StaySilent:
     """Reads the whole request and never answers."""
 
 
-def name_of(value: object) -> str:
+def case_id(value: object) -> str:
     """What a test with this deed, or this kind of error, is called."""
-    if isinstance(value, Says):
+    if isinstance(value, Respond):
         code = f"-{value.body['code']}" if isinstance(value.body, dict) and "code" in value.body else ""
         return f"{value.status}{code}"
     return value.__name__ if isinstance(value, type) else type(value).__name__
 
 
-Deed = Says | HangsUpUnread | HangsUp | KeepsSilent
-WRITTEN = Says(200, {"key": "k", "version": "1", "consistency": "strong", "acks": 2, "replicas": 3})
-VALUE = Says(200, b"v", {"ETag": '"1"', "Content-Type": "text/plain", "KV-Receipt": "n=3"})
-GRANTED = Says(201, {"name": "l", "owner": "me", "token": "secret", "fence": 7, "ttl": "10s"})
+Action = Respond | DisconnectUnread | Disconnect | StaySilent
+WRITTEN = Respond(200, {"key": "k", "version": "1", "consistency": "strong", "acks": 2, "replicas": 3})
+VALUE = Respond(200, b"v", {"ETag": '"1"', "Content-Type": "text/plain", "KV-Receipt": "n=3"})
+GRANTED = Respond(201, {"name": "l", "owner": "me", "token": "secret", "fence": 7, "ttl": "10s"})
 
 
 def problem(
     status: int, code: str, outcome: str = "not-applied", headers: Mapping[str, str] | None = None, **more: Any
-) -> Says:
+) -> Respond:
     """A problem document."""
     body = {"code": code, "detail": f"{code} it is", "outcome": outcome, "status": status, **more}
-    return Says(status, body, headers or {})
+    return Respond(status, body, headers or {})
 
 
 UNAVAILABLE = problem(503, "quorum-unavailable", needed=2, got=1)
@@ -63,7 +63,7 @@ UNKNOWN = problem(504, "outcome-unknown", "unknown", needed=2, got=1, version="9
 
 
 @dataclass
-class Heard:
+class ReceivedRequest:
     """A request as it came."""
 
     method: str
@@ -71,19 +71,19 @@ class Heard:
     query: Mapping[str, str]
     headers: Mapping[str, str]
     body: bytes
-    at: float
+    received_at: float
 
     def json(self) -> Any:
         """The body as JSON."""
         return json.loads(self.body)
 
 
-class Node:
+class ScriptedNode:
     """Does one deed after another, the last of them for ever."""
 
-    def __init__(self, *deeds: Deed | Callable[[Heard], Deed]) -> None:
-        self._deeds = list(deeds)
-        self.heard: list[Heard] = []
+    def __init__(self, *deeds: Action | Callable[[ReceivedRequest], Action]) -> None:
+        self._actions = list(deeds)
+        self.requests: list[ReceivedRequest] = []
         self.url = ""
 
     async def handle(self, request: BaseRequest) -> web.StreamResponse:
@@ -91,18 +91,20 @@ class Node:
         if request.path == LIVE:
             return web.Response()
         now = asyncio.get_running_loop().time()
-        deed = self._deeds.pop(0) if len(self._deeds) > 1 else self._deeds[0]
-        body = b"" if isinstance(deed, HangsUpUnread) else await request.read()
-        heard = Heard(request.method, request.rel_url.raw_path, dict(request.rel_url.query), request.headers, body, now)
-        self.heard.append(heard)
+        deed = self._actions.pop(0) if len(self._actions) > 1 else self._actions[0]
+        body = b"" if isinstance(deed, DisconnectUnread) else await request.read()
+        heard = ReceivedRequest(
+            request.method, request.rel_url.raw_path, dict(request.rel_url.query), request.headers, body, now
+        )
+        self.requests.append(heard)
         if callable(deed):
             deed = deed(heard)
         match deed:
-            case Says(status, bytes() as content, headers):
+            case Respond(status, bytes() as content, headers):
                 return web.Response(status=status, body=content, headers=headers)
-            case Says(status, content, headers):
+            case Respond(status, content, headers):
                 return web.json_response(content, status=status, headers=headers)
-            case KeepsSilent():
+            case StaySilent():
                 await asyncio.Event().wait()
         assert request.transport is not None
         request.transport.abort()
@@ -110,7 +112,7 @@ class Node:
 
 
 @asynccontextmanager
-async def nodes(*given: Node) -> AsyncIterator[list[str]]:
+async def serve_nodes(*given: ScriptedNode) -> AsyncIterator[list[str]]:
     """Serves them; their addresses."""
     runners: list[web.ServerRunner] = []
     try:

@@ -17,6 +17,7 @@ from kvstore import Append, Client, Compare, Delete, Fence, Get, GetSet, Incr, P
 from kvstore.api.limits import VALUE_BYTES_MAX
 from kvstore.client.stores import backend_kind, parse_file_address
 from tests.support.cli_runner import Cli, CommandResult
+from tests.support.client_helpers import get_existing
 from tests.support.cluster_harness import kvstore_command, wait_until
 
 Run = Callable[..., CommandResult]
@@ -36,12 +37,6 @@ def cli(address: str) -> Run:
 def once() -> str:
     """An idempotency key."""
     return secrets.token_hex()
-
-
-def held(db: Client | kvstore.Session, key: str, **how: Any) -> kvstore.Value:
-    found = db.get(key, **how)
-    assert found is not None
-    return found
 
 
 def test_counters(db: Client, key: str) -> None:
@@ -79,7 +74,7 @@ def test_times_to_live(db: Client, key: str, brief: float) -> None:
     db.put(key, "7", keep_ttl=True)
     assert 500 < db.txn([Get(key)])[0].expires_in <= 1_000
     assert db.touch(key, None) is True
-    assert held(db, key).expires_in is None
+    assert get_existing(db, key).expires_in is None
     db.touch(key, brief)
     wait_until(lambda: db.txn([Get(key)]) == [None], "the value to expire")
     assert db.incr(key) == 1
@@ -88,7 +83,7 @@ def test_times_to_live(db: Client, key: str, brief: float) -> None:
 def test_reads_by_version(db: Client, key: str) -> None:
     first = db.put(key, "1")
     second = db.put(key, "2", consistency="weak")
-    assert held(db, key, at_least=second, newer_than=first.version, consistency="weak").text == "2"
+    assert get_existing(db, key, at_least=second, newer_than=first.version, consistency="weak").text == "2"
     assert db.get(key, newer_than=second) is None
 
 
@@ -158,7 +153,7 @@ def test_the_same_call_again_changes_nothing_more(db: Client, once: str, key: st
     first = WRITES[name](db, key, idempotency_key=once)
     since = db.put(key, "1")
     assert WRITES[name](db, key, idempotency_key=once) == first
-    assert held(db, key).version == since.version
+    assert get_existing(db, key).version == since.version
     with pytest.raises(kvstore.BadRequest) as refusal:
         WRITES[name](db, key + "other", idempotency_key=once)
     assert refusal.value.code == "idempotency-key-reused"
@@ -178,7 +173,7 @@ def test_a_session_goes_on_by_its_header(db: Client, key: str) -> None:
     assert session.incr(key) == 2
     session.put(key, "mine")
     later = db.session(session.header, consistency="eventual")
-    assert held(later, key).text == "mine"
+    assert get_existing(later, key).text == "mine"
     later.delete(key)
     assert not later.exists(key)
 

@@ -12,7 +12,7 @@ import pytest
 
 import kvstore
 from kvstore.backends.cluster import locks as http_locks
-from tests.contracts.stores.test_locks import in_line
+from tests.support.client_helpers import wait_for_waiters
 from tests.support.lock_waiters import until
 
 LONG_TTL = 3_600
@@ -88,7 +88,7 @@ async def test_a_waiter_that_is_cancelled_as_its_turn_comes_strands_no_grant(add
             async with kvstore.connect_async(address, timeout=30) as client:
                 async with holder.lock(key, wait=20):
                     waiter = asyncio.create_task(use(client.lock(key, ttl=LONG_TTL)))
-                    await in_line(holder, key, 1)
+                    await wait_for_waiters(holder, key, 1)
                 for _ in range(turns):
                     await asyncio.sleep(0)
                 waiter.cancel()
@@ -107,13 +107,13 @@ async def test_waiters_keep_their_order_when_a_wait_takes_several_requests(clien
         with monkeypatch.context() as patch:
             patch.setattr(http_locks, "WAIT_S_MAX", 1.0)
             tasks.create_task(stand("first"))
-            await in_line(client, key, 1)
+            await wait_for_waiters(client, key, 1)
             with pytest.raises(kvstore.LockHeld):
                 await client.lock(key, wait=0.3).acquire()
         tasks.create_task(stand("second"))  # it arrives during the first request of "first", and never asks again
         with pytest.raises(kvstore.LockHeld):
             await client.lock(key, wait=1.5).acquire()
-        await in_line(client, key, 2)
+        await wait_for_waiters(client, key, 2)
     assert elected == ["first", "second"]
 
 
@@ -154,7 +154,7 @@ async def test_closing_the_client_ends_an_unlimited_wait(address, client, key):
     async with client.election(key):
         async with kvstore.connect_async(address, timeout=30) as closing:
             standby = asyncio.create_task(closing.election(key).campaign())
-            await in_line(client, key, 1)
+            await wait_for_waiters(client, key, 1)
         with pytest.raises(RuntimeError, match="closed"):
             await asyncio.wait_for(standby, 30)
-        await in_line(client, key, 0)
+        await wait_for_waiters(client, key, 0)

@@ -8,15 +8,7 @@ import pytest
 
 import kvstore
 from kvstore import AsyncClient, Client
-from tests.support.lock_waiters import until
-
-
-async def in_line(client: AsyncClient, name: str, count: int) -> None:
-    async def are_there() -> bool:
-        info = await client.lock_info(name)
-        return info is not None and info.waiters == count
-
-    await until(are_there, f"{count} to wait")
+from tests.support.client_helpers import wait_for_waiters
 
 
 def test_a_fenced_read_keeps_the_version_and_its_fence_outlives_the_value(db: Client, key: str) -> None:
@@ -41,11 +33,11 @@ async def test_who_waits_gets_it_in_order_and_who_gives_up_is_passed_over(client
     async with asyncio.TaskGroup() as tasks, client.lock(key):
         for number in range(4):
             waiting.append(tasks.create_task(take_turn(number)))
-            await in_line(client, key, number + 1)
+            await wait_for_waiters(client, key, number + 1)
         with pytest.raises(kvstore.LockHeld):
             await client.lock(key, wait=0.05).acquire()
         waiting[1].cancel()
-        await in_line(client, key, 3)
+        await wait_for_waiters(client, key, 3)
     assert granted == [0, 2, 3]
 
 

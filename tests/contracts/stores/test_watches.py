@@ -9,21 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import kvstore
-from kvstore import Client, Compare, Delete, Event, Get, Incr, Put, Watch
+from kvstore import Client, Compare, Delete, Event, Get, Incr, Put
 from kvstore.client.stores import backend_kind
+from tests.support.client_helpers import next_changes, next_events
 from tests.support.cluster_harness import wait_until
-
-
-def take(watch: Watch, count: int = 1) -> list[Event]:
-    events = []
-    for _ in range(count):
-        events.append(watch.next(30))
-        assert events[-1] is not None, events
-    return events
-
-
-def kinds(watch: Watch, count: int = 1) -> set[tuple[str, str]]:
-    return {(event.kind, event.key) for event in take(watch, count)}
 
 
 def test_each_write_is_an_event(db: Client) -> None:
@@ -32,15 +21,15 @@ def test_each_write_is_an_event(db: Client) -> None:
             for value in (b"text\n\n", b"\xff", b"", b"large" * 100_000):
                 db.put("a", "beside it")
                 written = db.put(f"a/é {level}", value, consistency=level)
-                (event,) = take(watch)
+                (event,) = next_events(watch)
                 assert event == Event(written.key, "put", written.version, value, event.id)
         deleted = db.delete("a/é strong")
-        assert [(event.kind, event.version) for event in take(watch)] == [("delete", deleted.version)]
-        assert take(bare)[0].value is None
+        assert [(event.kind, event.version) for event in next_events(watch)] == [("delete", deleted.version)]
+        assert next_events(bare)[0].value is None
         db.batch([Put(f"a/{number}", "1") for number in range(50)])
-        assert kinds(watch, 50) == {("put", f"a/{number}") for number in range(50)}
+        assert next_changes(watch, 50) == {("put", f"a/{number}") for number in range(50)}
         db.txn([Incr("a/1"), Delete("a/2")])
-        assert kinds(watch, 2) == {("put", "a/1"), ("delete", "a/2")}
+        assert next_changes(watch, 2) == {("put", "a/1"), ("delete", "a/2")}
 
 
 def test_what_changes_nothing_is_no_event(db: Client, address: str) -> None:
@@ -53,7 +42,7 @@ def test_what_changes_nothing_is_no_event(db: Client, address: str) -> None:
             db.get("b/there", fence=lock)
             db.get("b/fenced", fence=lock)
         db.put("b/last", "")
-        assert kinds(watch) == {("put", "b/last")}
+        assert next_changes(watch) == {("put", "b/last")}
 
 
 def test_an_expiry_is_an_event_though_nobody_reads(db: Client, brief: float) -> None:
@@ -71,15 +60,15 @@ def test_it_goes_on_behind_an_id_or_reads_anew(db: Client) -> None:
     with db.watch("d/") as watch:
         for _ in range(2):  # an overwrite is part of the history, too
             db.put("d/1", "")
-            (last,) = take(watch)
+            (last,) = next_events(watch)
     db.put("d/2", "")
     db.delete("d/1")
     with db.watch("d/", after=last.id) as watch:
-        assert (kinds(watch, 2), watch.resets) == ({("put", "d/2"), ("delete", "d/1")}, 0)
+        assert (next_changes(watch, 2), watch.resets) == ({("put", "d/2"), ("delete", "d/1")}, 0)
     with db.watch("d/", after="no id\n") as watch:
-        assert (kinds(watch), watch.resets) == ({("put", "d/2")}, 1)
+        assert (next_changes(watch), watch.resets) == ({("put", "d/2")}, 1)
     with db.watch("d/", initial=True) as watch:
-        assert kinds(watch) == {("put", "d/2")}
+        assert next_changes(watch) == {("put", "d/2")}
 
 
 def test_a_timeout_of_zero_polls_for_events(db: Client) -> None:

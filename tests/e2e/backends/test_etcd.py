@@ -23,8 +23,7 @@ from kvstore.backends.engines.address import resolve_engine
 from kvstore.backends.engines.etcd import Etcd
 from kvstore.client.stores import store_for_address
 from kvstore.tls.authority import Authority
-from tests.contracts.stores.test_edits import held
-from tests.contracts.stores.test_watches import kinds, take
+from tests.support.client_helpers import get_existing, next_changes, next_events
 from tests.support.cluster_harness import wait_until
 from tests.support.etcd import EtcdCluster, to_base64
 from tests.support.ports import PortBlock
@@ -108,15 +107,15 @@ def test_what_other_programs_write_is_read_as_it_is(etcd: EtcdCluster, db: Clien
             "kv/put", key=to_base64("k"), value=to_base64("5"), lease=etcd.call("lease/grant", TTL=9_000)["ID"]
         )
         version = f"{int(put['header']['revision']):016x}"
-        for found in (held(db, "k"), *db.list(values=True)):
+        for found in (get_existing(db, "k"), *db.list(values=True)):
             assert (found.text, found.version, found.content_type) == ("5", version, "application/octet-stream")
-        assert (db.incr("k"), held(db, "k").expires_in) == (6, pytest.approx(9_000, abs=180))
+        assert (db.incr("k"), get_existing(db, "k").expires_in) == (6, pytest.approx(9_000, abs=180))
         etcd.call("kv/deleterange", key=to_base64("k"))
-        assert [event.kind for event in take(watch, 3)] == ["put", "put", "delete"]
+        assert [event.kind for event in next_events(watch, 3)] == ["put", "put", "delete"]
 
 
 def test_receipts_say_what_was_got(db: Client) -> None:
-    got = [db.put("k", "", consistency="weak"), held(db, "k"), held(db, "k", consistency="weak")]
+    got = [db.put("k", "", consistency="weak"), get_existing(db, "k"), get_existing(db, "k", consistency="weak")]
     strong = kvstore.Receipt("strong", 3, 2, 2)
     weak = kvstore.Receipt("weak", 3, 1, 1)
     assert [one.receipt for one in got] == [strong, strong, weak]
@@ -175,12 +174,12 @@ def test_a_listing_stays_narrow_where_pages_end_with_its_ranges(db: Client, monk
 def test_a_watch_goes_on_within_a_transaction_and_reads_anew_after_compaction(etcd: EtcdCluster, db: Client) -> None:
     with db.watch() as watch:
         db.txn([Put("a", ""), Put("b", "")])
-        first, last = take(watch, 2)
+        first, last = next_events(watch, 2)
     with db.watch(after=first.id) as watch:
-        assert take(watch) == [last]
+        assert next_events(watch) == [last]
     etcd.call("kv/compaction", revision=int(db.delete("a").version, 16), physical=True)
     with db.watch(after=last.id) as watch:
-        assert (kinds(watch), watch.resets) == ({("put", "b")}, 1)
+        assert (next_changes(watch), watch.resets) == ({("put", "b")}, 1)
 
 
 @pytest.mark.parametrize(("fault", "cure"), [("kill", "start"), ("pause", "resume")])
@@ -194,10 +193,10 @@ def test_calls_locks_and_watches_outlive_the_leader(etcd: EtcdCluster, fault: st
                 db.put(fault, "2")
                 db.incr(fault, fence=lock)
                 lock.renew()
-                assert [event.text for event in take(watch, 3)] == ["1", "2", "3"]
+                assert [event.text for event in next_events(watch, 3)] == ["1", "2", "3"]
             finally:
                 getattr(etcd, cure)(leader)
-        assert held(db, fault).text == "3"
+        assert get_existing(db, fault).text == "3"
 
 
 def test_without_a_majority_weak_reads_go_on_and_writes_are_refused(etcd: EtcdCluster, db: Client) -> None:
@@ -206,7 +205,7 @@ def test_without_a_majority_weak_reads_go_on_and_writes_are_refused(etcd: EtcdCl
     etcd.kill(1, 2)
     try:
         wait_until(lambda: "leader" not in etcd.call("maintenance/status"), "the last member to miss its leader")
-        assert held(db, "k", consistency="weak").text == "1"
+        assert get_existing(db, "k", consistency="weak").text == "1"
         with pytest.raises(kvstore.NotApplied):
             db.incr("k", timeout=0.3)
     finally:
@@ -331,7 +330,7 @@ def test_tls_and_users(tmp_path: Path, ports: PortBlock, monkeypatch: pytest.Mon
             etcd.restart(0)
             with db.lock("l") as lock:
                 db.incr("app/n", fence=lock)
-            assert take(watch)[0].text == "2"
+            assert next_events(watch)[0].text == "2"
         with pytest.raises(kvstore.NotAllowed, match="permission for the application"):
             db.put("other", "")
         with (

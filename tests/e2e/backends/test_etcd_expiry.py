@@ -11,9 +11,8 @@ import pytest
 
 import kvstore
 from kvstore import Client, Compare, Get, Put
-from tests.contracts.stores.test_edits import held
-from tests.contracts.stores.test_watches import take
 from tests.support.cli_runner import Cli
+from tests.support.client_helpers import get_existing, next_events
 from tests.support.cluster_harness import wait_until
 from tests.support.etcd import EtcdCluster, to_base64
 
@@ -99,7 +98,7 @@ def test_a_user_who_may_not_delete_an_expired_value_does_not_get_it(tmp_path: Pa
         etcd.enable_auth()
         with kvstore.connect(reader, timeout=30) as db, db.watch("app/") as watch:
             assert (db.get("app/k"), db.count("app/")) == (None, 0)
-            assert [(event.kind, event.version) for event in take(watch)] == [("expire", version)]
+            assert [(event.kind, event.version) for event in next_events(watch)] == [("expire", version)]
 
 
 def test_a_watch_reports_each_expiry_once_although_nobody_reads_the_key(
@@ -116,23 +115,23 @@ def test_a_watch_reports_each_expiry_once_although_nobody_reads_the_key(
         versions["live"] = put_with_long_lease(etcd, "live", expires_in=0.5)
         expired: list[tuple[str, str]] = []
         while len(expired) < len(versions):
-            expired += [(event.key, event.version) for event in take(watch) if event.kind == "expire"]
+            expired += [(event.key, event.version) for event in next_events(watch) if event.kind == "expire"]
         assert sorted(expired) == sorted(versions.items())
         assert db.get("a") is None  # This deletes the key in etcd.
         db.put("end", "")
-        assert [event.key for event in take(watch)] == ["end"]
+        assert [event.key for event in next_events(watch)] == ["end"]
 
 
 def test_a_resumed_watch_does_not_replay_expired_values(etcd: EtcdCluster, db: Client) -> None:
     with db.watch() as watch:
         db.put("start", "")
-        (start,) = take(watch)
+        (start,) = next_events(watch)
     stored = put_with_long_lease(etcd, "stored")
     deleted = put_with_long_lease(etcd, "deleted")
     assert db.get("deleted") is None
     valid = db.put("valid", "1", ttl=600).version
     with db.watch(after=start.id, values=True) as watch:
-        events = [(event.key, event.kind, event.version, event.value) for event in take(watch, 3)]
+        events = [(event.key, event.kind, event.version, event.value) for event in next_events(watch, 3)]
     assert events == [
         ("stored", "expire", stored, None),
         ("deleted", "expire", deleted, None),
@@ -149,5 +148,5 @@ def test_a_client_with_a_wrong_clock_uses_the_clock_of_etcd(
         for module in ("calls", "etcd", "server_clock"):
             wrong.setattr(f"kvstore.backends.engines.{module}.wall_ms", lambda: int((time.time() + error_s) * 1000))
         db.put("during", "", ttl=600)
-        assert held(db, "before").expires_in == pytest.approx(600, abs=120)
-    assert held(db, "during").expires_in == pytest.approx(600, abs=120)
+        assert get_existing(db, "before").expires_in == pytest.approx(600, abs=120)
+    assert get_existing(db, "during").expires_in == pytest.approx(600, abs=120)

@@ -20,7 +20,7 @@ import kvstore
 from kvstore import Client, Get, Put
 from kvstore.backends.credentials import NO_CREDENTIALS
 from kvstore.backends.engines.address import resolve_engine
-from tests.contracts.stores.test_edits import held
+from tests.support.client_helpers import get_existing
 from tests.support.etcd import EtcdCluster, to_base64
 
 FORMAT = "__kvstore/format"
@@ -144,8 +144,8 @@ def test_the_keys_of_earlier_releases_are_understood(
         ("k", "a/b"),
         ("n", "text/plain; charset=utf-8"),
     ]
-    assert (held(db, "k").text, db.vote("v", "late").value, db.lock_info("l").fence) == ("7", 1, fence)
-    assert (db.incr("n", idempotency_key="once"), held(db, "n").text) == (1, "1")
+    assert (get_existing(db, "k").text, db.vote("v", "late").value, db.lock_info("l").fence) == ("7", 1, fence)
+    assert (db.incr("n", idempotency_key="once"), get_existing(db, "n").text) == (1, "1")
     assert stored(etcd) == sample
     db.put("new", "")
     assert stored(etcd)[FORMAT] == '{"version":1}'
@@ -173,7 +173,7 @@ def test_users_without_access_to_the_version_key_still_work(tmp_path: Path) -> N
         for user in users:
             with kvstore.connect(user, timeout=30) as db:
                 db.put("app/k", user, ttl=600)
-                assert held(db, "app/k").text == user
+                assert get_existing(db, "app/k").text == user
                 with pytest.raises(kvstore.NotAllowed), db.watch("other/") as watch:
                     watch.next(30)
         with kvstore.connect(bare, timeout=30) as db:

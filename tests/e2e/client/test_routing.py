@@ -20,7 +20,7 @@ from kvstore.backends.cluster.routing.route import Destination
 from kvstore.backends.cluster.routing.router import LEARN_AFTER, Router
 from kvstore.backends.cluster.routing.table import RoutingTable, decode_overview
 from kvstore.client.async_client import AsyncClient
-from tests.integration.kvstore.client.test_routing import has_learnt
+from tests.support.client_helpers import wait_for_routing_table
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until
 from tests.support.http_client import FAILOVER_TIMEOUT_S, Client, wait_all_alive
 
@@ -66,7 +66,7 @@ async def routed_client(endpoints: list[str], **options: object) -> AsyncIterato
     async with kvstore.connect(endpoints, **options) as client:  # type: ignore[arg-type]
         for number in range(LEARN_AFTER):
             await client.put(f"warm-{number}", "up")
-        await has_learnt(client)
+        await wait_for_routing_table(client)
         yield client
 
 

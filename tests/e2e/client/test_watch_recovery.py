@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from tests.contracts.stores.test_watches import take
 from tests.support.cli_runner import Cli, wait_for_stderr
+from tests.support.client_helpers import next_events
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
 from tests.support.http_client import Client
@@ -79,7 +79,7 @@ def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Backend]
 def follow(watch: kvstore.Watch, mirror: dict[str, str], expected: dict[str, str]) -> kvstore.Event:
     """Apply events to the mirror until it equals what is expected, and return the last one."""
     while True:
-        (event,) = take(watch)
+        (event,) = next_events(watch)
         if event.kind == "put":
             mirror[event.key] = event.text
         else:
@@ -125,18 +125,18 @@ def test_a_restored_etcd_gives_a_known_version_to_another_value(backend: Backend
         backend.save()
         with db.watch("app/", values=True) as watch:
             lost = db.put("app/key", "lost")
-            (event,) = take(watch)
+            (event,) = next_events(watch)
             # The watch reads only one batch ahead, so this unread event keeps it from seeing the restore too early.
             db.put("app/key", "unread")
             wait_until(watch._watch._next_batch.done, "the event to be read ahead")
             backend.put_back()
             assert db.put("app/key", "other").version == lost.version
             db.put("app/key", "newest")
-            assert [one.text for one in take(watch, 2)] == ["unread", "newest"]
+            assert [one.text for one in next_events(watch, 2)] == ["unread", "newest"]
         with db.watch("app/", values=True, after=event.id) as resumed:
-            assert (take(resumed)[0].text, resumed.resets) == ("newest", 1)
+            assert (next_events(resumed)[0].text, resumed.resets) == ("newest", 1)
         with db.watch("app/", values=True, after=event.id.partition("-")[0]) as from_older_release:
-            assert (take(from_older_release)[0].text, from_older_release.resets) == ("newest", 0)
+            assert (next_events(from_older_release)[0].text, from_older_release.resets) == ("newest", 0)
 
 
 def test_an_outage_is_reported_to_programs_and_in_the_log(backend: Backend, caplog: pytest.LogCaptureFixture) -> None:
@@ -162,7 +162,7 @@ def test_an_outage_is_reported_to_programs_and_in_the_log(backend: Backend, capl
         wait_until(lambda: patient.is_connected, "the watch to reconnect")
         assert ("connected again" in caplog.text, limited.is_connected) == (True, False)
         db.put("app/key", "")
-        assert take(patient)[0].key == "app/key"
+        assert next_events(patient)[0].key == "app/key"
 
 
 def test_an_absent_key_with_a_version_that_the_store_never_had(backend: Backend) -> None:

@@ -19,13 +19,12 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 
 import kvstore
-from tests.contracts.stores.test_watches import kinds
-from tests.integration.kvstore.tools.verify.test_timeline import needs_chromium
 from tests.support import repository
 from tests.support.cli_runner import Cli, run_cluster_commands, wait_for_stderr
+from tests.support.client_helpers import next_changes
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
-from tests.support.headless_browser import browsing
+from tests.support.headless_browser import browsing, needs_chromium
 from tests.support.tokens import ROOT_TOKEN, call_with_token
 
 Events = Iterator[dict[str, Any]]
@@ -114,9 +113,9 @@ def test_partitioned_node_ends_its_streams_and_the_client_fails_over(
         with pytest.raises(HTTPError, match="503") as error, watching(cluster, "n1", "cut/&timeout=10ms"):
             pass
         error.value.close()
-        assert kinds(watch) == {("put", "cut/others")}
+        assert next_changes(watch) == {("put", "cut/others")}
         cluster.heal()
-        assert kinds(watch) == {("put", "cut/alone")}
+        assert next_changes(watch) == {("put", "cut/alone")}
 
 
 def test_watch_command_prints_events_or_runs_a_program_for_each(cluster: ProxiedCluster, db: kvstore.Client) -> None:
@@ -242,12 +241,12 @@ def test_watch_respects_token_permissions_and_survives_a_restart_and_a_join(tmp_
             assert nodes.terminate("n1") == 0
             nodes.restart("n1")
             db.delete("apple")
-            assert (kinds(watch), watch.resets) == ({("delete", "apple")}, 1)
+            assert (next_changes(watch), watch.resets) == ({("delete", "apple")}, 1)
 
             nodes.add()
             run_cluster_commands(Cli([nodes.url("n1")], {"KVSTORE_TOKEN": ROOT_TOKEN}), "join n2", "commit")
             db.put("app/2", "")
-            assert kinds(watch) == {("put", "app/2")}
+            assert next_changes(watch) == {("put", "app/2")}
 
 
 def test_unclosed_watch_prints_nothing_when_the_program_exits(cluster: ProxiedCluster) -> None:

@@ -12,9 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.kvstore.tools.verify.test_timeline import needs_chromium
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.headless_browser import browsing
+from tests.support.headless_browser import browsing, needs_chromium
 from tests.support.http_client import Client
 
 PAGE = Path(__file__).with_name("cross_origin.html")

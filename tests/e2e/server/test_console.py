@@ -14,9 +14,9 @@ from urllib.parse import urlencode
 import pytest
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
-from tests.integration.kvstore.tools.verify.test_timeline import CHROMIUM, needs_chromium
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
+from tests.support.headless_browser import CHROMIUM, needs_chromium
 from tests.support.http_client import Client, HttpResponse, kv_path, until_ok
 from tests.support.retrying import until_it_passes
 from tests.support.tokens import ROOT_TOKEN

@@ -16,12 +16,21 @@ from kvstore.api import request_ids
 from kvstore.backends.cluster.transport import blocking, known_addresses
 from kvstore.client import background_loop
 from tests.integration.kvstore.client import test_sync_client
-from tests.support.scripted_node import VALUE, WRITTEN, HangsUp, KeepsSilent, Node, Says, nodes, problem
+from tests.support.scripted_node import (
+    VALUE,
+    WRITTEN,
+    Disconnect,
+    Respond,
+    ScriptedNode,
+    StaySilent,
+    problem,
+    serve_nodes,
+)
 
 serve = test_sync_client.serve
 
 
-class CurrentNode(Node):
+class CurrentNode(ScriptedNode):
     """A node that sends its clock, as a node with request ids does. It responds only while `is_running` is set."""
 
     def __init__(self, *deeds, headers=None):
@@ -70,30 +79,30 @@ def test_the_event_loop_finishes_a_slow_write_without_sending_it_again(serve, mo
         value = os.urandom(1 << 19)
         assert client.put("k", "second").version == "1"
         assert client.put("k", value).version == "1"
-    assert [heard.body for heard in node.heard] == [b"first", b"second", value]
+    assert [heard.body for heard in node.requests] == [b"first", b"second", value]
 
 
 def test_a_write_whose_response_is_lost_is_retried_only_with_its_request_id(serve, patient):
-    node = CurrentNode(WRITTEN, HangsUp(), WRITTEN)
+    node = CurrentNode(WRITTEN, Disconnect(), WRITTEN)
     with kvstore.connect(serve(node)) as client:
         client.put("k", "first")
         client.put("k", "second")
-    first, lost, retry = (heard.headers["Idempotency-Key"] for heard in node.heard)
+    first, lost, retry = (heard.headers["Idempotency-Key"] for heard in node.requests)
     assert first.startswith(request_ids.PREFIX), "a new client learns the cluster's time before its first write"
     assert lost.startswith(request_ids.PREFIX)
     assert first != lost == retry
 
-    node = CurrentNode(WRITTEN, HangsUp(), WRITTEN)
+    node = CurrentNode(WRITTEN, Disconnect(), WRITTEN)
     with kvstore.connect(serve(node), idempotent=False) as client:
         client.put("k", "first")
         with pytest.raises(kvstore.OutcomeUnknown):
             client.put("k", "second")
-    assert len(node.heard) == 2
+    assert len(node.requests) == 2
 
 
 def test_a_read_goes_to_the_next_node_when_the_first_is_silent(serve):
-    first = CurrentNode(VALUE, KeepsSilent())
-    second = CurrentNode(Says(200, b"other", VALUE.headers))
+    first = CurrentNode(VALUE, StaySilent())
+    second = CurrentNode(Respond(200, b"other", VALUE.headers))
     with kvstore.connect(serve(first, second), routing=False, timeout=30) as client:
         client.get("k")
         assert client.get("k").text == "other"
@@ -102,7 +111,7 @@ def test_a_read_goes_to_the_next_node_when_the_first_is_silent(serve):
 def test_a_signal_handler_may_use_the_client_and_interrupt_the_call(serve, patient):
     def signal_the_caller(_):
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
-        return KeepsSilent()
+        return StaySilent()
 
     def handler(*_):
         raise KeyboardInterrupt(client.get("k").text)
@@ -121,7 +130,7 @@ def test_a_signal_handler_may_use_the_client_and_interrupt_the_call(serve, patie
 def test_a_write_that_was_sent_is_unknown_if_the_client_is_closed(serve, patient):
     def close_the_client(_):
         client.close()
-        return HangsUp()
+        return Disconnect()
 
     with kvstore.connect(serve(CurrentNode(WRITTEN, close_the_client))) as client:
         client.put("k", "first")
@@ -131,9 +140,9 @@ def test_a_write_that_was_sent_is_unknown_if_the_client_is_closed(serve, patient
 
 async def test_new_connections_follow_a_changed_dns_record(monkeypatch):
     old = CurrentNode(VALUE, headers={"Connection": "close"})
-    new = CurrentNode(Says(200, b"new", VALUE.headers))
+    new = CurrentNode(Respond(200, b"new", VALUE.headers))
     resolve = socket.getaddrinfo
-    async with nodes(old, new), kvstore.connect("http://node.test:7001") as client:
+    async with serve_nodes(old, new), kvstore.connect("http://node.test:7001") as client:
         target = old
         monkeypatch.setattr(known_addresses, "DNS_CACHE_S", 0.0)
         monkeypatch.setattr(

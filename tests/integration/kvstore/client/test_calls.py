@@ -22,16 +22,16 @@ from tests.support.scripted_node import (
     UNKNOWN,
     VALUE,
     WRITTEN,
-    Deed,
-    HangsUp,
-    HangsUpUnread,
-    Heard,
-    KeepsSilent,
-    Node,
-    Says,
-    name_of,
-    nodes,
+    Action,
+    Disconnect,
+    DisconnectUnread,
+    ReceivedRequest,
+    Respond,
+    ScriptedNode,
+    StaySilent,
+    case_id,
     problem,
+    serve_nodes,
 )
 
 NOBODY = "http://127.0.0.1:1"
@@ -43,28 +43,35 @@ WRITES: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
     "batch": lambda client: client.batch([kvstore.Put("k", "v")]),
     "lock": lambda client: client.lock("l", wait=0).acquire(),
 }
-DEEDS_AFTER_SENDING: list[Deed] = [HangsUp(), HangsUpUnread(), UNKNOWN, Says(500), Says(502), KeepsSilent()]
-PASSING = [UNAVAILABLE, problem(429, "overloaded"), problem(507, "disk-full"), Says(503), Says(429)]
+DEEDS_AFTER_SENDING: list[Action] = [
+    Disconnect(),
+    DisconnectUnread(),
+    UNKNOWN,
+    Respond(500),
+    Respond(502),
+    StaySilent(),
+]
+PASSING = [UNAVAILABLE, problem(429, "overloaded"), problem(507, "disk-full"), Respond(503), Respond(429)]
 
 
 @pytest.mark.parametrize("write", WRITES)
-@pytest.mark.parametrize("deed", DEEDS_AFTER_SENDING, ids=name_of)
-async def test_a_write_without_a_key_that_may_be_applied_is_never_sent_again(write: str, deed: Deed) -> None:
-    first = Node(deed)
-    second = Node(WRITTEN)
-    async with nodes(first, second) as urls, kvstore.connect(urls, timeout=SHORT_S, idempotent=False) as client:
+@pytest.mark.parametrize("deed", DEEDS_AFTER_SENDING, ids=case_id)
+async def test_a_write_without_a_key_that_may_be_applied_is_never_sent_again(write: str, deed: Action) -> None:
+    first = ScriptedNode(deed)
+    second = ScriptedNode(WRITTEN)
+    async with serve_nodes(first, second) as urls, kvstore.connect(urls, timeout=SHORT_S, idempotent=False) as client:
         with pytest.raises(kvstore.OutcomeUnknown) as caught:
             await WRITES[write](client)
-        assert (len(first.heard), len(second.heard)) == (1, 0)
+        assert (len(first.requests), len(second.requests)) == (1, 0)
     assert caught.value.outcome == "unknown"
 
 
-NOT_THE_API: list[Deed] = [
-    Says(200, b"<html>It works!</html>", {"Content-Type": "text/html", "ETag": '"5f1-2a"'}),
-    Says(200, b""),
-    Says(200, {}),
-    Says(200, b"[1, 2]"),
-    Says(200, {"key": 1, "version": None, "results": 5, "keys": 7, "locks": [3], "token": 1, "winner": None}),
+NOT_THE_API: list[Action] = [
+    Respond(200, b"<html>It works!</html>", {"Content-Type": "text/html", "ETag": '"5f1-2a"'}),
+    Respond(200, b""),
+    Respond(200, {}),
+    Respond(200, b"[1, 2]"),
+    Respond(200, {"key": 1, "version": None, "results": 5, "keys": 7, "locks": [3], "token": 1, "winner": None}),
 ]
 READS: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
     "get": lambda client: client.get("k"),
@@ -79,12 +86,12 @@ READS: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
 @pytest.mark.parametrize("write", [*WRITES, "vote"])
 @pytest.mark.parametrize("number", range(len(NOT_THE_API)))
 async def test_nobody_knows_what_became_of_a_write_that_was_answered_by_no_node(write: str, number: int) -> None:
-    node = Node(NOT_THE_API[number])
-    async with nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
+    node = ScriptedNode(NOT_THE_API[number])
+    async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
         send = WRITES.get(write, lambda client: client.vote("v", "me"))
         with pytest.raises(kvstore.OutcomeUnknown, match="not a kvstore node") as caught:
             await send(client)
-        assert len(node.heard) == 1
+        assert len(node.requests) == 1
     assert caught.value.status == 200
     assert node.url in caught.value.detail
     assert "Read the data before you retry" in caught.value.detail
@@ -93,16 +100,16 @@ async def test_nobody_knows_what_became_of_a_write_that_was_answered_by_no_node(
 @pytest.mark.parametrize("asked", READS)
 @pytest.mark.parametrize("number", range(len(NOT_THE_API)))
 async def test_a_read_that_was_answered_by_no_node_failed(asked: str, number: int) -> None:
-    node = Node(NOT_THE_API[number])
-    async with nodes(node) as urls, kvstore.connect(urls, timeout=30) as client:
+    node = ScriptedNode(NOT_THE_API[number])
+    async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=30) as client:
         with pytest.raises(kvstore.ReadFailed, match="not a kvstore node") as caught:
             await READS[asked](client)
     assert node.url in caught.value.detail
 
 
 async def test_a_lease_is_not_renewed_by_what_is_no_node() -> None:
-    node = Node(GRANTED, NOT_THE_API[0])
-    async with nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
+    node = ScriptedNode(GRANTED, NOT_THE_API[0])
+    async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
         store = await client._open_store()
         lease = await store.acquire("l", owner="me", ttl_s=10, wait_s=0, permits=1, timeout_s=None)
         with pytest.raises(kvstore.OutcomeUnknown):
@@ -110,32 +117,32 @@ async def test_a_lease_is_not_renewed_by_what_is_no_node() -> None:
 
 
 async def test_an_unknown_outcome_tells_the_version_that_the_write_has_if_it_is() -> None:
-    async with nodes(Node(UNKNOWN)) as urls, kvstore.connect(urls) as client:
+    async with serve_nodes(ScriptedNode(UNKNOWN)) as urls, kvstore.connect(urls) as client:
         with pytest.raises(kvstore.OutcomeUnknown) as caught:
             await client.put("k", "v")
     assert (caught.value.version, caught.value.status, caught.value.fields["got"]) == ("9", 504, 1)
 
 
-@pytest.mark.parametrize("deed", PASSING, ids=name_of)
+@pytest.mark.parametrize("deed", PASSING, ids=case_id)
 @pytest.mark.parametrize("write", ["put", "delete"])
-async def test_a_write_that_a_node_refused_for_now_goes_to_the_next(write: str, deed: Deed) -> None:
-    first = Node(deed)
-    while not first.heard:  # the client passes over a node that a busy machine keeps from taking connections at once
-        first = Node(deed)
-        second = Node(WRITTEN)
-        async with nodes(first, second) as urls, kvstore.connect(urls) as client:
+async def test_a_write_that_a_node_refused_for_now_goes_to_the_next(write: str, deed: Action) -> None:
+    first = ScriptedNode(deed)
+    while not first.requests:  # the client passes over a node that a busy machine keeps from taking connections at once
+        first = ScriptedNode(deed)
+        second = ScriptedNode(WRITTEN)
+        async with serve_nodes(first, second) as urls, kvstore.connect(urls) as client:
             began = time.monotonic()
             await WRITES[write](client)
             assert time.monotonic() - began < 1
-    assert (len(first.heard), len(second.heard)) == (1, 1)
+    assert (len(first.requests), len(second.requests)) == (1, 1)
 
 
 async def test_a_write_that_was_sent_is_unknown_to_a_client_that_is_closed() -> None:
     """Also one that could be asked for again."""
-    node = Node(KeepsSilent())
-    async with nodes(node) as urls, kvstore.connect([*urls, NOBODY]) as client:
+    node = ScriptedNode(StaySilent())
+    async with serve_nodes(node) as urls, kvstore.connect([*urls, NOBODY]) as client:
         writing = asyncio.create_task(client.put("k", "v", if_match="9"))
-        while not node.heard:  # noqa: ASYNC110 - nobody tells
+        while not node.requests:  # noqa: ASYNC110 - nobody tells
             await asyncio.sleep(0.01)
         await client.close()
         with pytest.raises(kvstore.OutcomeUnknown):
@@ -143,8 +150,8 @@ async def test_a_write_that_was_sent_is_unknown_to_a_client_that_is_closed() -> 
 
 
 async def test_a_node_that_can_not_be_reached_is_passed_over() -> None:
-    node = Node(WRITTEN)
-    async with nodes(node) as urls, kvstore.connect([NOBODY, *urls]) as client:
+    node = ScriptedNode(WRITTEN)
+    async with serve_nodes(node) as urls, kvstore.connect([NOBODY, *urls]) as client:
         assert (await client.put("k", "v")).acks == 2
 
 
@@ -157,32 +164,32 @@ async def test_what_no_node_could_be_asked_was_surely_not_applied() -> None:
 
 
 async def test_refusals_are_tried_again_until_the_deadline_and_then_told() -> None:
-    node = Node(UNAVAILABLE)
-    async with nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
+    node = ScriptedNode(UNAVAILABLE)
+    async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
         began = time.monotonic()
         with pytest.raises(kvstore.QuorumUnavailable) as caught:
             await client.put("k", "v")
         assert time.monotonic() - began < SHORT_S + 0.5
     assert (caught.value.fields["needed"], caught.value.outcome, caught.value.status) == (2, "not-applied", 503)
-    assert 2 <= len(node.heard) <= 10, "pauses grow"
+    assert 2 <= len(node.requests) <= 10, "pauses grow"
 
 
 async def test_a_refusal_that_was_told_counts_for_more_than_a_node_that_could_not_be_asked() -> None:
-    async with nodes(Node(UNAVAILABLE)) as urls, kvstore.connect([*urls, NOBODY], timeout=0.3) as client:
+    async with serve_nodes(ScriptedNode(UNAVAILABLE)) as urls, kvstore.connect([*urls, NOBODY], timeout=0.3) as client:
         with pytest.raises(kvstore.QuorumUnavailable):
             await client.put("k", "v")
 
 
 async def test_retry_after_is_honoured_by_node() -> None:
-    node = Node(problem(503, "overloaded", headers={"Retry-After": "1"}), WRITTEN)
-    async with nodes(node) as urls, kvstore.connect(urls) as client:
+    node = ScriptedNode(problem(503, "overloaded", headers={"Retry-After": "1"}), WRITTEN)
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         await client.put("k", "v")
-        assert node.heard[1].at - node.heard[0].at >= 1
+        assert node.requests[1].received_at - node.requests[0].received_at >= 1
 
 
 async def test_who_is_told_to_come_back_too_late_is_told_so_at_once() -> None:
-    node = Node(problem(503, "overloaded", headers={"Retry-After": "30"}))
-    async with nodes(node) as urls, kvstore.connect(urls) as client:
+    node = ScriptedNode(problem(503, "overloaded", headers={"Retry-After": "30"}))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         began = time.monotonic()
         with pytest.raises(kvstore.Overloaded) as caught:
             await client.put("k", "v")
@@ -191,12 +198,12 @@ async def test_who_is_told_to_come_back_too_late_is_told_so_at_once() -> None:
 
 
 @pytest.mark.parametrize(
-    "deed", [*PASSING, HangsUp(), Says(500), Says(502), problem(504, "timeout", "none")], ids=name_of
+    "deed", [*PASSING, Disconnect(), Respond(500), Respond(502), problem(504, "timeout", "none")], ids=case_id
 )
-async def test_a_read_is_asked_anywhere(deed: Deed) -> None:
-    first = Node(deed)
-    second = Node(VALUE)
-    async with nodes(first, second) as urls, kvstore.connect(urls) as client:
+async def test_a_read_is_asked_anywhere(deed: Action) -> None:
+    first = ScriptedNode(deed)
+    second = ScriptedNode(VALUE)
+    async with serve_nodes(first, second) as urls, kvstore.connect(urls) as client:
         value = await client.get("k")
         assert value is not None
         assert (value.text, value.version, value.content_type) == ("v", "1", "text/plain")
@@ -204,27 +211,27 @@ async def test_a_read_is_asked_anywhere(deed: Deed) -> None:
 
 async def test_a_read_does_not_wait_for_who_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts, "QUIET_S", 0.3)
-    silent = Node(KeepsSilent())
-    other = Node(VALUE)
-    async with nodes(silent, other) as urls, kvstore.connect(urls) as client:
+    silent = ScriptedNode(StaySilent())
+    other = ScriptedNode(VALUE)
+    async with serve_nodes(silent, other) as urls, kvstore.connect(urls) as client:
         assert await client.get("k") is not None
-        told = [parse_duration(node.heard[0].query["timeout"]) for node in (silent, other)]
+        told = [parse_duration(node.requests[0].query["timeout"]) for node in (silent, other)]
         assert (told[0], told[1] < told[0]) == (4.4, True), "who is asked later has less time"
 
 
 @pytest.mark.parametrize(
     ("deed", "error"),
     [
-        (KeepsSilent(), kvstore.ReadTimedOut),
+        (StaySilent(), kvstore.ReadTimedOut),
         (problem(504, "timeout", "none"), kvstore.ReadTimedOut),
-        (HangsUp(), kvstore.ReadFailed),
-        (Says(502), kvstore.ReadFailed),
+        (Disconnect(), kvstore.ReadFailed),
+        (Respond(502), kvstore.ReadFailed),
         (UNAVAILABLE, kvstore.QuorumUnavailable),
     ],
-    ids=name_of,
+    ids=case_id,
 )
-async def test_a_read_without_an_answer_says_so(deed: Deed, error: type[KvstoreError]) -> None:
-    async with nodes(Node(deed)) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
+async def test_a_read_without_an_answer_says_so(deed: Action, error: type[KvstoreError]) -> None:
+    async with serve_nodes(ScriptedNode(deed)) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
         with pytest.raises(error) as caught:
             await client.get("k")
     assert "Cannot connect" not in str(caught.value)
@@ -243,18 +250,18 @@ async def test_a_read_without_an_answer_says_so(deed: Deed, error: type[KvstoreE
         (problem(412, "version-mismatch", version="8"), kvstore.VersionMismatch),
         (problem(412, "exists", version="8"), kvstore.Exists),
         (problem(412, "fenced", version=None, fence=9), kvstore.Fenced),
-        (Says(404), kvstore.BadRequest),
+        (Respond(404), kvstore.BadRequest),
         (problem(503, "overloaded", "unknown"), kvstore.OutcomeUnknown),
     ],
-    ids=name_of,
+    ids=case_id,
 )
-async def test_other_refusals_are_the_answer(told: Says, error: type[KvstoreError]) -> None:
-    first = Node(told)
-    second = Node(WRITTEN)
-    async with nodes(first, second) as urls, kvstore.connect(urls, idempotent=False) as client:
+async def test_other_refusals_are_the_answer(told: Respond, error: type[KvstoreError]) -> None:
+    first = ScriptedNode(told)
+    second = ScriptedNode(WRITTEN)
+    async with serve_nodes(first, second) as urls, kvstore.connect(urls, idempotent=False) as client:
         with pytest.raises(KvstoreError) as caught:
             await client.put("k", "v")
-        assert (len(first.heard), len(second.heard)) == (1, 0)
+        assert (len(first.requests), len(second.requests)) == (1, 0)
     assert type(caught.value) is error
     if isinstance(caught.value, kvstore.Fenced):
         assert (caught.value.version, caught.value.fence) == (None, 9)
@@ -265,43 +272,49 @@ async def test_other_refusals_are_the_answer(told: Says, error: type[KvstoreErro
 
 
 async def test_one_deadline_holds_for_all_tries_and_the_nodes_are_told_of_it() -> None:
-    node = Node(UNAVAILABLE, UNAVAILABLE, UNAVAILABLE, WRITTEN)
-    async with nodes(node) as urls, kvstore.connect(urls) as client:
+    node = ScriptedNode(UNAVAILABLE, UNAVAILABLE, UNAVAILABLE, WRITTEN)
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         await client.put("k", "v", timeout=2)
         await client.put("k", "v", timeout=300)
-        told = [parse_duration(heard.query["timeout"]) for heard in node.heard[:4]]
+        told = [parse_duration(heard.query["timeout"]) for heard in node.requests[:4]]
         assert told[0] == 1.7
         assert told == sorted(told, reverse=True)
         assert told[-1] < told[0]
-        assert node.heard[4].query["timeout"] == "60s", "no node takes more"
+        assert node.requests[4].query["timeout"] == "60s", "no node takes more"
 
 
 async def test_a_vote_is_proposed_again_after_a_lost_answer() -> None:
-    decided = Says(200, {"name": "v", "winner": "me", "candidate": "me", "value": [1], "decided_at": "now"})
-    for deed in (HangsUp(), UNKNOWN, Says(500)):
-        first = Node(deed)
-        second = Node(decided)
-        async with nodes(first, second) as urls, kvstore.connect(urls) as client:
+    decided = Respond(200, {"name": "v", "winner": "me", "candidate": "me", "value": [1], "decided_at": "now"})
+    for deed in (Disconnect(), UNKNOWN, Respond(500)):
+        first = ScriptedNode(deed)
+        second = ScriptedNode(decided)
+        async with serve_nodes(first, second) as urls, kvstore.connect(urls) as client:
             decision = await client.vote("v", "me", [1])
             assert (decision.winner, decision.value, decision.is_new) == ("me", [1], False)
-            assert first.heard[0].json() == second.heard[0].json() == {"candidate": "me", "value": [1]}
+            assert first.requests[0].json() == second.requests[0].json() == {"candidate": "me", "value": [1]}
 
 
 async def test_a_vote_that_nobody_answers_for_good_is_unknown() -> None:
-    async with nodes(Node(HangsUp(), UNAVAILABLE)) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
+    async with (
+        serve_nodes(ScriptedNode(Disconnect(), UNAVAILABLE)) as urls,
+        kvstore.connect(urls, timeout=SHORT_S) as client,
+    ):
         with pytest.raises(kvstore.OutcomeUnknown):
             await client.vote("v", "me")
 
 
 async def test_who_keeps_silent_does_not_use_up_the_time_of_what_may_be_repeated() -> None:
-    decided = Says(201, {"name": "v", "winner": "me", "candidate": "me", "value": None})
-    async with nodes(Node(KeepsSilent()), Node(decided)) as urls, kvstore.connect(urls, timeout=1) as client:
+    decided = Respond(201, {"name": "v", "winner": "me", "candidate": "me", "value": None})
+    async with (
+        serve_nodes(ScriptedNode(StaySilent()), ScriptedNode(decided)) as urls,
+        kvstore.connect(urls, timeout=1) as client,
+    ):
         assert (await client.vote("v", "me")).is_new
 
 
 async def test_a_batch_of_reads_may_be_repeated() -> None:
-    answer = Says(200, {"results": [{"status": 404, "key": "k", "code": "not-found"}]})
-    async with nodes(Node(HangsUp()), Node(answer)) as urls, kvstore.connect(urls) as client:
+    answer = Respond(200, {"results": [{"status": 404, "key": "k", "code": "not-found"}]})
+    async with serve_nodes(ScriptedNode(Disconnect()), ScriptedNode(answer)) as urls, kvstore.connect(urls) as client:
         assert await client.batch([kvstore.Get("k")]) == [None]
 
 
@@ -313,8 +326,8 @@ async def test_a_batch_has_its_errors_as_values() -> None:
         {"status": 504, "code": "outcome-unknown", "detail": "who knows", "outcome": "unknown"},
         {"status": 504, "code": "timeout", "detail": "too slow", "outcome": "none"},
     ]
-    node = Node(Says(200, {"results": results}, {"KV-Receipt": 'consistency=strong, n=3, coordinator="n1"'}))
-    async with nodes(node) as urls, kvstore.connect(urls) as client:
+    node = ScriptedNode(Respond(200, {"results": results}, {"KV-Receipt": 'consistency=strong, n=3, coordinator="n1"'}))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         put, exists, got, unknown, failed = await client.batch(
             [
                 kvstore.Put("a", "text", ttl=1.5, content_type="t/t", fence=kvstore.Fence("a=b", 4)),
@@ -325,7 +338,7 @@ async def test_a_batch_has_its_errors_as_values() -> None:
             ],
             w="all",
         )
-        told = node.heard[0].json()["operations"]
+        told = node.requests[0].json()["operations"]
     assert isinstance(put, kvstore.Written)
     assert (put.version, put.level, put.acks, put.replicas) == ("5", "strong", 2, 3)
     assert isinstance(exists, kvstore.Exists)
@@ -343,13 +356,13 @@ async def test_a_batch_has_its_errors_as_values() -> None:
 
 
 async def test_choices_and_conditions_travel_as_the_api_has_them() -> None:
-    node = Node(WRITTEN)
-    async with nodes(node) as urls, kvstore.connect(urls, consistency="weak") as client:
+    node = ScriptedNode(WRITTEN)
+    async with serve_nodes(node) as urls, kvstore.connect(urls, consistency="weak") as client:
         await client.put("a/é", "v", if_match="12", fence=kvstore.Fence("lo/ck", 3), ttl=30, w=2, content_type="a/b")
         await client.put("k", b"", create=True)
         await client.delete("k", if_match="*")
         await client.compare_and_set("k", kvstore.Value("k", b"x", "33", ""), None)
-    put, create, delete, swap = node.heard
+    put, create, delete, swap = node.requests
     assert (put.path, put.headers["If-Match"], put.headers["KV-Fence"]) == ("/v1/kv/a/%C3%A9", '"12"', "lo%2Fck=3")
     assert (put.query["w"], put.query["ttl"], put.query["consistency"]) == ("2", "30s", "strong")
     assert put.headers["Content-Type"] == "a/b"
@@ -359,63 +372,63 @@ async def test_choices_and_conditions_travel_as_the_api_has_them() -> None:
 
 
 async def test_compare_and_set_by_value_goes_on_while_only_the_version_moved() -> None:
-    def read(version: str, value: bytes = b"old") -> Says:
-        return Says(200, value, {"ETag": f'"{version}"', "KV-Receipt": "n=3"})
+    def read(version: str, value: bytes = b"old") -> Respond:
+        return Respond(200, value, {"ETag": f'"{version}"', "KV-Receipt": "n=3"})
 
     moved = problem(412, "version-mismatch", version="2")
-    node = Node(read("1"), moved, read("2"), moved, read("3"), WRITTEN)
-    async with nodes(node) as urls, kvstore.connect(urls) as client:
+    node = ScriptedNode(read("1"), moved, read("2"), moved, read("3"), WRITTEN)
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         await client.compare_and_set("k", "old", "new")
-    assert [heard.headers.get("If-Match") for heard in node.heard if heard.method == "PUT"] == ['"1"', '"2"', '"3"']
-    other = Node(read("1"), moved, read("2", b"other"))
-    async with nodes(other) as urls, kvstore.connect(urls) as client:
+    assert [heard.headers.get("If-Match") for heard in node.requests if heard.method == "PUT"] == ['"1"', '"2"', '"3"']
+    other = ScriptedNode(read("1"), moved, read("2", b"other"))
+    async with serve_nodes(other) as urls, kvstore.connect(urls) as client:
         with pytest.raises(kvstore.VersionMismatch) as caught:
             await client.compare_and_set("k", "old", "new")
         assert caught.value.version == "2"
-    absent = Node(problem(404, "not-found", "none"))
-    async with nodes(absent) as urls, kvstore.connect(urls) as client:
+    absent = ScriptedNode(problem(404, "not-found", "none"))
+    async with serve_nodes(absent) as urls, kvstore.connect(urls) as client:
         with pytest.raises(kvstore.VersionMismatch) as caught:
             await client.compare_and_set("k", "old", "new")
         assert caught.value.version is None
 
 
 async def test_a_proxy_is_told_user_and_password() -> None:
-    node = Node(VALUE)
-    async with nodes(node) as (url,), kvstore.connect(url.replace("//", "//me:s%40cret@")) as client:
+    node = ScriptedNode(VALUE)
+    async with serve_nodes(node) as (url,), kvstore.connect(url.replace("//", "//me:s%40cret@")) as client:
         await client.get("k")
-    assert node.heard[0].headers["Authorization"] == f"Basic {b64encode(b'me:s@cret').decode()}"
+    assert node.requests[0].headers["Authorization"] == f"Basic {b64encode(b'me:s@cret').decode()}"
 
 
 async def test_a_listing_walks_page_after_page() -> None:
-    def page(keys: str, following: str | None) -> Says:
+    def page(keys: str, following: str | None) -> Respond:
         items = [{"key": key, "version": "1", "size": 1, "content_type": "t", "value": "v"} for key in keys]
-        return Says(200, {"keys": items} | ({"next": following} if following else {}))
+        return Respond(200, {"keys": items} | ({"next": following} if following else {}))
 
-    node = Node(page("ab", "b"), page("cd", "d"), page("e", None))
-    async with nodes(node) as urls, kvstore.connect(urls) as client:
+    node = ScriptedNode(page("ab", "b"), page("cd", "d"), page("e", None))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         assert [(entry.key, entry.text) async for entry in client.list("x", values=True)] == [(k, "v") for k in "abcde"]
-        assert [heard.query.get("after") for heard in node.heard] == [None, "b", "d"]
-        assert node.heard[0].query["prefix"] == "x"
-    node = Node(page("ab", "b"), page("c", "c"))
-    async with nodes(node) as urls, kvstore.connect(urls) as client:
+        assert [heard.query.get("after") for heard in node.requests] == [None, "b", "d"]
+        assert node.requests[0].query["prefix"] == "x"
+    node = ScriptedNode(page("ab", "b"), page("c", "c"))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         assert [entry.key async for entry in client.list(limit=3)] == ["a", "b", "c"]
-        assert [heard.query["limit"] for heard in node.heard] == ["3", "1"]
+        assert [heard.query["limit"] for heard in node.requests] == ["3", "1"]
 
 
 # -- locks ---------------------------------------------------------------------------------------------------------
 
 
 async def test_a_lock_travels_as_the_api_has_it() -> None:
-    renewed = Says(200, {"name": "l", "owner": "me", "fence": 7, "ttl": "10s"})
-    node = Node(GRANTED, renewed, WRITTEN, Says(200, {"name": "l", "fence": 7}))
-    async with nodes(node) as urls, kvstore.connect(urls) as client:
+    renewed = Respond(200, {"name": "l", "owner": "me", "fence": 7, "ttl": "10s"})
+    node = ScriptedNode(GRANTED, renewed, WRITTEN, Respond(200, {"name": "l", "fence": 7}))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         lock = client.lock("a/l", ttl=10, wait=30, owner="me", permits=2)
         await lock.acquire()
         assert (lock.fence, lock.token, lock.fenced) == (7, "secret", kvstore.Fence("a/l", 7))
         await lock.renew()
         await client.put("k", "v", fence=lock)
         await lock.release()
-    acquire, renew, put, release = node.heard
+    acquire, renew, put, release = node.requests
     assert acquire.json() | {"wait": ""} == {"owner": "me", "ttl": "10s", "wait": "", "permits": 2}
     assert 29 < parse_duration(acquire.json()["wait"]) <= 30
     assert (acquire.path, acquire.query["timeout"]) == ("/v1/locks/a/l", "4500ms")
@@ -426,33 +439,33 @@ async def test_a_lock_travels_as_the_api_has_it() -> None:
 
 async def test_a_lock_that_others_hold_is_told_with_its_holder() -> None:
     held = problem(409, "lock-held", headers={"Retry-After": "4"}, holder="other")
-    async with nodes(Node(held)) as urls, kvstore.connect(urls) as client:
+    async with serve_nodes(ScriptedNode(held)) as urls, kvstore.connect(urls) as client:
         with pytest.raises(kvstore.LockHeld) as caught:
             await client.lock("l", wait=0).acquire()
     assert (caught.value.holder, caught.value.retry_after) == ("other", 4)
 
 
 async def test_a_wait_goes_on_elsewhere_with_what_is_left_of_it_when_a_node_drains() -> None:
-    draining = Node(UNAVAILABLE)
-    other = Node(GRANTED, Says(200, {"name": "l", "fence": 7}))
-    async with nodes(draining, other) as urls, kvstore.connect(urls, timeout=0.5) as client:
+    draining = ScriptedNode(UNAVAILABLE)
+    other = ScriptedNode(GRANTED, Respond(200, {"name": "l", "fence": 7}))
+    async with serve_nodes(draining, other) as urls, kvstore.connect(urls, timeout=0.5) as client:
         await client.lock("l", wait=30).acquire()
-    assert parse_duration(other.heard[0].json()["wait"]) > 29
+    assert parse_duration(other.requests[0].json()["wait"]) > 29
 
 
 async def test_a_wait_that_breaks_off_is_begun_again() -> None:
     """Also by a client with a short timeout."""
-    node = Node(HangsUp(), UNKNOWN, HangsUp(), GRANTED, Says(200, {"name": "l", "fence": 7}))
-    async with nodes(node) as urls, kvstore.connect(urls, timeout=0.1, idempotent=False) as client:
+    node = ScriptedNode(Disconnect(), UNKNOWN, Disconnect(), GRANTED, Respond(200, {"name": "l", "fence": 7}))
+    async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=0.1, idempotent=False) as client:
         await client.lock("l", wait=30).acquire()
-    waits = [parse_duration(heard.json()["wait"]) for heard in node.heard[:4]]
+    waits = [parse_duration(heard.json()["wait"]) for heard in node.requests[:4]]
     assert waits == sorted(waits, reverse=True)
 
 
 @pytest.mark.parametrize("wait", [0.3, 60])
 async def test_a_wait_that_never_comes_about_is_unknown_soon(monkeypatch: pytest.MonkeyPatch, wait: float) -> None:
     monkeypatch.setattr(retry_policy, "TIMEOUT_S", 0.5)
-    async with nodes(Node(HangsUp())) as urls, kvstore.connect(urls, timeout=0.1) as client:
+    async with serve_nodes(ScriptedNode(Disconnect())) as urls, kvstore.connect(urls, timeout=0.1) as client:
         began = time.monotonic()
         with pytest.raises(kvstore.OutcomeUnknown):
             await client.lock("l", wait=wait).acquire()
@@ -469,11 +482,11 @@ async def test_who_would_wait_long_is_told_soon_that_nobody_can_be_asked() -> No
 
 async def test_a_release_that_is_refused_after_a_lost_answer_was_done_by_the_lost_one() -> None:
     lost = problem(410, "lock-lost")
-    async with nodes(Node(GRANTED, HangsUp(), lost)) as urls, kvstore.connect(urls) as client:
+    async with serve_nodes(ScriptedNode(GRANTED, Disconnect(), lost)) as urls, kvstore.connect(urls) as client:
         lock = client.lock("l")
         await lock.acquire()
         await lock.release()
-    async with nodes(Node(GRANTED, lost)) as urls, kvstore.connect(urls) as client:
+    async with serve_nodes(ScriptedNode(GRANTED, lost)) as urls, kvstore.connect(urls) as client:
         lock = client.lock("l")
         await lock.acquire()
         with pytest.raises(kvstore.LockLost):
@@ -485,13 +498,13 @@ async def test_many_who_wait_for_locks_starve_nobody(monkeypatch: pytest.MonkeyP
 
     all_wait = asyncio.Event()
 
-    def by_path(heard: Heard) -> Deed:
-        if len(node.heard) == 100:
+    def by_path(heard: ReceivedRequest) -> Action:
+        if len(node.requests) == 100:
             all_wait.set()
-        return KeepsSilent() if heard.path.startswith("/v1/locks") else VALUE
+        return StaySilent() if heard.path.startswith("/v1/locks") else VALUE
 
-    node = Node(by_path)
-    async with nodes(node) as urls, kvstore.connect(urls) as client:
+    node = ScriptedNode(by_path)
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         waiting = [asyncio.ensure_future(client.lock(f"l{number}", wait=60).acquire()) for number in range(100)]
         try:
             async with asyncio.timeout(10):
@@ -505,12 +518,12 @@ async def test_many_who_wait_for_locks_starve_nobody(monkeypatch: pytest.MonkeyP
 
 async def test_too_many_calls_at_once_wait_for_one_another(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(asking, "REQUESTS_MAX", 1)
-    node = Node(KeepsSilent())
-    async with nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
+    node = ScriptedNode(StaySilent())
+    async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
         first = asyncio.ensure_future(client.put("k", "v"))
         await asyncio.sleep(0)
         with pytest.raises(kvstore.Overloaded, match="Nothing was sent"):
             await client.put("k", "v", timeout=0.2)
         with pytest.raises(kvstore.OutcomeUnknown):
             await first
-        assert len(node.heard) == 1
+        assert len(node.requests) == 1

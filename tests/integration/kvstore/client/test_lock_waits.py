@@ -14,56 +14,59 @@ import kvstore
 from kvstore.api.durations import parse_duration
 from kvstore.backends.cluster.retries import retry_policy
 from tests.support.lock_waiters import until
-from tests.support.scripted_node import KeepsSilent, Node, Says, nodes, problem
+from tests.support.scripted_node import Respond, ScriptedNode, StaySilent, problem, serve_nodes
 
-GRANTED = Says(201, {"name": "l", "owner": "me", "token": "secret", "fence": 7, "ttl": "600s"})
-RELEASED = Says(200, {"name": "l", "fence": 7})
+GRANTED = Respond(201, {"name": "l", "owner": "me", "token": "secret", "fence": 7, "ttl": "600s"})
+RELEASED = Respond(200, {"name": "l", "fence": 7})
 UNAVAILABLE = problem(503, "quorum-unavailable")
 
 
 async def until_heard(node, count):
     async def has_heard():
-        return len(node.heard) >= count
+        return len(node.requests) >= count
 
     await until(has_heard, f"{count} requests")
 
 
 async def test_an_election_never_asks_a_node_for_more_than_ten_minutes_and_asks_again():
     held = problem(409, "lock-held")
-    node = Node(held, held, GRANTED)
-    async with nodes(node) as urls, kvstore.connect(urls) as client:
+    node = ScriptedNode(held, held, GRANTED)
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         await client.election("l", ttl=600).campaign()
-    assert [500 < parse_duration(heard.json()["wait"]) <= 600 for heard in node.heard] == [True] * 3
+    assert [500 < parse_duration(heard.json()["wait"]) <= 600 for heard in node.requests] == [True] * 3
 
 
 async def test_the_retry_pause_does_not_overflow_after_more_than_a_thousand_failures(monkeypatch):
     monkeypatch.setattr(retry_policy, "BACKOFF", retry_policy.BACKOFF._replace(max_s=0.0))
-    node = Node(*[UNAVAILABLE] * 1_030, GRANTED)
-    async with nodes(node) as urls, kvstore.connect(urls, timeout=600) as client:
+    node = ScriptedNode(*[UNAVAILABLE] * 1_030, GRANTED)
+    async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=600) as client:
         await client.lock("l", ttl=600, wait=math.inf).acquire()
-    assert len(node.heard) == 1_031
+    assert len(node.requests) == 1_031
 
 
 async def test_a_refusal_ends_an_unlimited_wait():
-    async with nodes(Node(UNAVAILABLE, problem(403, "forbidden"))) as urls, kvstore.connect(urls) as client:
+    async with (
+        serve_nodes(ScriptedNode(UNAVAILABLE, problem(403, "forbidden"))) as urls,
+        kvstore.connect(urls) as client,
+    ):
         with pytest.raises(kvstore.NotAllowed):
             await client.election("l").campaign()
 
 
 async def test_the_token_of_a_cancelled_request_is_released_once_the_cluster_can_do_so(monkeypatch):
     monkeypatch.setattr("kvstore.backends.cluster.locks.RELEASE_TIMEOUT_S", 0.2)
-    node = Node(KeepsSilent(), *[UNAVAILABLE] * 4, RELEASED)
-    async with nodes(node) as urls, kvstore.connect(urls) as client:
+    node = ScriptedNode(StaySilent(), *[UNAVAILABLE] * 4, RELEASED)
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         waiter = asyncio.create_task(client.lock("l", ttl=600).acquire())
         await until_heard(node, 1)
         waiter.cancel()
         await until_heard(node, 6)
-    assert {heard.headers["KV-Lock-Token"] for heard in node.heard[1:]} == {node.heard[0].headers["KV-New-Token"]}
+    assert {heard.headers["KV-Lock-Token"] for heard in node.requests[1:]} == {node.requests[0].headers["KV-New-Token"]}
 
 
 async def test_ctrl_c_during_a_release_does_not_abort_the_release():
-    node = Node(GRANTED, *[UNAVAILABLE] * 3, RELEASED)
-    async with nodes(node) as urls:
+    node = ScriptedNode(GRANTED, *[UNAVAILABLE] * 3, RELEASED)
+    async with serve_nodes(node) as urls:
         program = f"""
 import kvstore, sys
 with kvstore.connect({urls!r}, timeout=60) as client:
@@ -80,4 +83,4 @@ with kvstore.connect({urls!r}, timeout=60) as client:
         finally:
             process.send_signal(signal.SIGINT)
         assert await process.wait() == 42
-    assert [heard.method for heard in node.heard] == ["POST"] + ["DELETE"] * 4
+    assert [heard.method for heard in node.requests] == ["POST"] + ["DELETE"] * 4

@@ -26,7 +26,7 @@ NOBODY = "http://127.0.0.1:1"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
 
-class ScriptedNode:
+class RawNode:
     """Answers request after request from a script; None hangs up instead. Unless paused it says that it is there."""
 
     def __init__(self, script: list[bytes | None]) -> None:
@@ -73,8 +73,8 @@ class Once(Nodes):
 
 
 @asynccontextmanager
-async def scripted(*script: bytes | None, host: str = "127.0.0.1") -> AsyncIterator[ScriptedNode]:
-    node = ScriptedNode(list(script))
+async def scripted(*script: bytes | None, host: str = "127.0.0.1") -> AsyncIterator[RawNode]:
+    node = RawNode(list(script))
     server = await asyncio.start_server(node.serve, host, 0)
     async with server:
         node.url = f"http://{host}:{server.sockets[0].getsockname()[1]}"

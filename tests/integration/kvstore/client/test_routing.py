@@ -16,43 +16,44 @@ from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.placement import replica_set
 from kvstore.storage.keyspace import partition_of
+from tests.support.client_helpers import wait_for_routing_table
 from tests.support.scripted_node import (
     GRANTED,
     UNAVAILABLE,
     UNKNOWN,
     VALUE,
     WRITTEN,
-    Deed,
-    HangsUp,
-    Heard,
-    KeepsSilent,
-    Node,
-    Says,
-    name_of,
-    nodes,
+    Action,
+    Disconnect,
+    ReceivedRequest,
+    Respond,
+    ScriptedNode,
+    StaySilent,
+    case_id,
+    serve_nodes,
 )
 
 SHORT_S = 0.6
 PARTITIONS = 64
-RELEASED = Says(200, {"fence": 7})
+RELEASED = Respond(200, {"fence": 7})
 
 
-class Member(Node):
+class Member(ScriptedNode):
     """A node that says who it is, and does what it is told with requests for keys and locks."""
 
-    def __init__(self, name: str, names: tuple[str, ...], n: int, deed: Deed) -> None:
+    def __init__(self, name: str, names: tuple[str, ...], n: int, deed: Action) -> None:
         super().__init__(self._answer)
         self.name = name
         self._names = names
         self._n = n
         self.deed = deed
 
-    def _answer(self, heard: Heard) -> Deed:
+    def _answer(self, heard: ReceivedRequest) -> Action:
         if heard.path == "/v1/cluster":
-            return Says(200, self._overview())
-        if isinstance(self.deed, Says) and heard.path.startswith("/v1/kv/"):
+            return Respond(200, self._overview())
+        if isinstance(self.deed, Respond) and heard.path.startswith("/v1/kv/"):
             receipt = f'consistency=strong, n={self._n}, coordinator="{self.name}", epoch=1'
-            return Says(self.deed.status, self.deed.body, {**self.deed.headers, "KV-Receipt": receipt})
+            return Respond(self.deed.status, self.deed.body, {**self.deed.headers, "KV-Receipt": receipt})
         return self.deed
 
     def _overview(self) -> dict[str, Any]:
@@ -80,7 +81,7 @@ class Member(Node):
     @property
     def asked(self) -> list[str]:
         """The paths of requests that were no looks."""
-        return [heard.path for heard in self.heard if heard.path != "/v1/cluster"]
+        return [heard.path for heard in self.requests if heard.path != "/v1/cluster"]
 
 
 class Cluster:
@@ -102,36 +103,21 @@ class Cluster:
     def forget(self) -> None:
         """What was asked so far."""
         for member in self.members.values():
-            member.heard.clear()
+            member.requests.clear()
 
     def asked(self) -> dict[str, list[str]]:
         return {name: member.asked for name, member in self.members.items() if member.asked}
 
 
-async def has_learnt(client: AsyncClient) -> None:
-    """Waits until it knows who is who."""
-    await _until_known((await client._open_store())._nodes)  # type: ignore[attr-defined]
-
-
-async def _until_known(asked: Nodes) -> None:
-    router = asked._router
-    assert router is not None
-    async with asyncio.timeout(10):
-        while True:
-            if router._table is not None:
-                return
-            await asyncio.sleep(0.01)
-
-
 @asynccontextmanager
-async def cluster_of(count: int, n: int = 3, deed: Deed = WRITTEN, **options: Any) -> AsyncIterator[Cluster]:
+async def cluster_of(count: int, n: int = 3, deed: Action = WRITTEN, **options: Any) -> AsyncIterator[Cluster]:
     names = tuple(f"n{number}" for number in range(1, count + 1))
     members = {name: Member(name, names, n, deed) for name in names}
-    async with nodes(*members.values()) as urls, kvstore.connect(urls, timeout=SHORT_S, **options) as client:
+    async with serve_nodes(*members.values()) as urls, kvstore.connect(urls, timeout=SHORT_S, **options) as client:
         for number in range(LEARN_AFTER):
             await client.put(f"warm-{number}", "up")
         if options.get("routing", True):
-            await has_learnt(client)
+            await wait_for_routing_table(client)
         cluster = Cluster(client, members, n)
         cluster.forget()
         yield cluster
@@ -149,7 +135,7 @@ async def test_a_strong_write_begins_at_its_primary_whatever_addresses_nodes_tel
 
 
 async def test_weak_writes_and_reads_stay_where_they_are_while_every_node_is_a_replica() -> None:
-    async with cluster_of(3, deed=Says(200, WRITTEN.body, {"ETag": '"1"', "KV-Receipt": "n=3"})) as cluster:
+    async with cluster_of(3, deed=Respond(200, WRITTEN.body, {"ETag": '"1"', "KV-Receipt": "n=3"})) as cluster:
         for key in cluster.keys(0):
             await cluster.client.put(key, "v", consistency="weak")
             await cluster.client.get(key)
@@ -157,7 +143,7 @@ async def test_weak_writes_and_reads_stay_where_they_are_while_every_node_is_a_r
 
 
 async def test_with_more_nodes_than_replicas_a_key_is_read_and_weakly_written_at_one_of_its_replicas() -> None:
-    async with cluster_of(5, deed=Says(200, WRITTEN.body, {"ETag": '"1"', "KV-Receipt": "n=3"})) as cluster:
+    async with cluster_of(5, deed=Respond(200, WRITTEN.body, {"ETag": '"1"', "KV-Receipt": "n=3"})) as cluster:
         for key in cluster.keys(0, 20):
             cluster.forget()
             await cluster.client.get(key)
@@ -185,14 +171,14 @@ async def test_a_lock_is_taken_at_its_primary_and_waited_for_elsewhere() -> None
 async def test_a_batch_and_a_listing_go_where_they_went() -> None:
     async with cluster_of(5) as cluster:
         for member in cluster.members.values():
-            member.deed = Says(200, {"results": [], "keys": []})
+            member.deed = Respond(200, {"results": [], "keys": []})
         await cluster.client.batch([])
         assert [entry async for entry in cluster.client.list()] == []
         assert list(cluster.asked()) == ["n1"]
 
 
-@pytest.mark.parametrize("deed", [HangsUp(), KeepsSilent(), UNKNOWN, Says(500)], ids=name_of)
-async def test_a_plain_write_that_the_primary_may_have_made_is_sent_to_nobody_else(deed: Deed) -> None:
+@pytest.mark.parametrize("deed", [Disconnect(), StaySilent(), UNKNOWN, Respond(500)], ids=case_id)
+async def test_a_plain_write_that_the_primary_may_have_made_is_sent_to_nobody_else(deed: Action) -> None:
     async with cluster_of(3, idempotent=False) as cluster:
         key = next(key for key, primary in cluster.keys(0).items() if primary == "n2")
         cluster.members["n2"].deed = deed
@@ -212,11 +198,11 @@ async def test_a_primary_that_can_not_now_is_passed_over_and_not_asked_first_aga
 
 
 async def test_a_read_of_a_silent_replica_is_asked_elsewhere_too() -> None:
-    async with cluster_of(5, deed=Says(200, WRITTEN.body, {"ETag": '"1"', "KV-Receipt": "n=3"})) as cluster:
+    async with cluster_of(5, deed=Respond(200, WRITTEN.body, {"ETag": '"1"', "KV-Receipt": "n=3"})) as cluster:
         key = next(iter(cluster.keys(0)))
         await cluster.client.get(key)
         [first] = cluster.asked()
-        cluster.members[first].deed = HangsUp()
+        cluster.members[first].deed = Disconnect()
         assert await cluster.client.get(key) is not None
 
 
@@ -225,7 +211,7 @@ async def test_turned_off_nobody_is_asked_who_it_is() -> None:
         for key in cluster.keys(0, 30):
             await cluster.client.put(key, "v")
         assert list(cluster.asked()) == ["n1"]
-        assert not any(heard.path == "/v1/cluster" for member in cluster.members.values() for heard in member.heard)
+        assert not any(heard.path == "/v1/cluster" for member in cluster.members.values() for heard in member.requests)
 
 
 ONE: list[Callable[[str], Any]] = [lambda url: [url], lambda url: [url, url], lambda url: url]
@@ -234,24 +220,26 @@ ONE: list[Callable[[str], Any]] = [lambda url: [url], lambda url: [url, url], la
 @pytest.mark.parametrize("listed", ONE)
 async def test_of_a_single_node_nothing_is_asked(listed: Callable[[str], Any]) -> None:
     node = Member("n1", ("n1", "n2", "n3"), 3, WRITTEN)
-    async with nodes(node) as urls, kvstore.connect(listed(urls[0])) as client:
+    async with serve_nodes(node) as urls, kvstore.connect(listed(urls[0])) as client:
         for number in range(3 * LEARN_AFTER):
             await client.put(f"{number}", "v")
-    assert len(node.asked) == len(node.heard) == 3 * LEARN_AFTER
+    assert len(node.asked) == len(node.requests) == 3 * LEARN_AFTER
 
 
 async def test_nodes_that_know_of_no_clusters_are_asked_as_before() -> None:
-    first = Node(WRITTEN)
-    second = Node(WRITTEN)
-    async with nodes(first, second) as urls, kvstore.connect(urls) as client:
+    first = ScriptedNode(WRITTEN)
+    second = ScriptedNode(WRITTEN)
+    async with serve_nodes(first, second) as urls, kvstore.connect(urls) as client:
         for number in range(3 * LEARN_AFTER):
             await client.put(f"{number}", "v")
-    assert [heard.path for heard in second.heard] == ["/v1/cluster"]
+    assert [heard.path for heard in second.requests] == ["/v1/cluster"]
 
 
 async def test_a_client_that_is_closed_while_it_looks_leaves_nothing_behind() -> None:
-    silent_about_itself = [Node(lambda heard: KeepsSilent() if heard.path == "/v1/cluster" else WRITTEN) for _ in "12"]
-    async with nodes(*silent_about_itself) as urls:
+    silent_about_itself = [
+        ScriptedNode(lambda heard: StaySilent() if heard.path == "/v1/cluster" else WRITTEN) for _ in "12"
+    ]
+    async with serve_nodes(*silent_about_itself) as urls:
         client = kvstore.connect_async(urls)
         for number in range(LEARN_AFTER):
             await client.put(f"{number}", "v")
@@ -263,10 +251,10 @@ async def test_a_client_that_is_closed_while_it_looks_leaves_nothing_behind() ->
 
 async def test_every_endpoint_is_asked_once_however_they_are_ordered() -> None:
     members = {name: Member(name, ("n1", "n2", "n3"), 3, WRITTEN) for name in ("n1", "n2", "n3")}
-    async with nodes(*members.values()) as urls, Nodes(urls, routing=True) as client:
+    async with serve_nodes(*members.values()) as urls, Nodes(urls, routing=True) as client:
         for number in range(LEARN_AFTER):
             await client.send(Request("PUT", f"/v1/kv/{number}", body=b"v"), 5)
-        await _until_known(client)
+        await wait_for_routing_table(client)
         for number in range(30):
             order = list(client.endpoints_in_order(client.route_of(Request("PUT", f"/v1/kv/{number}"))))
             assert sorted(order) == sorted(urls)
@@ -274,7 +262,7 @@ async def test_every_endpoint_is_asked_once_however_they_are_ordered() -> None:
 
 async def test_the_plain_client_routes_when_it_is_told_to() -> None:
     members = {name: Member(name, ("n1", "n2"), 2, VALUE) for name in ("n1", "n2")}
-    async with nodes(*members.values()) as urls, Nodes(urls, routing=True) as client:
+    async with serve_nodes(*members.values()) as urls, Nodes(urls, routing=True) as client:
         keys = [f"key-{number}" for number in range(60)]
         for key in keys:
             await client.send(Request("PUT", f"/v1/kv/{key}", body=b"v"), 5)

@@ -20,7 +20,17 @@ import pytest
 
 import kvstore
 from kvstore.backends.cluster.store import HttpStore
-from tests.support.scripted_node import GRANTED, UNAVAILABLE, VALUE, WRITTEN, KeepsSilent, Node, Says, nodes, problem
+from tests.support.scripted_node import (
+    GRANTED,
+    UNAVAILABLE,
+    VALUE,
+    WRITTEN,
+    Respond,
+    ScriptedNode,
+    StaySilent,
+    problem,
+    serve_nodes,
+)
 
 Serve = Callable[..., list[str]]
 THREADS = 16
@@ -42,8 +52,8 @@ def serve() -> Iterator[Serve]:
             thread.join()
             loop.close()
 
-        def start(*given: Node) -> list[str]:
-            serving = nodes(*given)
+        def start(*given: ScriptedNode) -> list[str]:
+            serving = serve_nodes(*given)
             urls = run(serving.__aenter__())
             stack.callback(lambda: run(serving.__aexit__(None, None, None)))
             return urls  # type: ignore[return-value]
@@ -58,7 +68,7 @@ def threads_of_clients() -> int:
 
 def test_many_threads_share_one_client_and_its_one_thread(serve: Serve) -> None:
     before = threads_of_clients()
-    with kvstore.connect(serve(Node(VALUE))) as client, ThreadPoolExecutor(THREADS) as pool:
+    with kvstore.connect(serve(ScriptedNode(VALUE))) as client, ThreadPoolExecutor(THREADS) as pool:
         values = list(pool.map(client.get, map(str, range(200))))
         assert [value and value.text for value in values] == ["v"] * 200
         assert threads_of_clients() == before + 1
@@ -69,7 +79,7 @@ def test_many_threads_share_one_client_and_its_one_thread(serve: Serve) -> None:
 
 
 def test_errors_are_those_of_the_client_with_await(serve: Serve) -> None:
-    urls = serve(Node(problem(412, "exists", version="3")))
+    urls = serve(ScriptedNode(problem(412, "exists", version="3")))
     with kvstore.connect(urls) as client, pytest.raises(kvstore.Exists) as caught:
         client.put("k", "v", create=True)
     assert caught.value.version == "3"
@@ -88,12 +98,12 @@ def test_addresses_that_are_none_are_refused_at_once(endpoints: str | list[str])
 
 
 def test_addresses_may_be_one_text(serve: Serve) -> None:
-    with kvstore.connect("127.0.0.1:1," + serve(Node(VALUE))[0]) as client:
+    with kvstore.connect("127.0.0.1:1," + serve(ScriptedNode(VALUE))[0]) as client:
         assert client.get("k") is not None
 
 
 async def test_entered_with_async_it_gives_the_client_with_await(serve: Serve) -> None:
-    client = kvstore.connect(serve(Node(VALUE)))
+    client = kvstore.connect(serve(ScriptedNode(VALUE)))
     async with client as awaited:
         assert isinstance(awaited, kvstore.AsyncClient)
         assert await awaited.get("k") is not None
@@ -105,7 +115,7 @@ async def test_entered_with_async_it_gives_the_client_with_await(serve: Serve) -
 
 def test_a_client_that_nobody_has_any_more_ends_its_thread(serve: Serve) -> None:
     before = threads_of_clients()
-    client = kvstore.connect(serve(Node(VALUE)))
+    client = kvstore.connect(serve(ScriptedNode(VALUE)))
     client.get("k")
     entry = client.list()
     del client, entry
@@ -117,19 +127,19 @@ def test_a_client_that_nobody_has_any_more_ends_its_thread(serve: Serve) -> None
 
 
 def test_a_lock_keeps_its_client(serve: Serve) -> None:
-    lock = kvstore.connect(serve(Node(GRANTED))).lock("l")
+    lock = kvstore.connect(serve(ScriptedNode(GRANTED))).lock("l")
     gc.collect()
     lock.acquire()
     assert lock.is_held
 
 
 def test_closing_ends_calls_that_are_under_way(serve: Serve) -> None:
-    node = Node(KeepsSilent())
+    node = ScriptedNode(StaySilent())
     client = kvstore.connect(serve(node))
     with ThreadPoolExecutor(1) as pool:
         call = pool.submit(client.put, "k", "v")
         deadline = time.monotonic() + 10
-        while not node.heard:
+        while not node.requests:
             assert time.monotonic() < deadline
             time.sleep(0.01)
         client.close()
@@ -151,7 +161,7 @@ def test_several_threads_may_close_it_at_once(tmp_path: Path) -> None:
 
 def test_a_lock_that_is_lost_is_told_wherever_it_is_asked_and_at_the_end(serve: Serve) -> None:
     lost = problem(410, "lock-lost")
-    with kvstore.connect(serve(Node(GRANTED, lost))) as client:
+    with kvstore.connect(serve(ScriptedNode(GRANTED, lost))) as client:
         lock = client.lock("l", ttl=1)
         reached = []
 
@@ -170,17 +180,17 @@ def test_a_lock_that_is_lost_is_told_wherever_it_is_asked_and_at_the_end(serve: 
 
 
 def test_a_lock_is_held_for_the_body_and_given_back(serve: Serve) -> None:
-    node = Node(GRANTED, WRITTEN, Says(200, {"name": "l", "fence": 7}))
+    node = ScriptedNode(GRANTED, WRITTEN, Respond(200, {"name": "l", "fence": 7}))
     with kvstore.connect(serve(node)) as client:
         with client.lock("l", owner="me") as lock:
             assert (lock.fence, lock.owner, lock.name, lock.is_held) == (7, "me", "l", True)
             client.put("k", "v", fence=lock)
         assert not lock.is_held
-    assert [heard.method for heard in node.heard] == ["POST", "PUT", "DELETE"]
+    assert [heard.method for heard in node.requests] == ["POST", "PUT", "DELETE"]
 
 
 def test_an_election_without_await(serve: Serve) -> None:
-    with kvstore.connect(serve(Node(GRANTED, Says(200, {"name": "l", "fence": 7})))) as client:
+    with kvstore.connect(serve(ScriptedNode(GRANTED, Respond(200, {"name": "l", "fence": 7})))) as client:
         election = client.election("e", candidate="me")
         with election:
             assert (election.term, election.is_leader, election.candidate) == (7, True, "me")
@@ -188,7 +198,7 @@ def test_an_election_without_await(serve: Serve) -> None:
 
 
 def test_taking_twice_with_one_object_does_not_give_the_first_back(serve: Serve) -> None:
-    with kvstore.connect(serve(Node(GRANTED))) as client:
+    with kvstore.connect(serve(ScriptedNode(GRANTED))) as client:
         lock = client.lock("l")
         lock.acquire()
         with pytest.raises(RuntimeError, match="already"):
@@ -197,7 +207,7 @@ def test_taking_twice_with_one_object_does_not_give_the_first_back(serve: Serve)
 
 
 def test_ctrl_c_ends_a_wait_at_once(serve: Serve) -> None:
-    node = Node(KeepsSilent())
+    node = ScriptedNode(StaySilent())
     program = f"""
 import kvstore, sys
 client = kvstore.connect({serve(node)!r})
@@ -209,7 +219,7 @@ except KeyboardInterrupt:
     process = subprocess.Popen([sys.executable, "-c", program])
     try:
         deadline = time.monotonic() + 30
-        while not node.heard:
+        while not node.requests:
             assert time.monotonic() < deadline
             time.sleep(0.01)
         process.send_signal(signal.SIGINT)
@@ -261,7 +271,7 @@ def run_quietly(program: str) -> None:
 
 
 def test_each_process_has_connections_of_its_own(serve: Serve) -> None:
-    node = Node(lambda heard: VALUE if heard.method == "GET" else WRITTEN)
+    node = ScriptedNode(lambda heard: VALUE if heard.method == "GET" else WRITTEN)
     run_quietly(FORKS.replace("OPEN", f"kvstore.connect({serve(node)!r})"))
 
 
@@ -277,14 +287,14 @@ lock.release()
 
 
 async def test_a_store_that_asks_each_node_once_still_does_so_after_pickling(serve: Serve) -> None:
-    node = Node(UNAVAILABLE, VALUE)
+    node = ScriptedNode(UNAVAILABLE, VALUE)
     async with kvstore.AsyncClient(pickle.loads(pickle.dumps(HttpStore(serve(node), retry=False)))) as client:
         with pytest.raises(kvstore.QuorumUnavailable):
             await client.get("k")
 
 
 def test_a_client_is_handed_to_a_process_that_does_not_fork(serve: Serve, tmp_path: Path) -> None:
-    urls = serve(Node(VALUE))
+    urls = serve(ScriptedNode(VALUE))
     path = tmp_path / "app.db"
     with kvstore.connect(urls) as client, kvstore.open(path) as file:
         assert client.get("k") is not None
@@ -303,7 +313,9 @@ def test_a_client_is_handed_to_a_process_that_does_not_fork(serve: Serve, tmp_pa
 def test_under_gevent_greenlets_share_clients_or_have_their_own(serve: Serve) -> None:
     """Nothing else of the program's runs while they wait, and it ends without closing them."""
     pytest.importorskip("gevent")
-    urls = [url.replace("127.0.0.1", "localhost") for url in serve(Node(VALUE))]  # names are looked up in threads
+    urls = [
+        url.replace("127.0.0.1", "localhost") for url in serve(ScriptedNode(VALUE))
+    ]  # names are looked up in threads
     run_quietly(f"""
 from gevent import monkey
 monkey.patch_all()
@@ -328,7 +340,7 @@ for _ in range(2):
 
 
 def test_a_client_with_await_follows_from_one_event_loop_to_the_next(serve: Serve) -> None:
-    client = kvstore.connect_async(serve(Node(VALUE)))
+    client = kvstore.connect_async(serve(ScriptedNode(VALUE)))
 
     async def read() -> str | None:
         found = await client.get("k")
@@ -357,7 +369,7 @@ for thread in threads: thread.join()
     ids=["one", "one in each thread"],
 )
 def test_a_program_that_never_closes_ends_quietly(serve: Serve, uses: str) -> None:
-    program = f"import kvstore, threading; URLS = {serve(Node(VALUE))!r}\n{uses}"
+    program = f"import kvstore, threading; URLS = {serve(ScriptedNode(VALUE))!r}\n{uses}"
     done = subprocess.run(
         [sys.executable, "-W", "always::ResourceWarning", "-c", program],
         capture_output=True,
@@ -369,7 +381,7 @@ def test_a_program_that_never_closes_ends_quietly(serve: Serve, uses: str) -> No
 
 
 def test_a_call_gives_up_at_its_deadline(serve: Serve) -> None:
-    with kvstore.connect(serve(Node(UNAVAILABLE)), timeout=0.3) as client:
+    with kvstore.connect(serve(ScriptedNode(UNAVAILABLE)), timeout=0.3) as client:
         began = time.monotonic()
         with pytest.raises(kvstore.QuorumUnavailable):
             client.get("k")

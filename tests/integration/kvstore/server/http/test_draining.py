@@ -18,10 +18,10 @@ async def test_it_serves_on_and_the_library_writes_elsewhere(node: Node, monkeyp
     notice = asyncio.create_task(node.server.give_notice(600))
     answer = await node.ask("PUT", "/v1/kv/plain", data=b"v")
     assert (answer.status, answer.headers["Connection"], answer.headers["KV-Stopping"]) == (200, "close", "true")
-    other = scripted_node.Node(scripted_node.WRITTEN)
-    async with scripted_node.nodes(other) as urls, kvstore.connect([f"127.0.0.1:{node.port}", *urls]) as client:
+    other = scripted_node.ScriptedNode(scripted_node.WRITTEN)
+    async with scripted_node.serve_nodes(other) as urls, kvstore.connect([f"127.0.0.1:{node.port}", *urls]) as client:
         await client.put("k", "v")
-    assert (list(node.backend.records), len(other.heard)) == ([b"plain"], 1)
+    assert (list(node.backend.records), len(other.requests)) == ([b"plain"], 1)
     notice.cancel()
 
 

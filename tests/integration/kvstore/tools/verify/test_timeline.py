@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from html import unescape
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from kvstore.tools.verify.explain.timeline import render_timeline
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.judge import judge
+from tests.support.headless_browser import CHROMIUM, needs_chromium
 from tests.support.histories import begin, end, history, operation
 
-CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
-needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium here (apt-get install chromium)")
 ATTACK = "</script><img src=x onerror=document.title='broken-in'>"
 
 
