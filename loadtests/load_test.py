@@ -23,7 +23,7 @@ from loadtests.node_selector import NodeSelector
 from loadtests.profiles import PROFILES
 from loadtests.thresholds import DEFAULT_FILE, RequestStats, Thresholds, check_thresholds, load_thresholds
 from loadtests.verdict import LoadTestVerdict, print_verdict
-from loadtests.verifier import BackgroundVerifier, CheckResult
+from loadtests.verifier import BackgroundVerifier, VerifierResult
 
 DEFAULT_NODES = "http://127.0.0.1:7001,http://127.0.0.1:7002,http://127.0.0.1:7003"
 """The addresses of the nodes that `make run` starts."""
@@ -69,7 +69,7 @@ class LoadTest:
     def __init__(self, environment: Environment) -> None:
         self.environment = environment
         self.verifier: BackgroundVerifier | None = None
-        self.findings: list[CheckResult] = []
+        self.findings: list[VerifierResult] = []
         self.verdict: LoadTestVerdict | None = None
         self.thresholds = Thresholds()
         self.prefix = "load/"

@@ -14,7 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from loadtests.thresholds import ThresholdResult
-from loadtests.verifier import CheckResult
+from loadtests.verifier import VerifierResult
 
 GOOD = "green"
 BAD = "bold red"
@@ -36,7 +36,7 @@ class LoadTestVerdict(Struct, frozen=True):
 
     profile: str
     rows: list[ThresholdResult]
-    findings: list[CheckResult]
+    findings: list[VerifierResult]
     problems: list[str] = field(default_factory=list, name="troubles")
     """Problems with the test run itself. Any problem makes the test inconclusive."""
 

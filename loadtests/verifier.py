@@ -33,7 +33,7 @@ _VERDICTS: dict[int, CheckVerdict] = {0: "held", 9: "violated"}
 """The verdict for each exit code of `kvstore verify`. Any other exit code means "undecided"."""
 
 
-class CheckResult(Struct, frozen=True):
+class VerifierResult(Struct, frozen=True):
     """The result of the consistency check that ran during a load test."""
 
     check: str
@@ -57,25 +57,25 @@ class BackgroundVerifier:
         self._is_stopping = False
         self._operations = 0
         self._rounds = 0
-        self._failed_rounds: list[CheckResult] = []
+        self._failed_rounds: list[VerifierResult] = []
         """The results of the rounds that found a violation or were undecided."""
         self._running = gevent.spawn(self._run)
 
-    def finish(self) -> CheckResult:
+    def finish(self) -> VerifierResult:
         """Wait for the running round to end, and return the worst result of all rounds."""
         self._is_stopping = True
         self._running.join(LAST_ROUND_TIMEOUT_S)
         if not self._running.dead:
             self._running.kill()
             self._failed_rounds.append(
-                CheckResult(
+                VerifierResult(
                     CHECK_NAME, "undecided", f"Timeout: kvstore verify did not finish within {LAST_ROUND_TIMEOUT_S:g} s"
                 )
             )
         worst = sorted(self._failed_rounds, key=lambda result: result.verdict != "violated")
         if worst:
             return worst[0]
-        return CheckResult(
+        return VerifierResult(
             CHECK_NAME, "held", f"{self._operations:,} operations in {self._rounds} rounds of kvstore verify"
         )
 
@@ -103,5 +103,5 @@ class BackgroundVerifier:
         else:
             error_lines = err.strip().splitlines()
             self._failed_rounds.append(
-                CheckResult(CHECK_NAME, verdict, error_lines[-1] if error_lines else f"exit code {code}")
+                VerifierResult(CHECK_NAME, verdict, error_lines[-1] if error_lines else f"exit code {code}")
             )

@@ -140,7 +140,8 @@ class ReplicaInspector:
 
         keys, end = keys_of(pages)
         if len(keys) > scan.limit:
-            keys, end = keys[: scan.limit], keys[scan.limit - 1]
+            end = keys[scan.limit - 1]
+            keys = keys[: scan.limit]
         unresponsive = topology.names(node_id for node_id in replies if node_id not in pages)
         return ComparisonPage([*map(compare_one, keys)], end, unresponsive)
 

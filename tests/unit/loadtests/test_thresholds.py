@@ -16,7 +16,7 @@ from loadtests.thresholds import (
     load_thresholds,
 )
 from loadtests.verdict import LoadTestExitCode, LoadTestVerdict, print_verdict, read_verdict
-from loadtests.verifier import CheckResult
+from loadtests.verifier import VerifierResult
 
 STRONG = "GET /v1/kv [strong]"
 
@@ -160,7 +160,7 @@ def test_the_exit_code(
         "steps",
         rows,
         [
-            CheckResult("promises", one, "[seen]")  # type: ignore[arg-type]
+            VerifierResult("promises", one, "[seen]")  # type: ignore[arg-type]
             for one in verdicts
         ],
         troubles,

@@ -57,10 +57,8 @@ class _MembershipFault(Fault):
             return "the membership was already as intended"
         for node in itertools.cycle(self._rng.sample(cluster.names, len(cluster.names))):
             try:
-                progress, overview = (
-                    await cluster.admin_request(node, "/progress"),
-                    await cluster.admin_request(node, ""),
-                )
+                progress = await cluster.admin_request(node, "/progress")
+                overview = await cluster.admin_request(node, "")
                 members = sorted(member["name"] for member in overview["members"])
                 cluster.epoch = max(cluster.epoch, overview["epoch"])
                 if progress["state"] not in IDLE_STATES or progress["epoch"] < cluster.epoch:

@@ -102,7 +102,9 @@ async def _watch_with_client(worker: WorkloadClient, prefix: str) -> None:
     while True:
         with suppress(KvstoreError):
             async with worker.client.watch(prefix, values=True, initial=True) as events:
-                watcher, known = worker.memory["watch"] = worker.fork().process, dict[str, str | None]()
+                watcher = worker.fork().process
+                known = dict[str, str | None]()
+                worker.memory["watch"] = (watcher, known)
                 async for event in events:
                     known[event.key] = event.text
                     worker.record_event(watcher, event.key, event.text, event.version)

@@ -172,7 +172,8 @@ class WorkloadClient:
         result = None
         try:
             result = await request()
-            outcome, completion_fields = Outcome.OK, result_fields(result)
+            completion_fields = result_fields(result)
+            outcome = Outcome.OK
         except KvstoreError as raised:
             outcome, completion_fields = classify_error(raised, kind)
         except (KeyError, ValueError, TypeError) as error:  # The response does not match the API.
