@@ -15,7 +15,7 @@ from kvstore.server.http.connections import connection, listener
 from kvstore.server.http.parsing.bodies import BodyReader
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_lock_waits import until
-from tests.integration.kvstore.server.http.test_wire import HOST, healthy, sample
+from tests.integration.kvstore.server.http.test_raw_requests import HOST, healthy, sample
 
 
 async def test_connections_that_come_together_are_no_more_than_there_may_be(start: Start) -> None:

@@ -20,8 +20,8 @@ from kvstore.storage.ballot import ballot_of
 from kvstore.storage.record import Record
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.honest_backend import WRITTEN_MS
-from tests.integration.kvstore.server.http.test_wire import body_bytes, healthy, sample
-from tests.integration.kvstore.server.http.wire import exchange, first_head, status_of
+from tests.integration.kvstore.server.http.raw_http import exchange, first_head, status_of
+from tests.integration.kvstore.server.http.test_raw_requests import body_bytes, healthy, sample
 
 BOTH_LOOPS = True
 VERSION = b" HTTP/1.1\r\nHost: localhost\r\n"

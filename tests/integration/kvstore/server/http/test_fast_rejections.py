@@ -22,7 +22,7 @@ from tests.integration.kvstore.server.http.test_fast_path import (
     put,
     until,
 )
-from tests.integration.kvstore.server.http.test_wire import sample
+from tests.integration.kvstore.server.http.test_raw_requests import sample
 
 BOTH_LOOPS = True
 PUT = put(b"k", b"v")

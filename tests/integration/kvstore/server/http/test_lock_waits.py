@@ -17,8 +17,8 @@ from kvstore.cluster.model.locks.state import LockRequest
 from kvstore.server.http.connections.connection import ServerConnection
 from kvstore.server.http.connections.waiting_client import TCP_KEEPALIVE_OPTIONS, WaitingClient
 from tests.integration.kvstore.server.http.conftest import Node, Reply, Start
-from tests.integration.kvstore.server.http.test_wire import sample
-from tests.integration.kvstore.server.http.wire import status_of
+from tests.integration.kvstore.server.http.raw_http import status_of
+from tests.integration.kvstore.server.http.test_raw_requests import sample
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 

@@ -13,7 +13,7 @@ from kvstore.cluster.model.locks.state import TOKEN_DIGEST_BYTES, token_digest
 from kvstore.cluster.model.requests import NodeOverloaded, NoDiskSpace, ReplicasUnavailable, TimedOut, Unknown
 from kvstore.server.http.parsing.lock_bodies import TOKEN_BYTES
 from tests.integration.kvstore.server.http.conftest import Node, Reply, Start
-from tests.integration.kvstore.server.http.test_wire import sample
+from tests.integration.kvstore.server.http.test_raw_requests import sample
 
 JSON = {"Content-Type": "application/json"}
 

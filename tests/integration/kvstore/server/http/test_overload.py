@@ -16,7 +16,7 @@ from kvstore.server.http.responses.problems import overloaded, problem_response
 from kvstore.server.http.responses.receipts import rejection_receipt
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_lock_waits import until
-from tests.integration.kvstore.server.http.test_wire import sample
+from tests.integration.kvstore.server.http.test_raw_requests import sample
 
 PUT = b"PUT /v1/kv/%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nx"
 

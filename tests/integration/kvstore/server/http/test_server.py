@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.server.http.file_limits import FILES_KEPT_FREE, connections_max
 from tests.integration.kvstore.server.http.conftest import Node, Start
-from tests.integration.kvstore.server.http.test_wire import sample
+from tests.integration.kvstore.server.http.test_raw_requests import sample
 
 
 @pytest.mark.parametrize(

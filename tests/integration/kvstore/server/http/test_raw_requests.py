@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.server.http.connections import connection
 from tests.integration.kvstore.server.http.conftest import Node, Start
-from tests.integration.kvstore.server.http.wire import exchange, first_head, status_of
+from tests.integration.kvstore.server.http.raw_http import exchange, first_head, status_of
 
 HOST = b"Host: 127.0.0.1\r\n"
 CLOSE = b"Connection: close\r\n"

@@ -19,7 +19,7 @@ from kvstore.server.http.handlers.batch_parsing import parse_batch
 from kvstore.server.http.handlers.batch_run import BatchRun
 from kvstore.server.http.parsing.parameters import QueryParams
 from tests.integration.kvstore.server.http.conftest import Node
-from tests.integration.kvstore.server.http.test_batch_and_listing import post
+from tests.integration.kvstore.server.http.test_batch import post
 from tests.integration.kvstore.server.http.test_fast_path import (
     body_bytes,
     connect,
