@@ -296,16 +296,16 @@ class BatchRun:
     # -- results -----------------------------------------------------------------------------------------------------
 
     def _build_result(self, request: KeyRequest, outcome: Any) -> Result:
-        if type(outcome) is WriteOk:
-            version = version_text(outcome.version)
-            result: Result = {"status": 200, "key": request.key.decode(), "version": version, "acks": outcome.acks}
-            return result | {"hinted": 1} if outcome.hinted else result
-        is_read = isinstance(request, ReadRequest)
         try:
+            if type(outcome) is WriteOk:
+                version = version_text(outcome.version)
+                result: Result = {"status": 200, "key": request.key.decode(), "version": version, "acks": outcome.acks}
+                return result | {"hinted": 1} if outcome.hinted else result
             if isinstance(request, ReadRequest) and isinstance(outcome, ReadOk):
                 return self._read_result(request, outcome)
             raise key_problem(self._service.view, request, outcome)
         except Exception as error:
+            is_read = isinstance(request, ReadRequest)
             problem = error if isinstance(error, Problem) else self._internal_error(request, error, is_read)
             error.__traceback__ = None  # avoids a reference cycle that would keep all results in memory
             default_outcome: Outcome = "none" if is_read else "not-applied"
