@@ -1,97 +1,98 @@
-"""A real HTTP server on a free port, in front of an honest store in memory."""
+"""Fixtures that run real nodes in the test's event loop. See in_process_node.py."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import aiohttp
 import pytest
+import structlog
 import uvloop
-from yarl import URL
 
 from kvstore.server.config.node_config import HostPort, MemberAddress, NodeConfig
-from kvstore.server.http.server import HttpServer
-from kvstore.server.metrics import Metrics
-from tests.integration.kvstore.server.http.honest_backend import NOW_MS, HonestBackend, ThreeNodes
-from tests.integration.kvstore.server.http.honest_locks import HonestLocks
+from kvstore.server.http.server import BODY_TIMEOUT_S
+from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
+from tests.integration.kvstore.server.http.probes import wait_until
+from tests.support.ports import PortBlock
 
-CONFIG: dict[str, Any] = {
-    "name": "n1",
-    "data": Path("unused"),
-    "http": HostPort("127.0.0.1", 0),
-    "peer": HostPort("127.0.0.1", 7101),
-    "members": (MemberAddress("n1", "127.0.0.1", 7101), MemberAddress("n2", "db2.example", 7102)),
-}
+LOOPBACK = "127.0.0.1"
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """A module that says BOTH_LOOPS is run on both kinds; their transports pause and close in different ways."""
+    """Also run a module on uvloop if it sets BOTH_LOOPS. The two loops pause and close transports differently."""
     both = getattr(getattr(item, "module", None), "BOTH_LOOPS", False)
     return {"asyncio": asyncio.new_event_loop} | ({"uvloop": uvloop.new_event_loop} if both else {})
 
 
-@dataclass
-class Reply:
-    status: int
-    headers: Any
-    body: bytes
-    json: Any
+@pytest.fixture(autouse=True)
+def json_logs() -> Iterator[None]:
+    """Log tracebacks as plain text, as a node does. structlog's default format is slow and prints local variables."""
+    previous = structlog.get_config()
+    structlog.configure([structlog.processors.format_exc_info, structlog.processors.JSONRenderer()])
+    yield
+    structlog.configure(**previous)
 
 
-@dataclass
-class Node:
-    """A server under test, what stands behind it, and a client."""
-
-    server: HttpServer
-    backend: HonestBackend
-    locks: HonestLocks
-    view: ThreeNodes
-    metrics: Metrics
-    session: aiohttp.ClientSession
-    knows_heads: bool = False
-    """Whether the usual heads were sent to it; see test_fast_path.py."""
-
-    @property
-    def port(self) -> int:
-        return self.server.address.port
-
-    async def ask(self, method: str, path: str, **options: Any) -> Reply:
-        """One request; the path goes out as it is written."""
-        url = URL(f"http://127.0.0.1:{self.port}{path}", encoded=True)
-        async with self.session.request(method, url, **options) as answer:
-            body = await answer.read()
-            decoded = await answer.json() if "json" in answer.content_type and body else None
-            return Reply(answer.status, answer.headers, body, decoded)
-
-
-Start = Callable[..., Awaitable[Node]]
+@pytest.fixture(scope="session")
+def data_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a directory that all nodes can share, because they keep their databases in memory."""
+    return tmp_path_factory.mktemp("data")
 
 
 @pytest.fixture
-async def start() -> AsyncIterator[Start]:
-    """Starts nodes with other settings than the usual; they are stopped with the test."""
+async def start_node(data_directory: Path) -> AsyncIterator[StartNode]:
+    """Return a function that starts a new cluster and returns its first node, n1. All nodes stop when the test ends.
+
+    The cluster has `members` members, of which the first `running` are started (by default, all of them). Other keyword
+    arguments are node settings.
+    """
     async with AsyncExitStack() as stack:
 
-        async def start_node(body_timeout_s: float = 30.0, **settings: Any) -> Node:
-            backend = HonestBackend()
-            locks = HonestLocks()
-            view = ThreeNodes()
-            metrics = Metrics()
-            config = NodeConfig(**(CONFIG | settings))
-            server = HttpServer(config, backend, locks, view, metrics, lambda: NOW_MS, body_timeout_s)
-            await server.start()
-            stack.push_async_callback(server.stop, 1.0)
-            session = await stack.enter_async_context(aiohttp.ClientSession())
-            return Node(server, backend, locks, view, metrics, session)
+        async def start(
+            *, members: int = 1, running: int | None = None, body_timeout_s: float = BODY_TIMEOUT_S, **settings: Any
+        ) -> HttpNode:
+            first_port = 0  # No peer connects to a one-node cluster, so any port will do.
+            if members > 1:
+                ports = PortBlock()
+                stack.callback(ports.release)
+                first_port = ports.base
+            addresses = tuple(MemberAddress(f"n{index + 1}", LOOPBACK, first_port + index) for index in range(members))
+            nodes = []
+            for member in addresses[:running]:
+                http = HostPort(LOOPBACK, 0)
+                config = NodeConfig(
+                    name=member.name, data=data_directory, http=http, peer=member.peer, members=addresses, **settings
+                )
+                nodes.append(await stack.enter_async_context(HttpNode(config, body_timeout_s)))
+            if 2 * len(nodes) > members:
+                await wait_until(lambda: all(node.can_write_to(len(nodes)) for node in nodes))
+            return nodes[0]
 
-        yield start_node
+        yield start
 
 
 @pytest.fixture
-async def node(start: Start) -> Node:
-    return await start()
+async def node(start_node: StartNode) -> HttpNode:
+    """Return the only member of a one-node cluster."""
+    return await start_node()
+
+
+@pytest.fixture
+async def node_of_three(start_node: StartNode) -> HttpNode:
+    """Return n1 of a three-member cluster whose members are all running."""
+    return await start_node(members=3)
+
+
+@pytest.fixture
+async def node_with_one_peer_down(start_node: StartNode) -> HttpNode:
+    """Return n1 of a three-member cluster in which n2 is running and n3 is not."""
+    return await start_node(members=3, running=2)
+
+
+@pytest.fixture
+async def node_without_quorum(start_node: StartNode) -> HttpNode:
+    """Return n1 of a three-member cluster whose other members are not running."""
+    return await start_node(members=3, running=1)

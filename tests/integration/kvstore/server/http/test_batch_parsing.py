@@ -1,4 +1,4 @@
-"""Bodies of batches: read at once where nothing in them can be doubted, and by the strict way otherwise."""
+"""Tests that the fast parser and the strict parser of batch bodies give the same results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvstore.server.http.handlers import batch_parsing
 from kvstore.server.http.handlers.batch_parsing import parse_batch, parse_operation, summarize
 from kvstore.server.http.parsing.parameters import QueryParams
 
-CHOICE = QueryParams(Level.STRONG, 2, 2, 5.0)
+PARAMS = QueryParams(Level.STRONG, 2, 2, 5.0)
 PLAIN = '{"operations":[{"op":"put","key":"a","value":"1"}]}'
 texts = st.text(st.sampled_from('ab"\\:,{} \n\u00e9\u2028'), max_size=5)
 names = st.sampled_from(
@@ -34,45 +34,45 @@ spaces = st.sampled_from(["", "", " ", "\n\t"])
 
 @st.composite
 def bodies(draw: st.DrawFn) -> bytes:
-    """Batches as clients write them, and as nobody should: fields twice, spaces anywhere, texts escaped or not."""
+    """Generate valid and invalid batch bodies, with duplicate fields, varied whitespace and optional escaping."""
     is_ascii = draw(st.booleans())
 
-    def written(value: object) -> str:
+    def encode(value: object) -> str:
         return draw(spaces) + json.dumps(value, ensure_ascii=is_ascii) + draw(spaces)
 
-    def listed(fields: list[tuple[str, Any]]) -> str:
-        return "{" + ",".join(f"{written(name)}:{written(value)}" for name, value in fields) + "}"
+    def encode_object(fields: list[tuple[str, Any]]) -> str:
+        return "{" + ",".join(f"{encode(name)}:{encode(value)}" for name, value in fields) + "}"
 
-    several = "[" + ",".join(map(listed, draw(st.lists(pairs, max_size=3)))) + "]"
+    array = "[" + ",".join(map(encode_object, draw(st.lists(pairs, max_size=3)))) + "]"
     fields = draw(st.sampled_from([["operations"], ["operations"], ["operations", "operations"], ["operations", "x"]]))
-    return ("{" + ",".join(f"{written(name)}:{several}" for name in fields) + "}").encode()
+    return ("{" + ",".join(f"{encode(name)}:{array}" for name in fields) + "}").encode()
 
 
-def told(body: bytes) -> object:
-    """What becomes of a body: its refusal, or of each operation the request or the refusal."""
+def parse_outcome(body: bytes) -> object:
+    """Return the error for the whole body, or else the parsed request or the error for each operation."""
     try:
-        sent = parse_batch(body)
+        operations = parse_batch(body)
     except KvstoreError as problem:
         return problem.code, problem.detail
-    said: list[object] = []
-    for one in sent:
+    outcomes: list[object] = []
+    for operation in operations:
         try:
-            said.append(parse_operation(one, CHOICE, 100))
+            outcomes.append(parse_operation(operation, PARAMS, 100))
         except KvstoreError as problem:
-            named = summarize(one)
-            said.append((problem.code, problem.detail, named.key, named.op))
-    return said
+            summary = summarize(operation)
+            outcomes.append((problem.code, problem.detail, summary.key, summary.op))
+    return outcomes
 
 
 @given(bodies())
 @example(b'{"operations":[{"op":"put","key":"a","key":"b","value":"1"}]}')
 @example(b'{"operations":[{"op":"put","key":"a","key" :"b","value":":1"}]}')
 @example(b'{"operations":[],"operations":[{"op":"put","key":"a","value":"1"}]}')
-def test_both_ways_say_the_same(body: bytes) -> None:
-    at_once = told(body)
+def test_fast_and_strict_parsers_agree(body: bytes) -> None:
+    fast_outcome = parse_outcome(body)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(batch_parsing, "FAST_PARSE_BYTES_MAX", -1)
-        assert told(body) == at_once
+        assert parse_outcome(body) == fast_outcome
 
 
 @pytest.mark.parametrize(
@@ -86,22 +86,22 @@ def test_both_ways_say_the_same(body: bytes) -> None:
         PLAIN.replace('"key"', '"\\u006bey":"b","key"'),
     ],
 )
-def test_a_field_that_stands_twice_is_refused(body: str) -> None:
-    """Which one counts, parsers differ in."""
+def test_duplicate_field_is_rejected(body: str) -> None:
+    """JSON parsers disagree on which of the two values counts."""
     with pytest.raises(KvstoreError, match="more than once") as caught:
         parse_batch(body.encode())
     assert caught.value.code == "bad-json"
 
 
 @pytest.mark.parametrize("length", [batch_parsing.FAST_PARSE_BYTES_MAX, batch_parsing.FAST_PARSE_BYTES_MAX + 1])
-def test_whatever_its_length(length: int) -> None:
+def test_result_is_the_same_on_both_sides_of_the_fast_parser_size_limit(length: int) -> None:
     body = PLAIN + " " * (length - len(PLAIN))
-    assert told(body.encode()) == told(PLAIN.encode())
+    assert parse_outcome(body.encode()) == parse_outcome(PLAIN.encode())
 
 
-def test_too_many_operations_are_called_so_first() -> None:
-    one = '{"op":"put","key":"a","key":"a","value":"1"}'
-    body = '{"operations":[' + ",".join([one] * (OPERATIONS_MAX + 1)) + "]}"
+def test_too_many_operations_is_reported_before_other_errors() -> None:
+    operation = '{"op":"put","key":"a","key":"a","value":"1"}'
+    body = '{"operations":[' + ",".join([operation] * (OPERATIONS_MAX + 1)) + "]}"
     with pytest.raises(KvstoreError) as caught:
         parse_batch(body.encode())
     assert caught.value.code == "too-large"

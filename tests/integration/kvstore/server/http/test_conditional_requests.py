@@ -1,24 +1,28 @@
-"""HTTP as RFC 9110 and 9112 have it, whichever way a request is served.
+"""Tests of conditional requests and related headers, as RFC 9110 and RFC 9112 define them.
 
-Each request of the table is sent alone (its answer needs no task), again (its head is known by then), and behind
-another one (it has a task of its own): the same state must give the same answer.
+Each request in the tables is sent in three ways: with headers that aiohttp must parse, again with cached headers on the
+fast path, and pipelined after another request. All three must give the same response.
 """
 
 from __future__ import annotations
 
+import re
 from email.utils import parsedate_to_datetime
+from itertools import count
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from kvstore.cluster.model.requests import ALWAYS, WriteRequest
 from kvstore.server.http.parsing.conditions import parse_date
-from kvstore.storage.ballot import ballot_of, version_text
-from kvstore.storage.record import Record
-from tests.integration.kvstore.server.http.conftest import Node
-from tests.integration.kvstore.server.http.honest_backend import WRITTEN_MS
-from tests.integration.kvstore.server.http.test_fast_path import Stream, answer_of, ask, connect, store, tasks_made
+from kvstore.storage.ballot import version_text
+from tests.integration.kvstore.server.http.fault_injector import OnOutcome
+from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, WRITTEN_MS, HttpNode
+from tests.integration.kvstore.server.http.probes import record_tasks
+from tests.integration.kvstore.server.http.raw_http import LIVEZ, RawResponse, Stream, connect, read_response, send
 
-TAG = f'"{version_text(ballot_of(WRITTEN_MS, 0, 0))}"'
+TAG = f'"{version_text(STORED_VERSION)}"'
 OTHER = '"0000000000000001"'
 WRITTEN = "Thu, 09 Oct 2025 08:53:20 GMT"
 EARLIER = "Thu, 09 Oct 2025 08:53:19 GMT"
@@ -59,7 +63,7 @@ READS = [
     ("k", f"If-Unmodified-Since: {EARLIER}", 412),
     ("k", "If-Unmodified-Since: yesterday", 200),
     ("absent", f"If-Unmodified-Since: {EARLIER}", 404),
-    # the order of section 13.2.2
+    # These rows check the order of evaluation in RFC 9110, section 13.2.2.
     ("k", f"If-Match: {TAG}\r\nIf-Unmodified-Since: {EARLIER}", 200),
     ("k", f"If-None-Match: {OTHER}\r\nIf-Modified-Since: {LATER}", 200),
     ("k", f"If-Match: {OTHER}\r\nIf-None-Match: {TAG}", 412),
@@ -114,98 +118,112 @@ PUTS = [
     ("k", "Content-Encoding: identity", 200),
     ("k?consistency=weak", "If-None-Match: *", 400),
 ]
-WAYS = ("parsed", "known", "behind another")
+WAYS = ("parsed by aiohttp", "cached headers", "pipelined")
+KEY_PREFIXES = (f"{number:06}/" for number in count())
+"""Gives each request its own keys, so that all requests start from the same state."""
+VARYING = re.compile(rf'(?!{TAG[1:-1]})\b[0-9a-f]{{16}}\b|\b[0-9]{{6}}/|(?<="turn":)[0-9]+'.encode())
+"""Matches the parts of a response that differ between requests: a new version, the key prefix and a queue ticket."""
 
 
-def request_of(method: str, key: str, headers: str, target: str = "/v1/kv/") -> bytes:
+def build_request(method: str, key: str, headers: str, target: str = "/v1/kv/") -> bytes:
     length = "Content-Length: 1\r\n" if method == "PUT" else ""
     lines = f"{headers}\r\n" if headers else ""
-    head = f"{method} {target}{key} HTTP/1.1\r\nHost: localhost\r\nX-Request-Id: one\r\n{lines}{length}\r\n"
-    return head.encode() + (b"w" if method == "PUT" else b"")
+    raw_headers = f"{method} {target}{key} HTTP/1.1\r\nHost: localhost\r\nX-Request-Id: one\r\n{lines}{length}\r\n"
+    return raw_headers.encode() + (b"w" if method == "PUT" else b"")
 
 
-def record_of(ballot: int, value: bytes) -> Record:
-    return Record(ballot, ballot, False, value, "text/plain")
+async def read_final_response(stream: Stream, method: str) -> RawResponse:
+    response = await read_response(stream, method == "HEAD")
+    return await read_response(stream) if response[0] == 100 else response
 
 
-async def final_answer(stream: Stream, method: str) -> tuple[int, bytes, bytes]:
-    answer = await answer_of(stream, method == "HEAD")
-    return await answer_of(stream) if answer[0] == 100 else answer
-
-
-async def outcome(node: Node, way: str, method: str, key: str, headers: str) -> tuple[Any, dict[bytes, Record]]:
-    """The answer, and what is stored then, where k had a value before."""
-    node.backend.records.clear()
-    node.backend._count = 1
-    store(node, b"k", b"1")
+async def send_and_inspect(
+    node: HttpNode, way: str, method: str, key: str, headers: str
+) -> tuple[Any, dict[bytes, Any]]:
+    """Store a value under the key k, and send one request. Return the response and the values stored afterwards."""
+    prefix = next(KEY_PREFIXES)
+    await node.store(f"{prefix}k".encode(), b"1")
     stream = await connect(node)
-    request = request_of(method, key, headers)
-    with tasks_made() as made:
-        if way == "behind another":
-            stream[1].write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n" + request)
-            assert (await answer_of(stream))[0] == 200
+    request = build_request(method, key and prefix + key, headers)
+    with record_tasks() as tasks:
+        if way == "pipelined":
+            stream[1].write(LIVEZ + request)
+            assert (await read_response(stream)).status == 200
         else:
             stream[1].write(request)
-        answer = await final_answer(stream, method)
-    is_plain = method != "DELETE" and key != "" and not headers.startswith(("KV-Fence", "Expect"))
-    assert way == "parsed" or bool(made) is not (is_plain and way == "known")
+        status, raw_headers, body = await read_final_response(stream, method)
+    has_fast_path = method != "DELETE" and key != "" and not headers.startswith(("KV-Fence", "Expect"))
+    assert way == "parsed by aiohttp" or bool(tasks) is not (has_fast_path and way == "cached headers")
     stream[1].close()
-    return answer, dict(node.backend.records)
+    stored = {
+        name[len(prefix) :]: (record.value, record.content_type, bool(record.expires_at_ms))
+        for name, record in node.records.items()
+        if name.startswith(prefix.encode())
+    }
+    return (status, VARYING.sub(b"*", raw_headers), VARYING.sub(b"*", body)), stored
 
 
 @pytest.mark.parametrize(
     ("method", "rows"), [("GET", READS), ("HEAD", READS), ("PUT", [*WRITES, *PUTS]), ("DELETE", WRITES)]
 )
-async def test_every_way_gives_the_same_answer(node: Node, method: str, rows: list[tuple[str, str, int]]) -> None:
+async def test_response_is_the_same_on_every_path_through_the_server(
+    node: HttpNode, method: str, rows: list[tuple[str, str, int]]
+) -> None:
+    node.freeze_http_clock(WRITTEN_MS + 12_345)
     for key, headers, status in rows:
         row = f"{method} {key}, {headers}"
-        first, *others = [await outcome(node, way, method, key, headers) for way in WAYS]
+        first, *others = [await send_and_inspect(node, way, method, key, headers) for way in WAYS]
         assert others == [first] * 2, row
-        (told, head, _), records = first
-        assert told == status, row
-        is_changed = len(records) != 1 or records[b"k"].value != b"1"
+        (actual_status, raw_headers, _), records = first
+        assert actual_status == status, row
+        is_changed = len(records) != 1 or records[b"k"][0] != b"1"
         assert is_changed is (status == 200 and method in ("PUT", "DELETE")), row
         if method in ("GET", "HEAD"):
             is_value = status in (200, 304)
-            assert (b"\r\nCache-Control: no-cache\r\n" if is_value else b"\r\nCache-Control: no-store\r\n") in head, row
-            assert (f"\r\nETag: {TAG}\r\nLast-Modified: {WRITTEN}\r\n".encode() in head) is is_value, row
-            assert (b"\r\nContent-Length: " in head) is (status != 304), row
-            assert b"\r\nKV-Receipt: " in head, row
+            assert (
+                b"\r\nCache-Control: no-cache\r\n" if is_value else b"\r\nCache-Control: no-store\r\n"
+            ) in raw_headers, row
+            assert (f"\r\nETag: {TAG}\r\nLast-Modified: {WRITTEN}\r\n".encode() in raw_headers) is is_value, row
+            assert (b"\r\nContent-Length: " in raw_headers) is (status != 304), row
+            assert b"\r\nKV-Receipt: " in raw_headers, row
 
 
 @pytest.mark.parametrize("path", ["/v1/kv/k", "/v1/kv/absent", "/v1/kv", "/v1/cluster", "/v1/locks", "/livez",
                                   "/readyz", "/openapi.json", "/v1/votes/v", "/nowhere"])  # fmt: skip
-async def test_head_is_get_without_the_body_and_both_may_not_be_reused(node: Node, path: str) -> None:
-    store(node, b"k", b"1")
+async def test_head_has_the_same_headers_as_get_and_neither_is_cacheable(node: HttpNode, path: str) -> None:
+    await node.store(b"k", b"1")
+    node.freeze_http_clock(WRITTEN_MS + 12_345)
     stream = await connect(node)
-    got = await ask(stream, request_of("GET", "", "", path))
-    assert await ask(stream, request_of("HEAD", "", "", path)) == (got[0], got[1], b"")
-    assert b"\r\nCache-Control: no-" in got[1]
+    get_response = await send(stream, build_request("GET", "", "", path))
+    assert await send(stream, build_request("HEAD", "", "", path)) == (get_response[0], get_response[1], b"")
+    assert b"\r\nCache-Control: no-" in get_response[1]
 
 
-async def test_a_write_on_a_choice_of_versions_does_not_go_over_anothers(node: Node) -> None:
-    """Between the two steps of such a write somebody else writes."""
-    store(node, b"k", b"1")
-    write = node.backend.write
+async def test_two_step_conditional_write_does_not_overwrite_a_concurrent_write(
+    node: HttpNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If-Unmodified-Since takes two steps: find the current version, then write only if that version is unchanged."""
+    await node.store(b"k", b"1")
+    begin = node.backend.begin_write
 
-    async def overtaken(request):  # type: ignore[no-untyped-def]
-        outcome = await write(request)
-        if len(node.backend.seen) == 1:
-            node.backend.records[b"k"] = record_of(ballot_of(WRITTEN_MS, 1, 0), b"2")
-        return outcome
+    def begin_after_another_write(request: WriteRequest, on_outcome: OnOutcome) -> None:
+        if node.backend.requests:  # This is the second step.
+            other = replace(request, value=b"2", condition=ALWAYS)
+            node.backend.real.begin_write(other, lambda _: begin(request, on_outcome))
+        else:
+            begin(request, on_outcome)
 
-    node.backend.write = overtaken  # type: ignore[method-assign]
-    stream = await connect(node)
-    answer = await ask(stream, request_of("PUT", "k", f"If-Unmodified-Since: {LATER}"))
-    assert answer[0] == 412
-    assert node.backend.records[b"k"].value == b"2"
+    monkeypatch.setattr(node.backend, "begin_write", begin_after_another_write)
+    response = await send(await connect(node), build_request("PUT", "k", f"If-Unmodified-Since: {LATER}"))
+    assert response.status == 412
+    assert node.records[b"k"].value == b"2"
 
 
-async def test_a_value_is_not_from_the_future(node: Node) -> None:
-    """The clock of the node that wrote it may be ahead."""
-    store(node, b"k", b"1")
-    node.backend.records[b"k"] = record_of(ballot_of(WRITTEN_MS + 60_000, 0, 0), b"1")
-    headers = (await node.ask("GET", "/v1/kv/k")).headers
+async def test_last_modified_is_never_later_than_the_date_header(node: HttpNode) -> None:
+    """The clock of the node that wrote the value may be ahead."""
+    await node.store(b"k", b"1")
+    node.freeze_http_clock(WRITTEN_MS - 60_000)
+    headers = (await node.request("GET", "/v1/kv/k")).headers
     assert parsedate_to_datetime(headers["Last-Modified"]) == parsedate_to_datetime(headers["Date"])
 
 
@@ -221,5 +239,5 @@ async def test_a_value_is_not_from_the_future(node: Node) -> None:
         ("", None),
     ],
 )
-def test_dates(text: str, unix_s: int | None) -> None:
+def test_only_the_three_http_date_formats_are_parsed(text: str, unix_s: int | None) -> None:
     assert parse_date(text) == unix_s

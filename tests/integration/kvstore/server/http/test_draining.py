@@ -1,4 +1,4 @@
-"""A node that stops says so while it still serves, and leaves nobody in doubt who has connected."""
+"""Tests that a stopping node announces its shutdown, and still responds to the clients that have connected."""
 
 from __future__ import annotations
 
@@ -9,23 +9,25 @@ import pytest
 
 import kvstore
 from kvstore.server.http import server
-from tests.integration.kvstore.server.http.conftest import Node
+from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.support import scripted_node
 
 
-async def test_it_serves_on_and_the_library_writes_elsewhere(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stopping_node_keeps_serving_and_the_client_writes_to_another_node(
+    node: HttpNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(server, "NOTICE_S", 600)
     notice = asyncio.create_task(node.server.give_notice(600))
-    answer = await node.ask("PUT", "/v1/kv/plain", data=b"v")
-    assert (answer.status, answer.headers["Connection"], answer.headers["KV-Stopping"]) == (200, "close", "true")
+    response = await node.request("PUT", "/v1/kv/plain", data=b"v")
+    assert (response.status, response.headers["Connection"], response.headers["KV-Stopping"]) == (200, "close", "true")
     other = scripted_node.ScriptedNode(scripted_node.WRITTEN)
     async with scripted_node.serve_nodes(other) as urls, kvstore.connect([f"127.0.0.1:{node.port}", *urls]) as client:
         await client.put("k", "v")
-    assert (list(node.backend.records), len(other.requests)) == ([b"plain"], 1)
+    assert (list(node.records), len(other.requests)) == ([b"plain"], 1)
     notice.cancel()
 
 
-async def test_who_has_connected_and_is_not_accepted_yet_is_answered(node: Node) -> None:
+async def test_connection_in_the_accept_backlog_gets_a_response_at_shutdown(node: HttpNode) -> None:
     with socket.create_connection(("127.0.0.1", node.port), timeout=30) as late:
         late.sendall(b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nv")
         await node.server.stop(10)

@@ -1,4 +1,4 @@
-"""KV-Fence: how it must be written, where it is taken, and what is said of one that does not hold."""
+"""Tests of the KV-Fence header: its syntax, the routes that accept it, and the errors for stale fencing tokens."""
 
 from __future__ import annotations
 
@@ -7,58 +7,58 @@ from typing import Any
 import pytest
 
 from kvstore.cluster.model.requests import FENCES_MAX, Conflict, ReplicasUnavailable, TimedOut
-from tests.integration.kvstore.server.http.conftest import Node, Reply
+from tests.integration.kvstore.server.http.in_process_node import HttpNode, HttpResponse
 
-MAX = (1 << 63) - 1
+FENCE_MAX = (1 << 63) - 1
 
 
-async def put(node: Node, fence: str | None = None, query: str = "", **headers: str) -> Reply:
+async def put(node: HttpNode, fence: str | None = None, query: str = "", **headers: str) -> HttpResponse:
     fenced = {} if fence is None else {"KV-Fence": fence}
-    return await node.ask("PUT", f"/v1/kv/k{query}", data=b"v", headers=fenced | headers)
+    return await node.request("PUT", f"/v1/kv/k{query}", data=b"v", headers=fenced | headers)
 
 
-async def get(node: Node, fence: str | None, query: str = "", method: str = "GET", **headers: str) -> Reply:
+async def get(node: HttpNode, fence: str | None, query: str = "", method: str = "GET", **headers: str) -> HttpResponse:
     fenced = {} if fence is None else {"KV-Fence": fence}
-    return await node.ask(method, f"/v1/kv/k{query}", headers=fenced | headers)
+    return await node.request(method, f"/v1/kv/k{query}", headers=fenced | headers)
 
 
-async def delete(node: Node, fence: str, query: str = "") -> Reply:
-    return await node.ask("DELETE", f"/v1/kv/k{query}", headers={"KV-Fence": fence})
+async def delete(node: HttpNode, fence: str, query: str = "") -> HttpResponse:
+    return await node.request("DELETE", f"/v1/kv/k{query}", headers={"KV-Fence": fence})
 
 
-async def test_a_lower_fence_is_refused_and_told_what_the_key_has_seen(node: Node) -> None:
-    node.backend.granted["lock"] = 9
+async def test_lower_fencing_token_is_rejected_with_the_highest_token_of_the_key(node: HttpNode) -> None:
+    await node.grant_fences({"lock": 9})
     written = await put(node, "lock=7")
     assert written.status == 200
-    for refused in (await put(node, "lock=6"), await delete(node, "lock=6")):
-        assert (refused.status, refused.json["code"], refused.json["outcome"]) == (412, "fenced", "not-applied")
-        assert refused.json["version"] == written.json["version"]
-        assert refused.json["fence"] == 7
-        assert refused.json["type"] == "urn:kvstore:fenced"
-        assert "acks=2" in refused.headers["KV-Receipt"]
-    assert (await node.ask("GET", "/v1/kv/k")).body == b"v"
+    for rejected in (await put(node, "lock=6"), await delete(node, "lock=6")):
+        assert (rejected.status, rejected.json["code"], rejected.json["outcome"]) == (412, "fenced", "not-applied")
+        assert rejected.json["version"] == written.json["version"]
+        assert rejected.json["fence"] == 7
+        assert rejected.json["type"] == "urn:kvstore:fenced"
+        assert "acks=1" in rejected.headers["KV-Receipt"]
+    assert (await node.request("GET", "/v1/kv/k")).body == b"v"
     assert (await delete(node, "lock=8")).status == 200
     gone = await put(node, "lock=7")
     assert (gone.status, gone.json["code"], gone.json["version"], gone.json["fence"]) == (412, "fenced", None, 8)
     assert (await put(node, "lock=8")).status == 200
 
 
-async def test_the_fence_is_told_before_the_condition(node: Node) -> None:
-    node.backend.granted["lock"] = 9
+async def test_fencing_token_is_checked_before_the_condition(node: HttpNode) -> None:
+    await node.grant_fences({"lock": 9})
     await put(node, "lock=7")
     assert (await put(node, "lock=6", **{"If-None-Match": "*"})).json["code"] == "fenced"
     assert (await put(node, "lock=7", **{"If-None-Match": "*"})).json["code"] == "exists"
     assert (await put(node, "lock=7", **{"If-Match": '"0000000000000001"'})).json["code"] == "version-mismatch"
 
 
-async def test_a_fence_that_was_never_granted_is_a_mistake(node: Node) -> None:
-    node.backend.granted["lock"] = 9
+async def test_write_with_a_fencing_token_that_was_never_granted_is_invalid(node: HttpNode) -> None:
+    await node.grant_fences({"lock": 9})
     unknown = await put(node, "lock=10")
     assert (unknown.status, unknown.json["code"], unknown.json["outcome"]) == (400, "bad-fence", "not-applied")
     assert unknown.json["fence"] == 9
     never = await put(node, "other=1")
     assert (never.status, never.json["code"], never.json["fence"]) == (400, "bad-fence", 0)
-    assert node.backend.records == {}
+    assert node.records == {}
 
 
 NAMES = {
@@ -74,11 +74,11 @@ NAMES = {
 
 
 @pytest.mark.parametrize("encoded", NAMES)
-@pytest.mark.parametrize("number", [1, MAX])
-async def test_a_lock_has_any_name_that_a_lock_can_have(node: Node, encoded: str, number: int) -> None:
-    node.backend.granted[NAMES[encoded]] = number
+@pytest.mark.parametrize("number", [1, FENCE_MAX])
+async def test_fence_header_accepts_every_valid_lock_name(node: HttpNode, encoded: str, number: int) -> None:
+    await node.grant_fences({NAMES[encoded]: number})
     assert (await put(node, f"{encoded}={number}")).status == 200
-    assert node.backend.records[b"k"].fences == {NAMES[encoded]: number}
+    assert node.records[b"k"].fences == {NAMES[encoded]: number}
 
 
 MALFORMED = [
@@ -98,7 +98,7 @@ MALFORMED = [
     "lock =7",
     "lock= 7",
     "lock=\u0667",
-    f"lock={MAX + 1}",
+    f"lock={FENCE_MAX + 1}",
     "lock=99999999999999999999",
     "lock=7, other=8",
     "lock=7,other=8",
@@ -116,72 +116,76 @@ MALFORMED = [
 ]
 
 
-@pytest.mark.parametrize("fence", MALFORMED)
-@pytest.mark.parametrize("where", ["header", "batch", "header of a read", "batch that reads"])
-async def test_what_is_no_fence_is_refused(node: Node, fence: str, where: str) -> None:
-    node.backend.granted |= {"lock": MAX, "a=b": MAX, "lock=7, other": MAX}
-    if where == "header":
-        answer = await put(node, fence)
-        assert answer.status == 400
-        problem = answer.json
-    elif where == "header of a read":
-        problem = (await get(node, fence)).json
-    elif where == "batch":
-        problem = await in_batch(node, {"op": "put", "key": "k", "value": "v", "fence": fence})
-    else:
-        problem = await in_batch(node, {"op": "get", "key": "k", "fence": fence})
-    outcome = "none" if "read" in where else "not-applied"
-    assert (problem["status"], problem["code"], problem["outcome"]) == (400, "bad-fence", outcome)
-    assert problem["detail"].endswith("Nothing was read." if "read" in where else "Nothing was written.")
-    assert node.backend.seen == []
+@pytest.mark.parametrize("where", ["write header", "read header", "batch write", "batch read"])
+async def test_malformed_fence_is_rejected(node: HttpNode, where: str) -> None:
+    await node.grant_fences({"lock": FENCE_MAX, "a=b": FENCE_MAX, "lock=7, other": FENCE_MAX})
+    outcome, ending = ("none", "Nothing was read.") if "read" in where else ("not-applied", "Nothing was written.")
+    for fence in MALFORMED:
+        if where == "write header":
+            response = await put(node, fence)
+            assert response.status == 400, fence
+            problem = response.json
+        elif where == "read header":
+            problem = (await get(node, fence)).json
+        elif where == "batch write":
+            problem = await in_batch(node, {"op": "put", "key": "k", "value": "v", "fence": fence})
+        else:
+            problem = await in_batch(node, {"op": "get", "key": "k", "fence": fence})
+        assert (problem["status"], problem["code"], problem["outcome"]) == (400, "bad-fence", outcome), fence
+        assert problem["detail"].endswith(ending), fence
+    assert node.backend.requests == []
 
 
-async def test_a_request_bears_one_fence(node: Node) -> None:
-    node.backend.granted["lock"] = 9
+async def test_repeated_fence_header_is_rejected(node: HttpNode) -> None:
+    await node.grant_fences({"lock": 9})
     headers = [("KV-Fence", "lock=7"), ("KV-Fence", "lock=7")]
     for method in ("GET", "PUT", "DELETE"):
-        answer = await node.ask(method, "/v1/kv/k", headers=headers)
-        assert (answer.status, answer.json["code"]) == (400, "bad-fence")
-        assert "more than once" in answer.json["detail"]
-    assert node.backend.seen == []
+        response = await node.request(method, "/v1/kv/k", headers=headers)
+        assert (response.status, response.json["code"]) == (400, "bad-fence")
+        assert "more than once" in response.json["detail"]
+    assert node.backend.requests == []
 
 
 @pytest.mark.parametrize("level", ["weak", "eventual"])
-async def test_a_fence_needs_the_strong_level(node: Node, level: str) -> None:
-    node.backend.granted["lock"] = 9
+async def test_fencing_token_requires_strong_consistency(node: HttpNode, level: str) -> None:
+    await node.grant_fences({"lock": 9})
     query = f"?consistency={level}"
-    for answer in (await put(node, "lock=7", query), await delete(node, "lock=7", query)):
-        assert (answer.status, answer.json["code"], answer.json["outcome"]) == (400, "needs-strong", "not-applied")
+    for response in (await put(node, "lock=7", query), await delete(node, "lock=7", query)):
+        assert (response.status, response.json["code"], response.json["outcome"]) == (
+            400,
+            "needs-strong",
+            "not-applied",
+        )
     operation = {"op": "delete", "key": "k", "fence": "lock=7"}
     assert (await in_batch(node, operation, query))["code"] == "needs-strong"
     read = await get(node, "lock=7", query)
     assert (read.status, read.json["code"], read.json["outcome"]) == (400, "needs-strong", "none")
     assert (await in_batch(node, operation | {"op": "get"}, query))["code"] == "needs-strong"
-    assert node.backend.seen == []
+    assert node.backend.requests == []
 
 
 @pytest.mark.parametrize(
     ("method", "path"),
     [("GET", "/v1/kv?prefix=k"), ("POST", "/v1/batch"), ("GET", "/v1/locks/lock"), ("GET", "/v1/locks")],
 )
-async def test_what_bears_no_fence_refuses_one(node: Node, method: str, path: str) -> None:
+async def test_routes_without_fencing_reject_the_fence_header(node: HttpNode, method: str, path: str) -> None:
     data = b'{"operations": []}' if method == "POST" else None
     headers = {"KV-Fence": "lock=7", "Content-Type": "application/json"}
-    answer = await node.ask(method, path, data=data, headers=headers)
-    assert answer.status == 400
-    assert answer.json["code"] == "bad-fence"
-    assert node.backend.seen == []
+    response = await node.request(method, path, data=data, headers=headers)
+    assert response.status == 400
+    assert response.json["code"] == "bad-fence"
+    assert node.backend.requests == []
 
 
-async def in_batch(node: Node, operation: dict[str, Any], query: str = "") -> dict[str, Any]:
-    answer = await node.ask("POST", f"/v1/batch{query}", json={"operations": [operation]})
-    assert answer.status == 200
-    (result,) = answer.json["results"]
-    return result  # type: ignore[no-any-return]
+async def in_batch(node: HttpNode, operation: dict[str, Any], query: str = "") -> dict[str, Any]:
+    response = await node.request("POST", f"/v1/batch{query}", json={"operations": [operation]})
+    assert response.status == 200
+    (result,) = response.json["results"]
+    return result
 
 
-async def test_the_operations_of_a_batch_bear_their_own_fences(node: Node) -> None:
-    node.backend.granted |= {"lock": 9, "a b": 3}
+async def test_each_batch_operation_has_its_own_fencing_token(node: HttpNode) -> None:
+    await node.grant_fences({"lock": 9, "a b": 3})
     operations = [
         {"op": "put", "key": "k", "value": "1", "fence": "lock=8"},
         {"op": "put", "key": "k", "value": "2", "fence": "lock=7"},
@@ -190,24 +194,24 @@ async def test_the_operations_of_a_batch_bear_their_own_fences(node: Node) -> No
         {"op": "put", "key": "k", "value": "4", "fence": "lock=10"},
         {"op": "put", "key": "other", "value": "5", "fence": "lock=1"},
     ]
-    answer = await node.ask("POST", "/v1/batch", json={"operations": operations})
-    results = answer.json["results"]
-    assert [one["status"] for one in results] == [200, 412, 200, 412, 400, 200]
+    response = await node.request("POST", "/v1/batch", json={"operations": operations})
+    results = response.json["results"]
+    assert [result["status"] for result in results] == [200, 412, 200, 412, 400, 200]
     assert (results[1]["code"], results[1]["fence"], results[1]["key"]) == ("fenced", 8, "k")
     assert results[1]["version"] == results[0]["version"]
     assert (results[3]["code"], results[3]["fence"], results[3]["version"]) == ("fenced", 3, results[2]["version"])
     assert (results[4]["code"], results[4]["fence"]) == ("bad-fence", 9)
-    assert node.backend.records[b"k"].value == b"3"
+    assert node.records[b"k"].value == b"3"
 
 
 @pytest.mark.parametrize("fence", [7, None, ["lock=7"], {"lock": 7}])
-async def test_a_fence_in_a_batch_is_a_text(node: Node, fence: Any) -> None:
+async def test_fence_in_a_batch_must_be_a_string(node: HttpNode, fence: Any) -> None:
     result = await in_batch(node, {"op": "put", "key": "k", "value": "v", "fence": fence})
     assert (result["status"], result["code"]) == (400, "bad-json")
 
 
-async def test_a_get_in_a_batch_bears_one_too(node: Node) -> None:
-    node.backend.granted["lock"] = 9
+async def test_get_in_a_batch_can_have_a_fencing_token(node: HttpNode) -> None:
+    await node.grant_fences({"lock": 9})
     written = (await put(node)).json["version"]
     result = await in_batch(node, {"op": "get", "key": "k", "fence": "lock=7"})
     assert (result["status"], result["value"], result["version"]) == (200, "v", written)
@@ -218,19 +222,19 @@ async def test_a_get_in_a_batch_bears_one_too(node: Node) -> None:
     assert (await in_batch(node, {"op": "get", "key": "k", "fence": "lock=10"}))["code"] == "bad-fence"
 
 
-# -- reads ---------------------------------------------------------------------------------------------------------
+# -- reads -----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_from_a_read_under_a_fence_on_no_lower_one_writes_or_reads(node: Node, method: str) -> None:
-    node.backend.granted["lock"] = 9
+async def test_fenced_read_blocks_later_reads_and_writes_with_a_lower_token(node: HttpNode, method: str) -> None:
+    await node.grant_fences({"lock": 9})
     written = await put(node, **{"Content-Type": "text/plain"})
-    plain = await node.ask(method, "/v1/kv/k")
+    plain = await node.request(method, "/v1/kv/k")
     read = await get(node, "lock=7", method=method)
     assert read.status == 200
     assert read.body == plain.body
-    told = ("ETag", "Content-Type", "Content-Length", "Last-Modified", "KV-Receipt")
-    assert [read.headers[name] for name in told] == [plain.headers[name] for name in told]
+    compared = ("ETag", "Content-Type", "Content-Length", "Last-Modified", "KV-Receipt")
+    assert [read.headers[name] for name in compared] == [plain.headers[name] for name in compared]
     late = await put(node, "lock=6")
     assert (late.status, late.json["code"], late.json["fence"], late.json["outcome"]) == (
         412,
@@ -238,30 +242,30 @@ async def test_from_a_read_under_a_fence_on_no_lower_one_writes_or_reads(node: N
         7,
         "not-applied",
     )
-    refused = await get(node, "lock=6")
-    assert (refused.status, refused.json["code"], refused.json["outcome"]) == (412, "fenced", "none")
-    assert (refused.json["version"], refused.json["fence"]) == (written.json["version"], 7)
-    assert "Nothing was read" in refused.json["detail"]
-    assert "acks=2" in refused.headers["KV-Receipt"]
+    rejected = await get(node, "lock=6")
+    assert (rejected.status, rejected.json["code"], rejected.json["outcome"]) == (412, "fenced", "none")
+    assert (rejected.json["version"], rejected.json["fence"]) == (written.json["version"], 7)
+    assert "Nothing was read" in rejected.json["detail"]
+    assert "acks=1" in rejected.headers["KV-Receipt"]
     assert (await get(node, "lock=6", method="HEAD")).status == 412
     assert (await get(node, "lock=8")).body == b"v"
     assert (await put(node, "lock=8")).status == 200
 
 
-async def test_a_key_without_a_value_remembers_it_all_the_same(node: Node) -> None:
-    node.backend.granted["lock"] = 9
+async def test_absent_key_remembers_the_fencing_token_of_a_read(node: HttpNode) -> None:
+    await node.grant_fences({"lock": 9})
     absent = await get(node, "lock=7")
     assert (absent.status, absent.json["code"]) == (404, "not-found")
     assert "ETag" not in absent.headers
-    refused = await get(node, "lock=6")
-    assert (refused.status, refused.json["version"], refused.json["fence"]) == (412, None, 7)
+    rejected = await get(node, "lock=6")
+    assert (rejected.status, rejected.json["version"], rejected.json["fence"]) == (412, None, 7)
     assert (await put(node, "lock=6")).json["code"] == "fenced"
     assert (await put(node, "lock=7", **{"If-None-Match": "*"})).status == 200
-    assert [entry["key"] for entry in (await node.ask("GET", "/v1/kv")).json["keys"]] == ["k"]
+    assert [entry["key"] for entry in (await node.request("GET", "/v1/kv")).json["keys"]] == ["k"]
 
 
-async def test_a_conditional_read_may_bear_a_fence(node: Node) -> None:
-    node.backend.granted["lock"] = 9
+async def test_conditional_read_can_have_a_fencing_token(node: HttpNode) -> None:
+    await node.grant_fences({"lock": 9})
     etag = (await put(node)).headers["ETag"]
     assert (await get(node, "lock=7", **{"If-None-Match": etag})).status == 304
     assert (await get(node, "lock=7", **{"If-Match": etag})).status == 200
@@ -270,19 +274,19 @@ async def test_a_conditional_read_may_bear_a_fence(node: Node) -> None:
     assert (await put(node, "lock=6")).json["code"] == "fenced"
 
 
-async def test_a_read_under_a_fence_that_was_never_granted_is_a_mistake(node: Node) -> None:
-    node.backend.granted["lock"] = 9
+async def test_read_with_a_fencing_token_that_was_never_granted_is_invalid(node: HttpNode) -> None:
+    await node.grant_fences({"lock": 9})
     unknown = await get(node, "lock=10")
     assert (unknown.status, unknown.json["code"], unknown.json["outcome"]) == (400, "bad-fence", "none")
     assert unknown.json["fence"] == 9
     assert "Nothing was read" in unknown.json["detail"]
 
 
-async def test_as_many_replicas_as_were_asked_for_are_told_in_the_receipt(node: Node) -> None:
-    node.backend.granted["lock"] = 9
-    await put(node)
-    answer = await get(node, "lock=7", "?r=all")
-    assert "needed=3, acks=3" in answer.headers["KV-Receipt"]
+async def test_fenced_read_uses_the_requested_read_quorum(node_of_three: HttpNode) -> None:
+    fence = (await node_of_three.request("POST", "/v1/locks/lock", json={"owner": "me"})).json["fence"]
+    await put(node_of_three)
+    response = await get(node_of_three, f"lock={fence}", "?r=all")
+    assert "needed=3, acks=3" in response.headers["KV-Receipt"]
 
 
 @pytest.mark.parametrize(
@@ -299,33 +303,39 @@ async def test_as_many_replicas_as_were_asked_for_are_told_in_the_receipt(node: 
         (TimedOut(2, 1, ("n1",)), 504, "timeout", "It is safe to retry the read"),
     ],
 )
-async def test_a_read_under_a_fence_that_has_no_answer(
-    node: Node, outcome: Any, status: int, code: str, words: str
+async def test_failed_fenced_read_reports_its_cause(
+    node: HttpNode, outcome: Any, status: int, code: str, words: str
 ) -> None:
     node.backend.next_outcome = outcome
-    answer = await get(node, "lock=7")
-    assert (answer.status, answer.json["code"], answer.json["outcome"]) == (status, code, "none")
-    assert words in answer.json["detail"]
+    response = await get(node, "lock=7")
+    assert (response.status, response.json["code"], response.json["outcome"]) == (status, code, "none")
+    assert words in response.json["detail"]
 
 
-async def test_a_key_with_too_many_locks_takes_no_other(node: Node) -> None:
-    node.backend.granted["lock"] = 9
-    node.backend.next_outcome = Conflict(None, 2, ("n1", "n3"), too_many_fences=True)
-    answer = await put(node, "lock=7")
-    assert (answer.status, answer.json["code"], answer.json["outcome"]) == (400, "bad-fence", "not-applied")
-    assert answer.json["limit"] == FENCES_MAX
-    assert "100 locks" in answer.json["detail"]
+async def test_key_with_the_maximum_number_of_locks_rejects_another_lock(node: HttpNode) -> None:
+    others = {f"other-{number}": 1 for number in range(FENCES_MAX)}
+    await node.grant_fences(others | {"lock": 9})
+    for name in others:
+        assert (await put(node, f"{name}=1")).status == 200
+    response = await put(node, "lock=7")
+    assert (response.status, response.json["code"], response.json["outcome"]) == (400, "bad-fence", "not-applied")
+    assert response.json["limit"] == FENCES_MAX
+    assert "100 locks" in response.json["detail"]
 
 
-async def test_a_fence_that_can_not_be_checked_leaves_the_write_not_applied(node: Node) -> None:
+async def test_write_is_not_applied_if_its_fencing_token_cannot_be_checked(node: HttpNode) -> None:
     node.backend.next_outcome = ReplicasUnavailable(2, 1, ("n1",), "the lock's register can't be read")
-    answer = await put(node, "lock=7")
-    assert (answer.status, answer.json["code"], answer.json["outcome"]) == (503, "quorum-unavailable", "not-applied")
-    assert "register" in answer.json["detail"]
+    response = await put(node, "lock=7")
+    assert (response.status, response.json["code"], response.json["outcome"]) == (
+        503,
+        "quorum-unavailable",
+        "not-applied",
+    )
+    assert "register" in response.json["detail"]
 
 
-async def test_the_description_has_fences(node: Node) -> None:
-    document = (await node.ask("GET", "/openapi.json")).json
+async def test_openapi_describes_fencing_tokens(node: HttpNode) -> None:
+    document = (await node.request("GET", "/openapi.json")).json
     path = document["paths"]["/v1/kv/{key}"]
     for method in ("put", "delete", "get", "head"):
         assert "KV-Fence" in {parameter["name"] for parameter in path[method]["parameters"]}

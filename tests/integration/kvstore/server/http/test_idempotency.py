@@ -1,42 +1,71 @@
-"""The notes of requests: which answers they keep, and their form, which nodes of different versions share."""
+"""Tests of retries with an idempotency key: which responses are replayed, and how idempotency records are stored."""
 
 from __future__ import annotations
 
+import asyncio
 from unittest.mock import patch
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
+import kvstore
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ListRequest, TimedOut
-from tests.integration.kvstore.server.http.conftest import Node
+from kvstore.cluster.model.requests import ListRequest, TimedOut, WriteRequest
+from kvstore.server.http.backend import await_outcome
+from kvstore.storage.ballot import version_text
+from tests.integration.kvstore.server.http.in_process_node import HttpNode
+from tests.integration.kvstore.server.http.probes import wait_until
 
 
-async def test_a_request_is_noted_as_it_always_was(node: Node) -> None:
+async def test_default_client_write_is_replayed_when_its_response_is_lost(node: HttpNode) -> None:
+    async with kvstore.connect_async(f"127.0.0.1:{node.port}") as client:
+        await client.get("k")  # The client needs the cluster's time from a response before it can create request ids.
+        node.backend.calls.clear()
+        node.backend.hold_outcomes()
+        write = asyncio.create_task(client.put("k", "first"))
+        await wait_until(lambda: len(node.backend.held_outcomes) == 1)
+        first_version = version_text(node.records[b"k"].version)
+
+        # Another client overwrites the key, and then the response to the first write is lost.
+        await await_outcome(node.backend.real.begin_write, WriteRequest(b"k", b"second", "", Level.STRONG, 1, 5.0))
+        for connection in list(node.server._listener.open):
+            connection.transport.abort()
+        node.resume()
+        result = await write
+
+    attempt, retry = node.backend.requests
+    assert attempt.request_id is not None
+    assert retry.request_id == attempt.request_id
+    assert result.version == first_version
+    assert node.records[b"k"].value == b"second"
+
+
+async def test_idempotency_record_has_a_stable_key_and_fingerprint(node: HttpNode) -> None:
+    """Nodes of different releases read each other's idempotency records."""
     batch = {"operations": [{"op": "delete", "key": "k"}]}
-    await node.ask("POST", "/v1/batch", json=batch, headers={"Idempotency-Key": "once"})
-    *_, note = (one for one in node.backend.seen if one.key.startswith(b"\0"))
-    fingerprint, _, status, *_ = msgpack.decode(note.value)
-    assert (note.key, fingerprint.hex(), status) == (
+    await node.request("POST", "/v1/batch", json=batch, headers={"Idempotency-Key": "once"})
+    *_, record = (request for request in node.backend.requests if request.key.startswith(b"\0"))
+    fingerprint, _, status, *_ = msgpack.decode(record.value)
+    assert (record.key, fingerprint.hex(), status) == (
         b"\x00answer/81599b28ccfb9014816d8875274ed135",
         "576e2d0c59dd05b165127b174f68e8df",
         200,
     )
 
 
-async def test_a_deletion_whose_listing_timed_out_runs_when_it_comes_again(node: Node) -> None:
-    await node.ask("PUT", "/v1/kv/p/1")
+async def test_prefix_delete_whose_listing_timed_out_runs_again_on_retry(node: HttpNode) -> None:
+    await node.request("PUT", "/v1/kv/p/1")
     with patch.object(node.backend, "list", return_value=TimedOut(2, 1, ())):
-        first = await node.ask("DELETE", "/v1/kv?prefix=p/", headers={"Idempotency-Key": "once"})
-    again = await node.ask("DELETE", "/v1/kv?prefix=p/", headers={"Idempotency-Key": "once"})
+        first = await node.request("DELETE", "/v1/kv?prefix=p/", headers={"Idempotency-Key": "once"})
+    again = await node.request("DELETE", "/v1/kv?prefix=p/", headers={"Idempotency-Key": "once"})
     assert (first.json["code"], again.json) == ("timeout", {"deleted": 1})
 
 
-async def test_a_deletion_that_got_part_of_the_way_says_that_the_rest_needs_another_key(node: Node) -> None:
-    await node.ask("PUT", "/v1/kv/p/1")
-    page = await node.backend.list(ListRequest(b"p/", None, 1, False, Level.STRONG, 2, 1.0))
+async def test_partial_prefix_delete_is_replayed_and_asks_for_a_new_idempotency_key(node: HttpNode) -> None:
+    await node.request("PUT", "/v1/kv/p/1")
+    page = await node.backend.list(ListRequest(b"p/", None, 1, False, Level.STRONG, 1, 5.0))
     with patch.object(node.backend, "list", side_effect=[replace(page, next_after=b"p/1"), TimedOut(2, 1, ())]):
-        first = await node.ask("DELETE", "/v1/kv?prefix=p/", headers={"Idempotency-Key": "once"})
-    again = await node.ask("DELETE", "/v1/kv?prefix=p/", headers={"Idempotency-Key": "once"})
+        first = await node.request("DELETE", "/v1/kv?prefix=p/", headers={"Idempotency-Key": "once"})
+    again = await node.request("DELETE", "/v1/kv?prefix=p/", headers={"Idempotency-Key": "once"})
     assert (again.json, first.json["deleted"]) == (first.json, 1)
     assert first.json["detail"].endswith("use a new key.")

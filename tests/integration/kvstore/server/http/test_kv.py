@@ -1,55 +1,65 @@
-"""GET, HEAD, PUT and DELETE of one key, over a real socket."""
+"""Tests of GET, HEAD, PUT and DELETE of a single key."""
 
 from __future__ import annotations
 
+from email.utils import formatdate
 from typing import Any
 from urllib.parse import quote
 
 import pytest
 
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
     Conflict,
     NodeOverloaded,
     NoDiskSpace,
-    ReadOk,
     ReplicasUnavailable,
     TimedOut,
     Unknown,
     WriteOk,
 )
 from kvstore.server.http.admission import overload
-from kvstore.storage.record import Record
-from tests.integration.kvstore.server.http.conftest import Node, Start
-from tests.integration.kvstore.server.http.honest_backend import WRITTEN_MS
+from kvstore.storage.ballot import unix_ms_of
+from tests.integration.kvstore.server.http.in_process_node import WRITTEN_MS, HttpNode, StartNode
+from tests.integration.kvstore.server.http.probes import wait_until
 
-RECEIPT = 'consistency=strong, n=3, needed=2, acks=2, replicas="n1 n3", coordinator="n1", epoch=4'
+RECEIPT = 'consistency=strong, n=1, needed=1, acks=1, replicas="n1", coordinator="n1", epoch=1'
 
 
-async def test_a_value_is_read_back_as_it_was_written(node: Node) -> None:
+async def test_value_is_read_back_as_it_was_written(node: HttpNode) -> None:
     body = bytes(range(256))
-    written = await node.ask("PUT", "/v1/kv/a/b", data=body, headers={"Content-Type": "image/png"})
-    read = await node.ask("GET", "/v1/kv/a/b")
+    written = await node.request("PUT", "/v1/kv/a/b", data=body, headers={"Content-Type": "image/png"})
+    read = await node.request("GET", "/v1/kv/a/b")
     version = written.json["version"]
     assert written.status == 200
-    assert written.json == {"key": "a/b", "version": version, "consistency": "strong", "acks": 2, "replicas": 3}
+    assert written.json == {"key": "a/b", "version": version, "consistency": "strong", "acks": 1, "replicas": 1}
     assert written.headers["ETag"] == read.headers["ETag"] == f'"{version}"'
     assert written.headers["KV-Receipt"] == read.headers["KV-Receipt"] == RECEIPT
     assert (read.status, read.body, read.headers["Content-Type"]) == (200, body, "image/png")
     assert read.headers["X-Content-Type-Options"] == "nosniff"
-    assert read.headers["Last-Modified"] == "Thu, 09 Oct 2025 08:53:20 GMT"
+    assert read.headers["Last-Modified"] == formatdate(unix_ms_of(int(version, 16)) // 1000, usegmt=True)
 
 
-async def test_what_is_not_there_is_404_and_deleting_it_succeeds(node: Node) -> None:
-    missing = await node.ask("GET", "/v1/kv/k")
+async def test_receipt_names_the_replicas_that_formed_the_quorum(node_with_one_peer_down: HttpNode) -> None:
+    written = await node_with_one_peer_down.request("PUT", "/v1/kv/k", data=b"v")
+    read = await node_with_one_peer_down.request("GET", "/v1/kv/k")
+    assert (written.json["acks"], written.json["replicas"]) == (2, 3)
+    for response in (written, read):
+        receipt = response.headers["KV-Receipt"].replace("n2 n1", "n1 n2")
+        assert receipt == 'consistency=strong, n=3, needed=2, acks=2, replicas="n1 n2", coordinator="n1", epoch=1'
+
+
+async def test_missing_key_returns_404_and_deleting_it_succeeds(node: HttpNode) -> None:
+    missing = await node.request("GET", "/v1/kv/k")
     assert (missing.status, missing.json["code"], missing.json["outcome"]) == (404, "not-found", "none")
     assert missing.headers["KV-Receipt"] == RECEIPT
-    await node.ask("PUT", "/v1/kv/k", data=b"1")
+    await node.request("PUT", "/v1/kv/k", data=b"1")
     for _ in range(2):
-        deleted = await node.ask("DELETE", "/v1/kv/k")
+        deleted = await node.request("DELETE", "/v1/kv/k")
         assert (deleted.status, deleted.json["key"]) == (200, "k")
         assert deleted.headers["KV-Receipt"] == RECEIPT
-    assert (await node.ask("GET", "/v1/kv/k")).status == 404
+    assert (await node.request("GET", "/v1/kv/k")).status == 404
 
 
 @pytest.mark.parametrize(
@@ -74,65 +84,68 @@ async def test_what_is_not_there_is_404_and_deleting_it_succeeds(node: Node) -> 
         (quote("\u20ac" * 341), "\u20ac" * 341),
     ],
 )
-async def test_keys_round_trip_unchanged(node: Node, path: str, key: str) -> None:
-    written = await node.ask("PUT", f"/v1/kv/{path}", data=b"v")
+async def test_keys_round_trip_unchanged(node: HttpNode, path: str, key: str) -> None:
+    written = await node.request("PUT", f"/v1/kv/{path}", data=b"v")
     assert (written.status, written.json["key"]) == (200, key)
-    assert set(node.backend.records) == {key.encode()}
-    assert (await node.ask("GET", f"/v1/kv/{quote(key, safe='')}")).body == b"v"
+    assert set(node.records) == {key.encode()}
+    assert (await node.request("GET", f"/v1/kv/{quote(key, safe='')}")).body == b"v"
 
 
-@pytest.mark.parametrize(
-    "path", ["", "%ff", "%zz", "%", "%4", "%00", "a%00b", "%ED%A0%80", "%C3", "x" * 1025, "%25" * 1025, "%+1", "%%41"]
-)
 @pytest.mark.parametrize("method", ["GET", "PUT", "DELETE"])
-async def test_what_is_no_key_is_refused(node: Node, path: str, method: str) -> None:
-    answer = await node.ask(method, f"/v1/kv/{path}")
-    assert (answer.status, answer.json["code"]) == (400, "bad-key")
-    assert answer.json["outcome"] == ("none" if method == "GET" else "not-applied")
-    assert node.backend.seen == []
+async def test_invalid_key_is_rejected(node: HttpNode, method: str) -> None:
+    for path in ("", "%ff", "%zz", "%", "%4", "%00", "a%00b", "%ED%A0%80", "%C3", "x" * 1025, "%25" * 1025, "%+1",
+                 "%%41"):  # fmt: skip
+        response = await node.request(method, f"/v1/kv/{path}")
+        assert (response.status, response.json["code"]) == (400, "bad-key"), path
+        assert response.json["outcome"] == ("none" if method == "GET" else "not-applied"), path
+    assert node.backend.requests == []
 
 
 @pytest.mark.parametrize("level", list(Level))
-async def test_choices_reach_the_backend(node: Node, level: Level) -> None:
-    await node.ask("PUT", f"/v1/kv/k?consistency={level}&w=all&timeout=250ms", data=b"v")
-    await node.ask("GET", f"/v1/kv/k?r=2&timeout=1m&consistency={level}")
-    write, read = node.backend.seen
+async def test_consistency_quorum_and_timeout_parameters_reach_the_backend(
+    node_without_quorum: HttpNode, level: Level
+) -> None:
+    node = node_without_quorum
+    await node.request("PUT", f"/v1/kv/k?consistency={level}&w=all&timeout=250ms", data=b"v")
+    await node.request("GET", f"/v1/kv/k?r=2&timeout=1m&consistency={level}")
+    write, read = node.backend.requests
     assert (write.level, write.needed, write.timeout_s) == (level, 3, 0.25)
     assert (read.level, read.needed, read.timeout_s) == (level, 2, 60.0)
 
 
-async def test_the_default_level_is_the_nodes(start: Start) -> None:
-    weak = await start(consistency=Level.WEAK)
-    answer = await weak.ask("PUT", "/v1/kv/k", data=b"v")
-    assert answer.json["consistency"] == "weak"
+async def test_default_consistency_level_comes_from_the_node_settings(start_node: StartNode) -> None:
+    weak = await start_node(consistency=Level.WEAK)
+    response = await weak.request("PUT", "/v1/kv/k", data=b"v")
+    assert response.json["consistency"] == "weak"
 
 
-async def test_weak_reads_tell_their_age(node: Node) -> None:
-    await node.ask("PUT", "/v1/kv/k", data=b"v")
-    weak = await node.ask("GET", "/v1/kv/k?consistency=weak")
-    strong = await node.ask("GET", "/v1/kv/k")
-    missing = await node.ask("GET", "/v1/kv/absent?consistency=eventual")
-    assert weak.headers["KV-Receipt"].endswith("epoch=4, age=12.345")
+async def test_weak_read_reports_the_age_of_the_value(node: HttpNode) -> None:
+    await node.store(b"k", b"v")
+    node.freeze_http_clock(WRITTEN_MS + 12_345)
+    weak = await node.request("GET", "/v1/kv/k?consistency=weak")
+    strong = await node.request("GET", "/v1/kv/k")
+    missing = await node.request("GET", "/v1/kv/absent?consistency=eventual")
+    assert weak.headers["KV-Receipt"].endswith("epoch=1, age=12.345")
     assert "age=" not in strong.headers["KV-Receipt"]
     assert "age=" not in missing.headers["KV-Receipt"]
 
 
-async def test_conditional_writes(node: Node) -> None:
+async def test_conditional_write_succeeds_only_if_its_condition_holds(node: HttpNode) -> None:
     create = {"If-None-Match": "*"}
-    etag = (await node.ask("PUT", "/v1/kv/k", data=b"1", headers=create)).headers["ETag"]
+    etag = (await node.request("PUT", "/v1/kv/k", data=b"1", headers=create)).headers["ETag"]
     version = etag.strip('"')
-    twice = await node.ask("PUT", "/v1/kv/k", data=b"2", headers=create)
+    twice = await node.request("PUT", "/v1/kv/k", data=b"2", headers=create)
     assert (twice.status, twice.json["code"], twice.json["version"]) == (412, "exists", version)
     assert twice.json["outcome"] == "not-applied"
-    changed = await node.ask("PUT", "/v1/kv/k", data=b"3", headers={"If-Match": etag})
+    changed = await node.request("PUT", "/v1/kv/k", data=b"3", headers={"If-Match": etag})
     assert changed.status == 200
-    stale = await node.ask("DELETE", "/v1/kv/k", headers={"If-Match": etag})
+    stale = await node.request("DELETE", "/v1/kv/k", headers={"If-Match": etag})
     assert (stale.status, stale.json["code"], stale.json["version"]) == (
         412, "version-mismatch", changed.json["version"],
     )  # fmt: skip
-    absent = await node.ask("PUT", "/v1/kv/absent", data=b"1", headers={"If-Match": "*"})
+    absent = await node.request("PUT", "/v1/kv/absent", data=b"1", headers={"If-Match": "*"})
     assert (absent.status, absent.json["code"], absent.json["version"]) == (412, "version-mismatch", None)
-    assert (await node.ask("DELETE", "/v1/kv/k", headers={"If-Match": "*"})).status == 200
+    assert (await node.request("DELETE", "/v1/kv/k", headers={"If-Match": "*"})).status == 200
 
 
 @pytest.mark.parametrize(
@@ -167,23 +180,47 @@ async def test_conditional_writes(node: Node) -> None:
         ("GET", "?consistancy=weak", {}, "bad-parameter"),
     ],
 )
-async def test_what_can_not_be_honoured_is_refused(
-    node: Node, method: str, query: str, headers: dict[str, str], code: str
+async def test_invalid_header_or_parameter_is_rejected_before_it_reaches_the_backend(
+    node_without_quorum: HttpNode, method: str, query: str, headers: dict[str, str], code: str
 ) -> None:
+    node = node_without_quorum  # The rows about r and w need three replicas.
     data = b"v" if method == "PUT" else None
-    answer = await node.ask(method, f"/v1/kv/k{query}", data=data, headers=headers)
-    assert answer.json["code"] == code
-    assert answer.json["status"] == answer.status
-    assert answer.json["type"] == f"urn:kvstore:{code}"
-    assert answer.json["outcome"] == ("none" if method == "GET" else "not-applied")
-    assert answer.json["request_id"] == answer.headers["X-Request-Id"]
-    assert answer.headers["Content-Type"] == "application/problem+json"
-    assert 'n=3, acks=0, replicas="", coordinator="n1", epoch=4' in answer.headers["KV-Receipt"]
-    assert node.backend.seen == []
+    response = await node.request(method, f"/v1/kv/k{query}", data=data, headers=headers)
+    assert response.json["code"] == code
+    assert response.json["status"] == response.status
+    assert response.json["type"] == f"urn:kvstore:{code}"
+    assert response.json["outcome"] == ("none" if method == "GET" else "not-applied")
+    assert response.json["request_id"] == response.headers["X-Request-Id"]
+    assert response.headers["Content-Type"] == "application/problem+json"
+    assert 'n=3, acks=0, replicas="", coordinator="n1", epoch=1' in response.headers["KV-Receipt"]
+    assert node.backend.requests == []
 
 
-VERSION = "016a40d100000000"
-UNKNOWN_VERSION = 0x016A40D100000000
+@pytest.mark.parametrize(("method", "outcome"), [("GET", "none"), ("PUT", "not-applied"), ("DELETE", "not-applied")])
+async def test_strong_request_fails_without_a_quorum(node_without_quorum: HttpNode, method: str, outcome: str) -> None:
+    response = await node_without_quorum.request(method, "/v1/kv/k")
+    assert (response.status, response.json["code"], response.json["outcome"]) == (503, "quorum-unavailable", outcome)
+    assert response.json["needed"] == 2
+    assert node_without_quorum.records == {}
+
+
+async def test_write_whose_commit_outlasts_the_timeout_has_an_unknown_outcome(node: HttpNode) -> None:
+    node.pause_commits()
+    response = await node.request("PUT", "/v1/kv/k?consistency=weak&timeout=50ms", data=b"v")
+    assert (response.status, response.json["code"], response.json["outcome"]) == (504, "outcome-unknown", "unknown")
+    assert b"k" not in node.records
+
+
+async def test_write_is_not_applied_when_the_disk_is_full(node: HttpNode) -> None:
+    node.engine.folder.bytes_free = 1
+    await wait_until(lambda: bool(node.cluster.health.flags & HealthFlag.READ_ONLY))
+    response = await node.request("PUT", "/v1/kv/k", data=b"v")
+    assert (response.status, response.json["code"], response.json["outcome"]) == (507, "disk-full", "not-applied")
+    assert node.records == {}
+
+
+VERSION_TEXT = "016a40d100000000"
+INJECTED_VERSION = 0x016A40D100000000
 
 
 @pytest.mark.parametrize(
@@ -191,8 +228,8 @@ UNKNOWN_VERSION = 0x016A40D100000000
     [
         (ReplicasUnavailable(2, 1, ("n1",)), 503,
          {"code": "quorum-unavailable", "outcome": "not-applied", "needed": 2, "got": 1}),
-        (Unknown(2, 1, ("n1",), UNKNOWN_VERSION), 504,
-         {"code": "outcome-unknown", "outcome": "unknown", "needed": 2, "got": 1, "version": VERSION}),
+        (Unknown(2, 1, ("n1",), INJECTED_VERSION), 504,
+         {"code": "outcome-unknown", "outcome": "unknown", "needed": 2, "got": 1, "version": VERSION_TEXT}),
         (Unknown(2, 0, (), None), 504, {"code": "outcome-unknown", "outcome": "unknown", "version": None}),
         (NodeOverloaded(1.5), 503, {"code": "overloaded", "outcome": "not-applied"}),
         (NoDiskSpace("the disk is full"), 507,
@@ -206,15 +243,17 @@ UNKNOWN_VERSION = 0x016A40D100000000
         (RuntimeError("boom"), 500, {"code": "internal", "outcome": "unknown"}),
     ],
 )  # fmt: skip
-async def test_write_outcomes(node: Node, outcome: Any, status: int, expected: dict[str, Any]) -> None:
+async def test_each_write_failure_maps_to_its_status_and_problem_document(
+    node: HttpNode, outcome: Any, status: int, expected: dict[str, Any]
+) -> None:
     node.backend.next_outcome = outcome
-    answer = await node.ask("PUT", "/v1/kv/k", data=b"v")
-    assert answer.status == status
-    assert expected.items() <= answer.json.items()
-    assert b"boom" not in answer.body
-    assert b"Traceback" not in answer.body
-    assert ("Retry-After" in answer.headers) == isinstance(outcome, NodeOverloaded)
-    assert 'coordinator="n1", epoch=4' in answer.headers["KV-Receipt"]
+    response = await node.request("PUT", "/v1/kv/k", data=b"v")
+    assert response.status == status
+    assert expected.items() <= response.json.items()
+    assert b"boom" not in response.body
+    assert b"Traceback" not in response.body
+    assert ("Retry-After" in response.headers) == isinstance(outcome, NodeOverloaded)
+    assert 'coordinator="n1", epoch=1' in response.headers["KV-Receipt"]
 
 
 @pytest.mark.parametrize(
@@ -230,13 +269,15 @@ async def test_write_outcomes(node: Node, outcome: Any, status: int, expected: d
         (RuntimeError("boom"), 500, {"code": "internal", "outcome": "none"}),
     ],
 )
-async def test_read_outcomes(node: Node, outcome: Any, status: int, expected: dict[str, Any]) -> None:
+async def test_each_read_failure_maps_to_its_status_and_problem_document(
+    node: HttpNode, outcome: Any, status: int, expected: dict[str, Any]
+) -> None:
     node.backend.next_outcome = outcome
-    answer = await node.ask("GET", "/v1/kv/k")
-    assert answer.status == status
-    assert expected.items() <= answer.json.items()
+    response = await node.request("GET", "/v1/kv/k")
+    assert response.status == status
+    assert expected.items() <= response.json.items()
     if not isinstance(outcome, NodeOverloaded | Exception):
-        assert 'acks=1, replicas="n1"' in answer.headers["KV-Receipt"]
+        assert 'acks=1, replicas="n1"' in response.headers["KV-Receipt"]
 
 
 @pytest.mark.parametrize(
@@ -254,106 +295,110 @@ async def test_read_outcomes(node: Node, outcome: Any, status: int, expected: di
         ("PUT", Unknown(1, 0, (), None), "Unknown outcome: 0 of 1 required replica acknowledged the write. The"),
     ],
 )  # fmt: skip
-async def test_outcomes_in_words(node: Node, method: str, outcome: Any, words: str) -> None:
+async def test_failure_detail_says_how_many_replicas_replied(
+    node: HttpNode, method: str, outcome: Any, words: str
+) -> None:
     node.backend.next_outcome = outcome
-    assert (await node.ask(method, "/v1/kv/k")).json["detail"].startswith(words)
+    assert (await node.request(method, "/v1/kv/k")).json["detail"].startswith(words)
 
 
-async def test_receipt_counts_who_acknowledged(node: Node) -> None:
-    node.backend.next_outcome = WriteOk(UNKNOWN_VERSION, 3, ("n1", "n2", "n3"))
-    answer = await node.ask("PUT", "/v1/kv/k?consistency=weak&w=1", data=b"v")
-    assert answer.json["acks"] == 3
-    assert answer.headers["KV-Receipt"] == (
-        'consistency=weak, n=3, needed=1, acks=3, replicas="n1 n2 n3", coordinator="n1", epoch=4'
+async def test_receipt_counts_acknowledgements_beyond_the_quorum(node_without_quorum: HttpNode) -> None:
+    node = node_without_quorum
+    node.backend.next_outcome = WriteOk(INJECTED_VERSION, 3, ("n1", "n2", "n3"))
+    response = await node.request("PUT", "/v1/kv/k?consistency=weak&w=1", data=b"v")
+    assert response.json["acks"] == 3
+    assert response.headers["KV-Receipt"] == (
+        'consistency=weak, n=3, needed=1, acks=3, replicas="n1 n2 n3", coordinator="n1", epoch=1'
     )
 
 
-async def test_a_tombstone_is_absent_and_still_has_an_age(node: Node) -> None:
-    ballot = UNKNOWN_VERSION
-    node.backend.next_outcome = ReadOk(Record(ballot, ballot, True, None), 1, ("n2",))
-    answer = await node.ask("GET", "/v1/kv/k?consistency=weak")
-    assert answer.status == 404
-    assert answer.headers["KV-Receipt"].endswith("age=12.345")
-    assert WRITTEN_MS > 0
+async def test_weak_read_of_a_deleted_key_returns_404_with_the_age_of_the_tombstone(node: HttpNode) -> None:
+    await node.store(b"k", b"v")
+    deleted = await node.request("DELETE", "/v1/kv/k")
+    node.freeze_http_clock(unix_ms_of(int(deleted.json["version"], 16)) + 12_345)
+    response = await node.request("GET", "/v1/kv/k?consistency=weak")
+    assert response.status == 404
+    assert response.headers["KV-Receipt"].endswith("age=12.345")
 
 
-async def test_accept_is_compared_with_the_stored_type(node: Node) -> None:
-    await node.ask("PUT", "/v1/kv/k", data=b"v", headers={"Content-Type": "text/plain; charset=utf-8"})
+async def test_accept_header_is_compared_with_the_stored_content_type(node: HttpNode) -> None:
+    await node.request("PUT", "/v1/kv/k", data=b"v", headers={"Content-Type": "text/plain; charset=utf-8"})
     good = ("text/*", "text/html, */*;q=0.1")
     bad = ("image/png", "text/plain;q=0, */*")
     for accept, status in [(accept, 200) for accept in good] + [(accept, 406) for accept in bad]:
-        answer = await node.ask("GET", "/v1/kv/k", headers={"Accept": accept})
-        assert answer.status == status, accept
+        response = await node.request("GET", "/v1/kv/k", headers={"Accept": accept})
+        assert response.status == status, accept
 
 
-async def test_an_empty_value_is_a_value(node: Node) -> None:
-    await node.ask("PUT", "/v1/kv/k", data=b"")
-    answer = await node.ask("GET", "/v1/kv/k")
-    assert (answer.status, answer.body, answer.headers["Content-Length"]) == (200, b"", "0")
+async def test_empty_value_is_stored_and_returned(node: HttpNode) -> None:
+    await node.request("PUT", "/v1/kv/k", data=b"")
+    response = await node.request("GET", "/v1/kv/k")
+    assert (response.status, response.body, response.headers["Content-Length"]) == (200, b"", "0")
 
 
-async def test_request_ids_are_kept_when_sane_and_made_when_not(node: Node) -> None:
-    kept = await node.ask("GET", "/livez", headers={"X-Request-Id": "trace-1:a/b"})
+async def test_valid_request_id_is_kept_and_an_invalid_one_is_replaced(node: HttpNode) -> None:
+    kept = await node.request("GET", "/livez", headers={"X-Request-Id": "trace-1:a/b"})
     assert kept.headers["X-Request-Id"] == "trace-1:a/b"
-    made = [(await node.ask("GET", "/livez", headers={"X-Request-Id": bad})).headers["X-Request-Id"]
+    generated = [(await node.request("GET", "/livez", headers={"X-Request-Id": bad})).headers["X-Request-Id"]
             for bad in ("a b", "x" * 65, '"quoted"')]  # fmt: skip
-    assert len(set(made)) == 3
-    assert not {"a b", '"quoted"'} & set(made)
+    assert len(set(generated)) == 3
+    assert not {"a b", '"quoted"'} & set(generated)
 
 
 @pytest.mark.parametrize("size", [1 << 10, (1 << 10) + 1])
 @pytest.mark.parametrize("chunked", [False, True])
-async def test_values_up_to_the_limit_are_taken(start: Start, size: int, chunked: bool) -> None:
-    node = await start(value_bytes_max=1 << 10)
+async def test_value_is_accepted_up_to_the_size_limit(start_node: StartNode, size: int, chunked: bool) -> None:
+    node = await start_node(value_bytes_max=1 << 10)
 
     async def pieces() -> Any:
         yield b"x" * (size - 1)
         yield b"x"
 
-    answer = await node.ask("PUT", "/v1/kv/k", data=pieces() if chunked else b"x" * size)
+    response = await node.request("PUT", "/v1/kv/k", data=pieces() if chunked else b"x" * size)
     if size > 1 << 10:
-        assert (answer.status, answer.json["code"], answer.json["limit"]) == (413, "too-large", 1 << 10)
-        assert answer.json["outcome"] == "not-applied"
-        assert node.backend.records == {}
+        assert (response.status, response.json["code"], response.json["limit"]) == (413, "too-large", 1 << 10)
+        assert response.json["outcome"] == "not-applied"
+        assert node.records == {}
     else:
-        assert answer.status == 200
-        assert node.backend.records[b"k"].value == b"x" * size
+        assert response.status == 200
+        assert node.records[b"k"].value == b"x" * size
 
 
-async def test_a_large_value_round_trips(start: Start) -> None:
-    node = await start(value_bytes_max=16 << 20)
+async def test_large_value_round_trips(start_node: StartNode) -> None:
+    node = await start_node(value_bytes_max=16 << 20)
     value = b"0123456789abcdef" * (1 << 20)
-    assert (await node.ask("PUT", "/v1/kv/k", data=value)).status == 200
-    assert (await node.ask("GET", "/v1/kv/k")).body == value
+    assert (await node.request("PUT", "/v1/kv/k", data=value)).status == 200
+    assert (await node.request("GET", "/v1/kv/k")).body == value
 
 
-async def test_receipt_tells_of_a_hint(node: Node) -> None:
-    node.backend.next_outcome = WriteOk(UNKNOWN_VERSION, 1, ("n1",), hinted=True)
-    answer = await node.ask("PUT", "/v1/kv/k?consistency=eventual", data=b"v")
-    assert answer.headers["KV-Receipt"] == (
-        'consistency=eventual, n=3, needed=1, acks=1, replicas="n1", coordinator="n1", epoch=4, hinted=1'
+async def test_receipt_reports_a_hinted_write(node: HttpNode) -> None:
+    node.backend.next_outcome = WriteOk(INJECTED_VERSION, 1, ("n1",), hinted=True)
+    response = await node.request("PUT", "/v1/kv/k?consistency=eventual", data=b"v")
+    assert response.headers["KV-Receipt"] == (
+        'consistency=eventual, n=1, needed=1, acks=1, replicas="n1", coordinator="n1", epoch=1, hinted=1'
     )
 
 
-async def test_a_hot_key_is_refused_without_asking_its_primary_each_time(
-    node: Node, monkeypatch: pytest.MonkeyPatch
+async def test_hot_key_is_rejected_without_asking_its_primary_again(
+    node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Plain strong writes alone: others may have a line of their own there, or none."""
+    """Only unconditional strong writes are rejected, because other writes do not wait in the same queue."""
     monkeypatch.setattr(overload, "HOT_S", 3600.0)
     monkeypatch.setattr(overload, "HOT_SHARE", 3600.0)
-    for wait_s, then in ((60.0, 200), (1.0, 503)):  # of the first its own timeout was the shorter
+    # The first rejection does not mark the key as hot, because its expected wait is longer than the request's timeout.
+    for wait_s, expected_status in ((60.0, 200), (1.0, 503)):
         node.backend.next_outcome = NodeOverloaded(wait_s)
-        assert (await node.ask("PUT", "/v1/kv/hot", data=b"v")).status == 503
-        answer = await node.ask("PUT", "/v1/kv/hot", data=b"v")
-        assert answer.status == then
-    assert (answer.json["code"], answer.json["outcome"]) == ("overloaded", "not-applied")
-    assert (await node.ask("PUT", "/v1/kv/another", data=b"v")).status == 200
-    assert (await node.ask("PUT", "/v1/kv/hot?consistency=weak", data=b"v")).status == 200
-    assert (await node.ask("PUT", "/v1/kv/hot", data=b"v", headers={"If-Match": "*"})).status == 200
+        assert (await node.request("PUT", "/v1/kv/hot", data=b"v")).status == 503
+        response = await node.request("PUT", "/v1/kv/hot", data=b"v")
+        assert response.status == expected_status
+    assert (response.json["code"], response.json["outcome"]) == ("overloaded", "not-applied")
+    assert (await node.request("PUT", "/v1/kv/another", data=b"v")).status == 200
+    assert (await node.request("PUT", "/v1/kv/hot?consistency=weak", data=b"v")).status == 200
+    assert (await node.request("PUT", "/v1/kv/hot", data=b"v", headers={"If-Match": "*"})).status == 200
 
 
-async def test_a_hot_key_is_asked_for_again_after_a_moment(node: Node) -> None:
+async def test_hot_key_is_accepted_again_after_a_short_time(node: HttpNode) -> None:
     node.backend.next_outcome = NodeOverloaded(1.0)
-    assert (await node.ask("PUT", "/v1/kv/hot", data=b"v")).status == 503
-    while (await node.ask("PUT", "/v1/kv/hot", data=b"v")).status != 200:
+    assert (await node.request("PUT", "/v1/kv/hot", data=b"v")).status == 503
+    while (await node.request("PUT", "/v1/kv/hot", data=b"v")).status != 200:
         pass

@@ -1,4 +1,4 @@
-"""The entrance: how many connections one turn of the loop lets in, and that nobody gets in once it is closed."""
+"""Tests of the listening sockets: how fast they accept connections, and that they close cleanly."""
 
 from __future__ import annotations
 
@@ -11,33 +11,33 @@ import pytest
 
 from kvstore.server.http.connections import listening_sockets
 from kvstore.server.http.connections.listening_sockets import ACCEPTS_PER_TICK, ListeningSockets
-from tests.integration.kvstore.server.http.test_fast_path import until
+from tests.integration.kvstore.server.http.probes import wait_until
 
 BOTH_LOOPS = True
 CLIENTS = 3 * ACCEPTS_PER_TICK
 
 
-class Guest(asyncio.Protocol):
-    """Notes the turn of the loop in which it came in."""
+class ArrivalRecorder(asyncio.Protocol):
+    """A protocol that records the event loop iteration in which each connection was accepted."""
 
-    turn = 0
-    came: list[int]
+    tick = 0
+    arrival_ticks: list[int]
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.came.append(Guest.turn)
+        self.arrival_ticks.append(ArrivalRecorder.tick)
         transport.close()
 
 
-async def test_those_who_come_together_are_let_in_within_a_few_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Guest, "came", [], raising=False)
-    opened = await ListeningSockets.open(Guest, "127.0.0.1", 0)
-    clients = [socket.create_connection(("127.0.0.1", opened.port)) for _ in range(CLIENTS)]
+async def test_burst_of_connections_is_accepted_within_a_few_loop_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ArrivalRecorder, "arrival_ticks", [], raising=False)
+    sockets = await ListeningSockets.open(ArrivalRecorder, "127.0.0.1", 0)
+    clients = [socket.create_connection(("127.0.0.1", sockets.port)) for _ in range(CLIENTS)]
     async with asyncio.timeout(30):
-        while len(Guest.came) < CLIENTS:
-            Guest.turn += 1
+        while len(ArrivalRecorder.arrival_ticks) < CLIENTS:
+            ArrivalRecorder.tick += 1
             await asyncio.sleep(0)
-    assert len(set(Guest.came)) <= CLIENTS // ACCEPTS_PER_TICK + 5
-    opened.close()
+    assert len(set(ArrivalRecorder.arrival_ticks)) <= CLIENTS // ACCEPTS_PER_TICK + 5
+    sockets.close()
     for client in clients:
         client.close()
 
@@ -50,36 +50,36 @@ def is_refused(port: int) -> bool:
     return False
 
 
-async def test_nobody_gets_in_once_it_is_closed() -> None:
-    opened = await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", 0)
-    port = opened.port
-    opened.close()
-    await until(lambda: is_refused(port))  # uvloop closes its handles in the next turn
+async def test_connections_are_refused_after_close() -> None:
+    sockets = await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", 0)
+    port = sockets.port
+    sockets.close()
+    await wait_until(lambda: is_refused(port))  # uvloop closes its handles in the next loop iteration.
 
 
-async def test_a_port_that_is_taken_is_told() -> None:
+async def test_port_in_use_raises_an_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(OSError, match="in use"):
         await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", taken.getsockname()[1])
 
 
-async def test_where_a_handle_can_not_be_had_nothing_is_left_open(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_open_leaks_no_file_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     (await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", 0)).close()
-    await asyncio.sleep(0)  # what a loop opens once, for itself, is open now
+    await asyncio.sleep(0)  # By now the event loop has opened the files that it keeps for itself.
     before = open_files()
-    made = 0
+    dup_calls = 0
     dup = os.dup
 
     def fail_at_the_tenth(descriptor: int) -> int:
-        nonlocal made
-        made += 1
-        if made == 10:
+        nonlocal dup_calls
+        dup_calls += 1
+        if dup_calls == 10:
             raise OSError(errno.EMFILE, "too many open files")
         return dup(descriptor)
 
     monkeypatch.setattr(listening_sockets.os, "dup", fail_at_the_tenth)
     with pytest.raises(OSError, match="too many"):
         await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", 0)
-    await until(lambda: open_files() <= before)
+    await wait_until(lambda: open_files() <= before)
 
 
 def open_files() -> int:

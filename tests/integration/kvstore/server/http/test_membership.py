@@ -1,5 +1,7 @@
-"""The routes that change the members: what they take and answer. What they do:
-tests/e2e/cluster/test_membership_changes.py."""
+"""Tests of the requests and responses of the membership routes.
+
+tests/e2e/cluster/test_membership_changes.py tests the changes themselves.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +11,24 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.cluster.membership import steps
-from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
-from tests.integration.kvstore.server.http.conftest import Node
+from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeRefused, ChangeUnavailable, ChangeUnknown
+from kvstore.server.node.cluster_view import NodeView
+from tests.integration.kvstore.server.http.fault_injector import FaultInjector
+from tests.integration.kvstore.server.http.in_process_node import HttpNode
 
 JSON = {"Content-Type": "application/json"}
 
 
-async def test_what_is_sent_is_what_the_node_is_asked(node: Node) -> None:
-    for route, body, asked in [
+@pytest.fixture
+def admin(node: HttpNode) -> FaultInjector:
+    """Wrap the node's membership service, to record its calls and inject their outcomes."""
+    node.backend.admin = FaultInjector(node.cluster.admin)
+    return node.backend.admin
+
+
+async def test_request_body_is_passed_to_the_membership_service(node: HttpNode, admin: FaultInjector) -> None:
+    admin.every_outcome = ChangePlan("p", 4, (), 3, 3)
+    for route, body, expected_call in [
         ("replace", {"old": "n3", "new": "n4"}, ("stage", steps.Replace("n3", "n4"))),
         ("address", {"name": "n2", "address": "[0::1]:7"}, ("stage", steps.SetAddress("n2", "::1", 7))),
         ("zone", {"name": "n2", "zone": ""}, ("stage", steps.SetZone("n2", ""))),
@@ -27,11 +39,11 @@ async def test_what_is_sent_is_what_the_node_is_asked(node: Node) -> None:
         ("recover", None, ("recover", False, None)),
         ("recover", {"accept_data_loss": True, "loss_id": "l"}, ("recover", True, "l")),
     ]:
-        answer = await node.ask("POST", f"/v1/cluster/{route}", json=body)
-        assert (answer.status, node.backend.admin.seen.pop()) == (200, asked)
+        response = await node.request("POST", f"/v1/cluster/{route}", json=body)
+        assert (response.status, admin.calls.pop()) == (200, expected_call)
 
 
-async def test_what_cannot_be_meant_reaches_no_member(node: Node) -> None:
+async def test_invalid_request_does_not_reach_the_membership_service(node: HttpNode, admin: FaultInjector) -> None:
     for route, body, code in [
         ("join", "", "bad-json"),
         ("join", '{"name": "N4"}', "bad-parameter"),
@@ -48,34 +60,36 @@ async def test_what_cannot_be_meant_reaches_no_member(node: Node) -> None:
         ("recover", '{"accept_data_loss": "false"}', "bad-json"),
         ("recover?accept_data_loss=true", "", "bad-parameter"),
     ]:
-        answer = await node.ask("POST", f"/v1/cluster/{route}", data=body, headers=JSON)
-        assert (answer.status, answer.json["code"], answer.json["outcome"]) == (400, code, "not-applied"), body
-    assert (await node.ask("POST", "/v1/cluster/leave", data='{"name": "n1"}')).status == 415
-    assert (await node.ask("POST", "/v1/cluster/commit", headers={"Origin": "http://else.example"})).status == 403
-    assert node.backend.admin.seen == []
+        response = await node.request("POST", f"/v1/cluster/{route}", data=body, headers=JSON)
+        assert (response.status, response.json["code"], response.json["outcome"]) == (400, code, "not-applied"), body
+    assert (await node.request("POST", "/v1/cluster/leave", data='{"name": "n1"}')).status == 415
+    assert (await node.request("POST", "/v1/cluster/commit", headers={"Origin": "http://else.example"})).status == 403
+    assert admin.calls == []
 
 
-async def test_a_failure_says_whether_anything_may_have_changed(node: Node) -> None:
-    for method, route, error, told in [
+async def test_failure_reports_whether_anything_may_have_changed(node: HttpNode, admin: FaultInjector) -> None:
+    for method, route, error, expected in [
         ("POST", "commit", ChangeRefused, (409, "change-refused", "not-applied")),
         ("POST", "commit", ChangeUnavailable, (503, "quorum-unavailable", "not-applied")),
         ("POST", "commit", ChangeUnknown, (504, "outcome-unknown", "unknown")),
         ("GET", "plan", ChangeUnknown, (504, "timeout", "none")),
     ]:
-        node.backend.admin.outcome = error("Why.")
-        answer = await node.ask(method, f"/v1/cluster/{route}")
-        assert (answer.status, answer.json["code"], answer.json["outcome"]) == told
+        admin.next_outcome = error("The reason.")
+        response = await node.request(method, f"/v1/cluster/{route}")
+        assert (response.status, response.json["code"], response.json["outcome"]) == expected
 
 
 @pytest.mark.parametrize(("method", "path"), [("PUT", "/v1/kv/k"), ("POST", "/v1/batch")])
-async def test_a_majority_is_that_of_the_moment_when_the_body_is_here(node: Node, method: str, path: str) -> None:
-    three = node.view.topology
-    node.view.topology = replace(three, epoch=1, replicas=1)
+async def test_quorum_size_is_computed_after_the_body_has_arrived(
+    node_of_three: HttpNode, monkeypatch: pytest.MonkeyPatch, method: str, path: str
+) -> None:
+    node = node_of_three
+    monkeypatch.setattr(NodeView, "topology", replace(node.view.topology, replicas=1))
 
     async def late_body() -> AsyncIterator[bytes]:
-        node.view.topology = three
+        monkeypatch.undo()
         yield b'{"operations": [{"op": "put", "key": "k", "value": "v"}]}'
 
-    answer = await node.ask(method, path, data=late_body(), headers=JSON, expect100=True)
+    response = await node.request(method, path, data=late_body(), headers=JSON, expect100=True)
 
-    assert (answer.status, node.backend.seen[0].needed) == (200, 2)
+    assert (response.status, node.backend.requests[0].needed) == (200, 2)

@@ -1,4 +1,4 @@
-"""The reference of the HTTP interface: what a node says at `/`, docs/reference/http.md, and every command on it."""
+"""Tests of the HTTP API reference: the page that a node serves at `/`, docs/reference/http.md, and its examples."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ import pytest
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
+from kvstore.cluster.model.locks.outcomes import LockGranted
 from kvstore.cluster.model.locks.state import NAME_BYTES_MAX, OWNER_BYTES_MAX, PERMITS_MAX
 from kvstore.server.http.handlers.reference.body_schemas import BODY_TYPES
 from kvstore.server.http.handlers.reference.document import JsonObject as Document
 from kvstore.server.http.handlers.reference.document import build_document, documented_routes
 from kvstore.server.http.parsing.parameters import LIST_LIMIT
-from tests.integration.kvstore.server.http.conftest import Node
+from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.repository import ROOT
 
@@ -27,44 +28,49 @@ BROWSER = {"Accept": "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;
 EXAMPLE = re.compile(r"^\$ (curl .*?) +# (\d+)\n(.*?)```", re.MULTILINE | re.DOTALL)
 
 
-async def test_the_committed_page_is_what_a_node_says(node: Node) -> None:
-    answer = await node.ask("GET", "/", headers={"Accept": "text/markdown"})
-    again = "regenerate the page with `make http-reference`"
+async def test_committed_reference_equals_the_page_that_a_node_serves(node_without_quorum: HttpNode) -> None:
+    response = await node_without_quorum.request("GET", "/", headers={"Accept": "text/markdown"})
+    advice = "regenerate the page with `make http-reference`"
 
-    assert PAGE.read_text("utf-8") == answer.body.decode(), again
+    assert PAGE.read_text("utf-8") == response.body.decode(), advice
 
 
-async def test_a_browser_is_shown_the_node_and_the_reference(node: Node) -> None:
-    node.view.reasons = ["the disk is <full>"]
-    answer = await node.ask("GET", "/", headers=BROWSER)
-    page = answer.body.decode()
+async def test_browser_gets_an_html_page_with_the_node_status_and_the_reference(
+    node_with_one_peer_down: HttpNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = node_with_one_peer_down
+    monkeypatch.setattr(node.view, "not_ready_reasons", lambda: ["the disk is <full>"])
+    response = await node.request("GET", "/", headers=BROWSER)
+    page = response.body.decode()
 
-    assert answer.headers["Content-Type"] == "text/html; charset=utf-8"
-    assert answer.headers["X-Content-Type-Options"] == "nosniff"
-    assert answer.headers["Content-Security-Policy"].startswith("default-src 'none'; style-src 'sha256-")
+    assert response.headers["Content-Type"] == "text/html; charset=utf-8"
+    assert response.headers["X-Content-Type-Options"] == "nosniff"
+    assert response.headers["Content-Security-Policy"].startswith("default-src 'none'; style-src 'sha256-")
     assert "the disk is &lt;full&gt;" in page
-    assert '<a href="//db2.example:7001/">n2</a>' in page
+    assert f'<a href="//{node.view.members[1].http}/">n2</a>' in page
     assert f"curl -X PUT http://127.0.0.1:{node.port}/v1/kv/greeting" in page
     assert all(f'id="{anchor}"' in page for anchor in re.findall(r'href="#([^"]+)"', page))
     assert re.findall(r"<(?:script|img|link)|\b(?:src|on\w+)=|url\(", page) == []
 
 
-async def test_others_are_told_in_short(node: Node) -> None:
+async def test_other_clients_get_a_short_json_summary(node: HttpNode) -> None:
     for headers in ({}, {"Accept": "*/*"}, {"Accept": "application/json"}):
-        answer = await node.ask("GET", "/", headers=headers)
-        assert (answer.status, answer.json["node"], answer.json["status"]) == (200, "n1", "ready")
-    refused = await node.ask("GET", "/?page=2")
-    assert refused.json["code"] == "bad-parameter"
+        response = await node.request("GET", "/", headers=headers)
+        assert (response.status, response.json["node"], response.json["status"]) == (200, "n1", "ready")
+    rejected = await node.request("GET", "/?page=2")
+    assert rejected.json["code"] == "bad-parameter"
 
 
-def described() -> Document:
+def small_document() -> Document:
     paths = {"/v1/kv": ("GET",), "/v1/kv/{key}": ("GET",), "/v1/locks": ("GET",), "/v1/locks/{name}": ("POST",)}
     return build_document(paths, 1 << 20, 3, 64)
 
 
 def test_every_json_request_body_has_a_generated_schema() -> None:
     document = build_document(documented_routes(), 1 << 20, 3, 64)
-    operations = [one for item in document["paths"].values() for method, one in item.items() if method != "parameters"]
+    operations = [
+        operation for item in document["paths"].values() for method, operation in item.items() if method != "parameters"
+    ]
     contents = [operation["requestBody"]["content"] for operation in operations if "requestBody" in operation]
     refs = {content["application/json"]["schema"]["$ref"] for content in contents if "application/json" in content}
 
@@ -72,16 +78,16 @@ def test_every_json_request_body_has_a_generated_schema() -> None:
     assert {ref.rpartition("/")[2] for ref in refs} == BODY_TYPES.keys() - nested
 
 
-def test_limits_are_those_of_the_code() -> None:
-    document = described()
+def test_described_limits_equal_the_constants_in_the_code() -> None:
+    document = small_document()
     paths = document["paths"]
-    wish = document["components"]["schemas"]["Acquire"]["properties"]
+    acquire = document["components"]["schemas"]["Acquire"]["properties"]
 
     assert paths["/v1/kv/{key}"]["parameters"][0]["schema"]["maxLength"] == KEY_BYTES_MAX
     assert paths["/v1/locks/{name}"]["parameters"][0]["schema"]["maxLength"] == NAME_BYTES_MAX
-    assert (wish["owner"]["maxLength"], wish["permits"]["maximum"]) == (OWNER_BYTES_MAX, PERMITS_MAX)
+    assert (acquire["owner"]["maxLength"], acquire["permits"]["maximum"]) == (OWNER_BYTES_MAX, PERMITS_MAX)
     for path, default in (("/v1/kv", LIST_LIMIT), ("/v1/locks", LIST_LIMIT_MAX)):
-        limit = next(one["schema"] for one in paths[path]["get"]["parameters"] if one["name"] == "limit")
+        limit = next(item["schema"] for item in paths[path]["get"]["parameters"] if item["name"] == "limit")
         assert (limit["maximum"], limit["default"]) == (LIST_LIMIT_MAX, default)
 
 
@@ -92,16 +98,19 @@ def test_limits_are_those_of_the_code() -> None:
         ("wait", ["0", "1ms", "600000ms", "600001ms", "600s", "601s", "10m", "11m", "1h", "soon"]),
     ],
 )
-async def test_times_of_a_lock_are_taken_as_described(node: Node, field: str, texts: list[str]) -> None:
-    schema = described()["components"]["schemas"]["Acquire"]["properties"][field]
+async def test_lock_ttl_and_wait_accept_exactly_the_described_values(
+    node: HttpNode, field: str, texts: list[str]
+) -> None:
+    schema = small_document()["components"]["schemas"]["Acquire"]["properties"][field]
+    node.locks.every_outcome = LockGranted("me", 1, 10_000, 1)  # A real grant can take longer than a wait of 1 ms.
     for text in texts:
-        answer = await node.ask("POST", f"/v1/locks/{text}", json={"owner": "me", field: text})
-        assert (answer.status == 201) is (re.search(schema["pattern"], text) is not None), text
+        response = await node.request("POST", f"/v1/locks/{text}", json={"owner": "me", field: text})
+        assert (response.status == 201) is (re.search(schema["pattern"], text) is not None), text
 
 
 @pytest.mark.cluster
-def test_every_command_of_the_page_is_answered_as_it_says(tmp_path: Path) -> None:
-    """In the order of the page, against a fresh cluster; answers in JSON have the fields that are shown."""
+def test_every_example_in_the_reference_gets_the_documented_response(tmp_path: Path) -> None:
+    """The examples run in page order against a new cluster. Each JSON response must have the documented fields."""
     shell = shutil.which("sh")
     body = tmp_path / "body"
     token = ""
@@ -111,17 +120,19 @@ def test_every_command_of_the_page_is_answered_as_it_says(tmp_path: Path) -> Non
     assert len(examples) == len(re.findall(r"^### ", PAGE.read_text("utf-8"), re.MULTILINE))
     with ClusterHarness(tmp_path / "nodes") as cluster:
         for command, status, shown in examples:
-            here = command.replace("http://127.0.0.1:7001", cluster.endpoints[0])
-            here = here.replace("curl -N", "curl --head")  # a stream has no end
+            local_command = command.replace("http://127.0.0.1:7001", cluster.endpoints[0])
+            local_command = local_command.replace("curl -N", "curl --head")  # A watch stream would never end.
             environment = {"PATH": "/usr/local/bin:/usr/bin:/bin", "CURL_HOME": str(tmp_path), "TOKEN": token}
-            told = subprocess.run([shell, "-c", here], env=environment, capture_output=True, text=True, check=True)
-            assert told.stdout == status, f"{command}\n{body.read_text()}"
-            answer = fields_of(body.read_text())
-            token = answer.get("token", token)
+            completed = subprocess.run(
+                [shell, "-c", local_command], env=environment, capture_output=True, text=True, check=True
+            )
+            assert completed.stdout == status, f"{command}\n{body.read_text()}"
+            response = fields_of(body.read_text())
+            token = response.get("token", token)
             if "..." not in shown:
-                assert answer.keys() == fields_of(shown).keys() or not shown, command
+                assert response.keys() == fields_of(shown).keys() or not shown, command
 
 
 def fields_of(text: str) -> dict[str, Any]:
-    """Of a JSON object; none of anything else."""
+    """Return the fields of a JSON object, or an empty dict if the text is not a JSON object."""
     return json.loads(text) if text.startswith("{") else {}

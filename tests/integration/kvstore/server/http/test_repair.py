@@ -1,17 +1,29 @@
-"""POST /v1/repair, and what GET /v1/cluster says of convergence."""
+"""Tests of POST /v1/repair, and of the convergence statistics in GET /v1/cluster."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.integration.kvstore.server.http.conftest import Node
+from kvstore.cluster.protocol.repair_messages import PartitionRepaired
+from kvstore.storage.keyspace import partition_of
+from tests.integration.kvstore.server.http.in_process_node import HttpNode
+from tests.integration.kvstore.server.http.probes import wait_until
 
 
-async def test_a_partition_is_repaired_and_the_report_shown(node: Node) -> None:
-    answer = await node.ask("POST", "/v1/repair?partition=7&timeout=3s")
-    assert answer.status == 200
-    assert node.backend.seen == [("repair", 7, 3.0)]
-    assert answer.json == {
+async def test_repair_finds_a_difference_and_names_the_unreachable_replica(node_with_one_peer_down: HttpNode) -> None:
+    node = node_with_one_peer_down
+    await node.store(b"k", b"only on n1")
+    partition = partition_of(b"k", 64)
+    response = await node.request("POST", f"/v1/repair?partition={partition}&timeout=3s")
+    assert node.backend.calls == [("repair", partition, 3.0)]
+    assert (response.status, response.json["differed"], response.json["unreachable"]) == (200, 1, ["n3"])
+
+
+async def test_repair_response_has_every_field_of_the_report(node_without_quorum: HttpNode) -> None:
+    node_without_quorum.backend.next_outcome = PartitionRepaired(1, 3, 1, 2, 0, 4_711, [2])
+    response = await node_without_quorum.request("POST", "/v1/repair?partition=7")
+    assert response.status == 200
+    assert response.json == {
         "partition": 7,
         "node": "n2",
         "differed": 3,
@@ -23,23 +35,27 @@ async def test_a_partition_is_repaired_and_the_report_shown(node: Node) -> None:
     }
 
 
-async def test_that_nobody_could_be_asked_is_said(node: Node) -> None:
-    answer = await node.ask("POST", "/v1/repair?partition=63")
-    assert (answer.status, answer.json["code"], answer.json["outcome"]) == (503, "quorum-unavailable", "none")
+async def test_repair_returns_503_if_no_replica_can_run_it(node_without_quorum: HttpNode) -> None:
+    response = await node_without_quorum.request("POST", "/v1/repair?partition=63")
+    assert (response.status, response.json["code"], response.json["outcome"]) == (503, "quorum-unavailable", "none")
 
 
 @pytest.mark.parametrize("query", ["", "?partition=64", "?partition=-1", "?partition=x", "?partition=1&w=2"])
-async def test_a_wrong_partition_is_refused(node: Node, query: str) -> None:
-    answer = await node.ask("POST", f"/v1/repair{query}")
-    assert (answer.status, answer.json["code"]) == (400, "bad-parameter")
-    assert not node.backend.seen
+async def test_invalid_partition_is_rejected(node: HttpNode, query: str) -> None:
+    response = await node.request("POST", f"/v1/repair{query}")
+    assert (response.status, response.json["code"]) == (400, "bad-parameter")
+    assert not node.backend.requests
 
 
-async def test_reading_repairs_nothing(node: Node) -> None:
-    answer = await node.ask("GET", "/v1/repair?partition=1")
-    assert (answer.status, answer.headers["Allow"]) == (405, "POST")
+async def test_repair_route_accepts_only_post(node: HttpNode) -> None:
+    response = await node.request("GET", "/v1/repair?partition=1")
+    assert (response.status, response.headers["Allow"]) == (405, "POST")
 
 
-async def test_the_overview_says_how_far_this_node_is(node: Node) -> None:
-    shown = (await node.ask("GET", "/v1/cluster")).json["convergence"]
-    assert shown == {"hints": 7, "hints_sole": 1, "purge_held_back_by": ["n3 is away"]}
+async def test_cluster_overview_reports_convergence(node_with_one_peer_down: HttpNode) -> None:
+    node = node_with_one_peer_down
+    assert (await node.request("PUT", "/v1/kv/k?consistency=weak", data=b"v")).status == 200
+    await wait_until(lambda: len(node.cluster.hints) == 1)
+    shown = (await node.request("GET", "/v1/cluster")).json["convergence"]
+    assert (shown["hints"], shown["hints_sole"], shown["unfit"]) == (1, 0, [])
+    assert shown.keys() == node.view.convergence.keys()

@@ -1,4 +1,4 @@
-"""Who may ask, how much at once, and how a node stops."""
+"""Tests of the HTTP server as a whole: Host and Origin checks, status routes, metrics and shutdown."""
 
 from __future__ import annotations
 
@@ -8,40 +8,51 @@ import resource
 import aiohttp
 import pytest
 
+from kvstore.server.http import server
+from kvstore.server.http.backend import MemberView
 from kvstore.server.http.file_limits import FILES_KEPT_FREE, connections_max
-from tests.integration.kvstore.server.http.conftest import Node, Start
-from tests.integration.kvstore.server.http.test_raw_requests import sample
+from kvstore.server.node.cluster_view import NodeView
+from kvstore.storage.ballot import version_text
+from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, HttpNode, StartNode
+from tests.integration.kvstore.server.http.probes import metric
+
+HOSTS = [
+    ("127.0.0.1", 200),
+    ("127.0.0.1:7001", 200),
+    ("10.1.2.3:80", 200),
+    ("[::1]:7001", 200),
+    ("localhost:7001", 200),
+    ("LOCALHOST", 200),
+    ("app.localhost", 200),
+    ("db2.example:7001", 200),
+    ("db3.example", 200),
+    ("n3:7001", 200),
+    ("n4", 403),
+    ("store.example.org", 200),
+    ("evil.example", 403),
+    ("evil.example:7001", 403),
+    ("localhost.evil.example", 403),
+    ("2130706433", 403),
+    ("user@127.0.0.1", 400),
+    ("[::1", 400),
+    ("127.0.0.1:http", 400),
+    ("[evil]", 400),
+]
 
 
-@pytest.mark.parametrize(
-    ("host", "status"),
-    [
-        ("127.0.0.1", 200),
-        ("127.0.0.1:7001", 200),
-        ("10.1.2.3:80", 200),
-        ("[::1]:7001", 200),
-        ("localhost:7001", 200),
-        ("LOCALHOST", 200),
-        ("app.localhost", 200),
-        ("db2.example:7001", 200),
-        ("db3.example", 200),
-        ("n3:7001", 200),
-        ("n4", 403),
-        ("store.example.org", 200),
-        ("evil.example", 403),
-        ("evil.example:7001", 403),
-        ("localhost.evil.example", 403),
-        ("2130706433", 403),
-        ("user@127.0.0.1", 400),
-        ("[::1", 400),
-        ("127.0.0.1:http", 400),
-        ("[evil]", 400),
-    ],
-)
-async def test_hosts(start: Start, host: str, status: int) -> None:
-    node = await start(allowed_hosts=("store.example.org",))
-    for _ in range(2):
-        assert (await node.ask("GET", "/livez", headers={"Host": host})).status == status
+async def test_host_header_must_name_this_node_a_member_or_an_allowed_host(
+    start_node: StartNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = await start_node(allowed_hosts=("store.example.org",))
+    # Only the view gets these members. Real members would make the node look up their host names in DNS.
+    others = [
+        MemberView("n2", 1, "db2.example:7001", "127.0.0.1:7102", "", "alive", None),
+        MemberView("n3", 2, None, "db3.example:7103", "", "suspect", None),
+    ]
+    monkeypatch.setattr(NodeView, "members", [*node.view.members, *others])
+    for host, status in HOSTS:
+        for _ in range(2):  # The second request uses the cached decision.
+            assert (await node.request("GET", "/livez", headers={"Host": host})).status == status, host
 
 
 @pytest.mark.parametrize(
@@ -56,16 +67,18 @@ async def test_hosts(start: Start, host: str, status: int) -> None:
         ("", 403),
     ],
 )
-async def test_origins(start: Start, origin: str, status: int) -> None:
-    node = await start(allowed_hosts=("store.example.org",))
+async def test_origin_header_must_match_the_host_or_an_allowed_host(
+    start_node: StartNode, origin: str, status: int
+) -> None:
+    node = await start_node(allowed_hosts=("store.example.org",))
     headers = {"Host": "127.0.0.1:7001", "Origin": origin}
-    answer = await node.ask("PUT", "/v1/kv/k", data=b"v", headers=headers)
-    assert answer.status == status
-    assert "Access-Control-Allow-Origin" not in answer.headers
-    assert bool(node.backend.records) == (status == 200)
+    response = await node.request("PUT", "/v1/kv/k", data=b"v", headers=headers)
+    assert response.status == status
+    assert "Access-Control-Allow-Origin" not in response.headers
+    assert bool(node.records) == (status == 200)
 
 
-async def test_unknown_paths_are_404(node: Node) -> None:
+async def test_unknown_path_returns_404(node: HttpNode) -> None:
     for path in (
         "/v1",
         "/v1/kvs",
@@ -76,83 +89,86 @@ async def test_unknown_paths_are_404(node: Node) -> None:
         "//v1/kv/k",
         "/v1/cluster/",
     ):
-        answer = await node.ask("GET", path)
-        assert (answer.status, answer.json["code"]) == (404, "not-found"), path
+        response = await node.request("GET", path)
+        assert (response.status, response.json["code"]) == (404, "not-found"), path
 
 
-async def test_bodies_share_one_budget(start: Start) -> None:
-    node = await start(body_bytes_in_flight_max=3_000)
-    node.backend.gate = asyncio.Event()
-    first = asyncio.create_task(node.ask("PUT", "/v1/kv/k", data=b"x" * 2_000))
-    await node.backend.arrived(1)
-    refused = await node.ask("PUT", "/v1/kv/k", data=b"x" * 2_000)
-    assert (refused.status, refused.json["code"]) == (503, "overloaded")
-    node.backend.gate.set()
+async def test_request_bodies_share_one_byte_limit(start_node: StartNode) -> None:
+    node = await start_node(body_bytes_in_flight_max=3_000)
+    node.pause_commits()
+    first = asyncio.create_task(node.request("PUT", "/v1/kv/k", data=b"x" * 2_000))
+    await node.backend.wait_for_calls(1)
+    rejected = await node.request("PUT", "/v1/kv/k", data=b"x" * 2_000)
+    assert (rejected.status, rejected.json["code"]) == (503, "overloaded")
+    node.resume()
     assert (await first).status == 200
-    assert (await node.ask("PUT", "/v1/kv/k", data=b"x" * 2_000)).status == 200
-    assert sample(node, "kvstore_body_bytes_in_flight") == 0
+    assert (await node.request("PUT", "/v1/kv/k", data=b"x" * 2_000)).status == 200
+    assert metric(node, "kvstore_body_bytes_in_flight") == 0
 
 
-async def test_readiness_gives_its_reasons(node: Node) -> None:
-    assert (await node.ask("GET", "/readyz")).json == {"status": "ready", "reasons": []}
-    node.view.reasons.append("no majority of any replica set is reachable")
-    answer = await node.ask("GET", "/readyz")
-    assert (answer.status, answer.json["reasons"]) == (503, ["no majority of any replica set is reachable"])
-    assert (await node.ask("GET", "/livez")).status == 200
+async def test_node_without_a_quorum_is_live_but_not_ready(node: HttpNode, node_without_quorum: HttpNode) -> None:
+    assert (await node.request("GET", "/readyz")).json == {"status": "ready", "reasons": []}
+    response = await node_without_quorum.request("GET", "/readyz")
+    assert (response.status, response.json["status"]) == (503, "not ready")
+    assert any("majority" in reason for reason in response.json["reasons"])
+    assert (await node_without_quorum.request("GET", "/livez")).status == 200
 
 
-async def test_stopping_finishes_what_is_under_way(node: Node) -> None:
-    async with aiohttp.ClientSession() as kept:
-        async with kept.get(f"http://127.0.0.1:{node.port}/readyz") as idle:  # leaves an idle connection behind
+async def test_shutdown_finishes_requests_in_flight_and_closes_idle_connections(node: HttpNode) -> None:
+    async with aiohttp.ClientSession() as idle_session:
+        async with idle_session.get(f"http://127.0.0.1:{node.port}/readyz") as idle:  # This leaves an idle connection.
             await idle.read()
-        node.backend.gate = asyncio.Event()
-        write = asyncio.create_task(node.ask("PUT", "/v1/kv/k", data=b"v"))
-        await node.backend.arrived(1)
+        node.pause_commits()
+        write = asyncio.create_task(node.request("PUT", "/v1/kv/k", data=b"v"))
+        await node.backend.wait_for_calls(1)
         url = f"http://127.0.0.1:{node.port}/v1/kv/k"
         stopping = asyncio.create_task(node.server.stop(10))
         await asyncio.sleep(0)
         with pytest.raises(aiohttp.ClientConnectionError):
-            await kept.get(url)
+            await idle_session.get(url)
         assert not stopping.done()
-        node.backend.gate.set()
-        answer = await write
-        assert (answer.status, answer.headers["Connection"]) == (200, "close")
+        node.resume()
+        response = await write
+        assert (response.status, response.headers["Connection"]) == (200, "close")
         await stopping
-    assert node.backend.records[b"k"].value == b"v"
+    assert node.records[b"k"].value == b"v"
 
 
-async def test_a_draining_node_says_so_to_who_is_still_connected(node: Node) -> None:
+async def test_response_during_shutdown_has_connection_close(node: HttpNode) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
-    node.backend.gate = asyncio.Event()
-    head = b" HTTP/1.1\r\nHost: localhost\r\n\r\n"
-    writer.write(b"GET /v1/kv/k" + head)
-    await node.backend.arrived(1)
+    node.backend.hold_outcomes()
+    raw_headers = b" HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    writer.write(b"GET /v1/kv/k" + raw_headers)
+    await node.backend.wait_for_calls(1)
     stopping = asyncio.create_task(node.server.stop(10))
     await asyncio.sleep(0)
-    node.backend.gate.set()
-    answer = await reader.read()
-    assert answer.startswith(b"HTTP/1.1 404")
-    assert b"Connection: close" in answer
+    node.resume()
+    response = await reader.read()
+    assert response.startswith(b"HTTP/1.1 404")
+    assert b"Connection: close" in response
     await stopping
     writer.close()
 
 
-async def test_stopping_gives_up_when_its_time_is_over(node: Node) -> None:
-    node.backend.gate = asyncio.Event()
-    write = asyncio.create_task(node.ask("PUT", "/v1/kv/k", data=b"v"))
-    await node.backend.arrived(1)
+async def test_shutdown_abandons_requests_after_the_drain_timeout(
+    node: HttpNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "CLOSE_S", 0.05)
+    node.pause_commits()
+    write = asyncio.create_task(node.request("PUT", "/v1/kv/k", data=b"v"))
+    await node.backend.wait_for_calls(1)
     async with asyncio.timeout(10):
         await node.server.stop(0.05)
     with pytest.raises(aiohttp.ClientError):
         await write
 
 
-async def test_metrics_count_what_was_answered(node: Node) -> None:
-    await node.ask("PUT", "/v1/kv/k", data=b"v")
-    await node.ask("GET", "/v1/kv/k?consistency=weak")
-    await node.ask("GET", "/v1/kv/absent?consistency=weak")
-    await node.ask("BREW", "/v1/kv/k")
-    text = (await node.ask("GET", "/metrics")).body.decode()
+async def test_metrics_count_requests_by_level_method_and_status(node: HttpNode) -> None:
+    await node.request("PUT", "/v1/kv/k", data=b"v")
+    await node.request("GET", "/v1/kv/k?consistency=weak")
+    await node.request("GET", "/v1/kv/absent?consistency=weak")
+    await node.request("BREW", "/v1/kv/k")
+    text = (await node.request("GET", "/metrics")).body.decode()
     for line in (
         'kvstore_requests_total{level="strong",method="PUT",status="200"} 1.0',
         'kvstore_requests_total{level="weak",method="GET",status="200"} 1.0',
@@ -164,33 +180,39 @@ async def test_metrics_count_what_was_answered(node: Node) -> None:
         assert line in text.splitlines(), line
 
 
-async def test_the_cluster_as_this_node_sees_it(node: Node) -> None:
-    page = (await node.ask("GET", "/v1/cluster")).json
-    assert (page["node"], page["epoch"], page["n"], page["partitions"], page["moving"]) == ("n1", 4, 3, 64, [])
-    assert [member["state"] for member in page["members"]] == ["self", "alive", "suspect"]
-    assert page["members"][1]["http"] == "db2.example:7001"
+async def test_cluster_overview_shows_the_state_of_each_member(node_with_one_peer_down: HttpNode) -> None:
+    page = (await node_with_one_peer_down.request("GET", "/v1/cluster")).json
+    assert (page["node"], page["epoch"], page["n"], page["partitions"], page["moving"]) == ("n1", 1, 3, 64, [])
+    assert [member["state"] for member in page["members"]] == ["self", "alive", "down"]
+    assert page["members"][1]["http"].startswith("127.0.0.1:")
+    assert page["members"][2]["http"] is None
 
 
-async def test_who_holds_a_key(node: Node) -> None:
-    version = (await node.ask("PUT", "/v1/kv/a/b", data=b"v")).json["version"]
-    plain = (await node.ask("GET", "/v1/cluster/partitions?key=a/b")).json
+async def test_placement_lists_the_replicas_of_a_key_and_their_versions(node_with_one_peer_down: HttpNode) -> None:
+    node = node_with_one_peer_down
+    await node.store(b"a/b", b"only on n1")
+    plain = (await node.request("GET", "/v1/cluster/partitions?key=a/b")).json
     assert (plain["key"], plain["primary"]) == ("a/b", "n2")
     assert [replica["name"] for replica in plain["replicas"]] == ["n2", "n1", "n3"]
     assert "version" not in plain["replicas"][0]
-    asked = (await node.ask("GET", "/v1/cluster/partitions?key=a%2Fb&versions=true")).json
-    assert [replica["version"] for replica in asked["replicas"]] == [None, version, "unreachable"]
+    with_versions = (await node.request("GET", "/v1/cluster/partitions?key=a%2Fb&versions=true")).json
+    assert [replica["version"] for replica in with_versions["replicas"]] == [
+        None,
+        version_text(STORED_VERSION),
+        "unreachable",
+    ]
 
 
 @pytest.mark.parametrize(
     ("query", "code"),
     [("", "bad-parameter"), ("?key=", "bad-key"), ("?key=%ff", "bad-key"), ("?key=a&versions=1", "bad-parameter")],
 )
-async def test_placement_needs_a_key(node: Node, query: str, code: str) -> None:
-    answer = await node.ask("GET", f"/v1/cluster/partitions{query}")
-    assert (answer.status, answer.json["code"]) == (400, code)
+async def test_placement_rejects_a_missing_or_invalid_parameter(node: HttpNode, query: str, code: str) -> None:
+    response = await node.request("GET", f"/v1/cluster/partitions{query}")
+    assert (response.status, response.json["code"]) == (400, code)
 
 
-def test_connections_leave_files_for_the_node_itself() -> None:
+def test_connection_limit_leaves_file_descriptors_for_the_node() -> None:
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     assert connections_max(1) == 1
     if files != resource.RLIM_INFINITY:

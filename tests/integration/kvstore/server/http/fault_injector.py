@@ -1,0 +1,114 @@
+"""A wrapper that records the calls from the HTTP server to the cluster, and can delay or replace their outcomes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from inspect import iscoroutinefunction
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvstore.cluster.model.requests import ReadRequest, WriteOutcomes, WriteRequest
+from kvstore.cluster.runtime.tasks import call_safely
+
+OnOutcome = Callable[[Any], None]
+
+
+class FaultInjector:
+    """Forwards everything to a real backend, lock service or membership service, unless a test injects a fault.
+
+    Prefer a real fault where one is cheap, such as HttpNode.pause_commits or the node_without_quorum fixture.
+    """
+
+    def __init__(self, real: Any) -> None:
+        self.real = real
+        self.calls: list[tuple[Any, ...]] = []
+        """The method name and the arguments of each call. Each write of a begin_writes call has its own entry."""
+        self.next_outcome: Any = None
+        """If set, the next call gets this outcome without reaching the real object. An exception is raised instead."""
+        self.every_outcome: Any = None
+        """Like next_outcome, but for all later calls."""
+        self.held_outcomes: list[Callable[[], None]] = []
+        self._is_holding = False
+        self._called = asyncio.Event()
+
+    @property
+    def requests(self) -> list[Any]:
+        """The first argument of each call. For a backend, this is the read, write, list or transaction request."""
+        return [call[1] for call in self.calls]
+
+    async def wait_for_calls(self, count: int) -> None:
+        """Wait until at least `count` calls have been recorded."""
+        async with asyncio.timeout(10):
+            while len(self.calls) < count:
+                self._called.clear()
+                await self._called.wait()
+
+    def hold_outcomes(self) -> None:
+        """Keep reads and writes of keys in flight: run them, but hold back their outcomes until release_outcomes()."""
+        self._is_holding = True
+
+    def release_outcomes(self) -> None:
+        """Deliver all held outcomes now, and stop holding."""
+        self._is_holding = False
+        while self.held_outcomes:
+            call_safely(self.held_outcomes.pop(0))  # The cluster also logs the exceptions of callbacks.
+
+    # -- the wrapped methods -------------------------------------------------------------------------------------
+
+    def __getattr__(self, name: str) -> Any:
+        attribute = getattr(self.real, name)
+        # A size lookup is a preliminary step of another request, so it must not use up that request's outcome.
+        return partial(self._call, name) if iscoroutinefunction(attribute) and name != "look_up_sizes" else attribute
+
+    async def _call(self, name: str, *arguments: Any, **options: Any) -> Any:
+        injected = self._record(name, *arguments, *options.values())
+        if isinstance(injected, Exception):
+            raise injected
+        return await getattr(self.real, name)(*arguments, **options) if injected is None else injected
+
+    def begin_read(self, request: ReadRequest, on_outcome: OnOutcome) -> None:
+        self._begin("begin_read", request, on_outcome)
+
+    def begin_write(self, request: WriteRequest, on_outcome: OnOutcome) -> None:
+        self._begin("begin_write", request, on_outcome)
+
+    def _begin(self, name: str, request: ReadRequest | WriteRequest, on_outcome: OnOutcome) -> None:
+        injected = self._record(name, request)
+        if isinstance(injected, Exception):
+            raise injected
+        if injected is None:
+            getattr(self.real, name)(request, partial(self._deliver, on_outcome))
+        else:
+            self._deliver(on_outcome, injected)
+
+    def begin_writes(self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcome) -> None:
+        forwarded = []
+
+        def on_real_outcomes(outcomes: WriteOutcomes) -> None:
+            self._deliver(on_outcomes, [(forwarded[position], outcome) for position, outcome in outcomes])
+
+        for index, request in enumerate(requests):
+            injected = self._record("begin_writes", replace(request, timeout_s=timeout_s))
+            if injected is None:
+                forwarded.append(index)
+            else:
+                self._deliver(on_outcomes, [(index, injected)])
+        if forwarded:
+            self.real.begin_writes([requests[index] for index in forwarded], timeout_s, on_real_outcomes)
+
+    def _record(self, *call: Any) -> Any:
+        """Record a call, and return the outcome to inject for it, or None."""
+        self.calls.append(call)
+        self._called.set()
+        injected = self.every_outcome if self.next_outcome is None else self.next_outcome
+        self.next_outcome = None
+        return injected
+
+    def _deliver(self, callback: OnOutcome, outcome: Any) -> None:
+        if self._is_holding:
+            self.held_outcomes.append(partial(callback, outcome))
+        else:
+            callback(outcome)
