@@ -46,7 +46,6 @@ from kvstore.server.http.handlers.batch_parsing import parse_batch
 from kvstore.server.http.handlers.batch_run import BatchRun
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline.service import HttpService
-from tests.integration.kvstore.server.http.honest_backend import ThreeNodes
 from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, Told, form_cluster
 from tests.support.message_recorder import Said, watch
 
@@ -349,7 +348,11 @@ async def test_a_batch_goes_on_while_some_of_it_hang() -> None:
         hang(cluster, led_by(cluster, node_id, MANY_KEYS[:100])[0])
     body = {"operations": [{"op": "put", "key": key.decode(), "value": "new"} for key in MANY_KEYS]}
     service = SimpleNamespace(
-        backend=cluster.nodes[0], value_bytes_max=1 << 20, view=ThreeNodes(), overload=ROOM, access=None
+        backend=cluster.nodes[0],
+        value_bytes_max=1 << 20,
+        view=SimpleNamespace(node_name="n0", topology=cluster.topology),
+        overload=ROOM,
+        access=None,
     )
     run = BatchRun(cast(HttpService, service), QueryParams(Level.STRONG, 2, 2, 0.5), "id", AUTH_DISABLED)
     results = await run.results(parse_batch(json.dumps(body).encode()))
@@ -367,7 +370,7 @@ async def test_operations_of_one_key_take_effect_in_their_order(seed: int, monke
     service = SimpleNamespace(
         backend=backend,
         value_bytes_max=1 << 20,
-        view=ThreeNodes(),
+        view=SimpleNamespace(node_name="n0", topology=cluster.topology),
         wall_ms=backend.ballots.now_ms,
         overload=ROOM,
         access=None,
