@@ -60,6 +60,7 @@ async def start_node(data_directory: Path) -> AsyncIterator[StartNode]:
                 stack.callback(ports.release)
                 first_port = ports.base
             addresses = tuple(MemberAddress(f"n{index + 1}", LOOPBACK, first_port + index) for index in range(members))
+            settings.setdefault("drain_timeout_s", 0.2)  # Do not wait long for a peer that has already stopped.
             nodes = []
             for member in addresses[:running]:
                 http = HostPort(LOOPBACK, 0)

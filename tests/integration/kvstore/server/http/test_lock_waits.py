@@ -88,7 +88,7 @@ async def test_disconnected_waiter_leaves_the_queue_at_once(
     assert metric(node, "kvstore_requests_in_flight") == 0
 
 
-async def test_grant_to_a_disconnected_client_is_released(node: HttpNode) -> None:
+async def test_grant_to_a_disconnected_client_is_released(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
     real_acquire = node.locks.acquire
 
     async def acquire_after_disconnect(
@@ -104,7 +104,7 @@ async def test_grant_to_a_disconnected_client_is_released(node: HttpNode) -> Non
 
         def on_disconnect(self, callback: Callable[[], None]) -> None: ...
 
-    node.locks.acquire = acquire_after_disconnect
+    monkeypatch.setattr(node.locks, "acquire", acquire_after_disconnect)
     _, writer = await asyncio.open_connection("127.0.0.1", node.port)
     writer.write(acquire_request("w1"))
     await wait_until(lambda: metric(node, "kvstore_lock_waiters") == 1)

@@ -20,9 +20,9 @@ JSON = {"Content-Type": "application/json"}
 
 
 @pytest.fixture
-def admin(node: HttpNode) -> FaultInjector:
+def admin(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> FaultInjector:
     """Wrap the node's membership service, to record its calls and inject their outcomes."""
-    node.backend.admin = FaultInjector(node.cluster.admin)
+    monkeypatch.setattr(node.backend, "admin", FaultInjector(node.cluster.admin))
     return node.backend.admin
 
 
