@@ -112,7 +112,7 @@ class HttpNode:
     @property
     def records(self) -> dict[bytes, Record]:
         """The committed records of application keys on this node, including tombstones."""
-        states = self.engine.folder.states
+        states = self.engine.directory.states
         return {key: state.record for key, state in states.items() if state.record and not key.startswith(b"\0")}
 
     async def store(self, key: bytes, value: bytes, content_type: str = "text/plain", expires_at_ms: int = 0) -> None:

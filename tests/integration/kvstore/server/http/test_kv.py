@@ -212,7 +212,7 @@ async def test_write_whose_commit_outlasts_the_timeout_has_an_unknown_outcome(no
 
 
 async def test_write_is_not_applied_when_the_disk_is_full(node: HttpNode) -> None:
-    node.engine.folder.bytes_free = 1
+    node.engine.directory.bytes_free = 1
     await wait_until(lambda: bool(node.cluster.health.flags & HealthFlag.READ_ONLY))
     response = await node.request("PUT", "/v1/kv/k", data=b"v")
     assert (response.status, response.json["code"], response.json["outcome"]) == (507, "disk-full", "not-applied")
