@@ -1,11 +1,11 @@
-"""Real cluster nodes over memory engines, and between them a network that does as the test says.
+"""A cluster of real nodes in one process, with in-memory storage engines and a network that the test controls.
 
     cluster = await form_cluster()
-    cluster.network.treat(Fate.SILENT, Forward, target=2)   # from now on node 2 never answers a Forward
+    cluster.network.add_rule(Delivery.SILENT, Forward, target=2)  # Node 2 never replies to a Forward.
     outcome = await cluster.put(0, b"key", b"value")
 
-Time is virtual (virtual_time.py). Whatever a request is told, it must be told by its deadline: put, get and page
-check that on every call.
+The cluster runs in virtual time (see virtual_time.py). Every request must get its outcome by its deadline, and `put`,
+`get` and `page` check this on each call.
 """
 
 from __future__ import annotations
@@ -58,111 +58,118 @@ from tests.support.memory_engine import MemoryDirectory, MemoryEngine
 from tests.support.virtual_time import VirtualClock
 
 PARTITIONS = 8
-NEVER_S = 1e9
-"""Anti-entropy would mend what a test of something else has made unequal."""
-GRACE_S = 3 * DEADLINE_CHECK_S
-"""By how much a deadline may be missed: two sweeps, one behind the other, and the way between them."""
-TURN_S = 0.01
-"""A while in which whatever was sent has arrived and been answered."""
+ANTI_ENTROPY_OFF_S = 1e9
+"""An anti-entropy interval that never elapses. Anti-entropy would repair the differences that other tests set up."""
+DEADLINE_SLACK_S = 3 * DEADLINE_CHECK_S
+"""How late an outcome may be: one deadline check on each of two nodes, plus the message between them."""
+ROUND_TRIP_S = 0.01
+"""A time within which every request that was sent has arrived and has been answered."""
 MANY_KEYS = [b"key-%d" % number for number in range(1000)]
 Result = TypeVar("Result")
 
 
-class Told(dict[int, WriteOutcome]):
-    """What became of the puts of a batch, by place: each is told once, and nobody is called for nothing."""
+class BatchOutcomes(dict[int, WriteOutcome]):
+    """A callback that collects the outcomes of a batch's puts by index, and checks that each is reported once."""
 
-    last_s = 0.0
-    """When the last of them was told."""
+    last_outcome_s = 0.0
+    """The time at which the latest outcome was reported."""
 
     def __call__(self, outcomes: WriteOutcomes) -> None:
-        assert outcomes, "somebody was called for nothing"
-        self.last_s = asyncio.get_running_loop().time()
-        for place, outcome in outcomes:
-            assert place not in self, "told twice"
-            self[place] = outcome
+        assert outcomes, "the callback was called without outcomes"
+        self.last_outcome_s = asyncio.get_running_loop().time()
+        for index, outcome in outcomes:
+            assert index not in self, "an outcome was reported twice"
+            self[index] = outcome
 
 
-class Fate(Enum):
-    """What becomes of a request on its way to another node."""
+class Delivery(Enum):
+    """What happens to a request on its way to another node."""
 
-    DELIVERED = "handled and answered"
-    UNSENT = "the connection is known to be down: it never left"
-    LOST = "it never arrived, and the connection broke"
-    SILENT = "it never arrived and no answer comes: the other process is paused"
-    ANSWER_LOST = "handled, but the connection broke before the answer"
+    DELIVERED = "The request is handled and the reply arrives."
+    UNSENT = "The request is not sent, because the connection is known to be down."
+    LOST = "The request is sent but never arrives, and the connection breaks."
+    SILENT = "The request never arrives and the sender sees no error, as if the peer were paused."
+    REPLY_LOST = "The request is handled, but the connection breaks before the reply arrives."
 
 
 @dataclass(frozen=True)
 class Rule:
-    """One instruction to the network; None and no kinds mean any."""
+    """How the network treats matching requests. None, or an empty `request_types`, matches everything."""
 
-    fate: Fate
-    kinds: tuple[type, ...]
+    delivery: Delivery
+    request_types: tuple[type, ...]
     source: int | None
     target: int | None
-    answer_after_s: float
-    then: Callable[[], None] | None = None
-    """Called whenever a request meets this rule."""
+    reply_delay_s: float
+    on_match: Callable[[], None] | None = None
+    """A callback that runs whenever the rule is applied to a request."""
 
-    def covers(self, source: int, target: int, request: PeerRequest) -> bool:
+    def matches(self, source: int, target: int, request: PeerRequest) -> bool:
         return (
             self.source in (None, source)
             and self.target in (None, target)
-            and (not self.kinds or isinstance(request, self.kinds))
+            and (not self.request_types or isinstance(request, self.request_types))
         )
 
 
-AS_USUAL = Rule(Fate.DELIVERED, (), None, None, 0.0)
+DEFAULT_RULE = Rule(Delivery.DELIVERED, (), None, None, 0.0)
 
 
 @dataclass
 class Network:
-    """Who hears whom. Of several rules that cover a request the newest counts."""
+    """The simulated network between the nodes. If several rules match a request, the newest rule applies."""
 
     nodes: list[Node] = field(default_factory=list)
     rules: list[Rule] = field(default_factory=list)
     down: set[int] = field(default_factory=set)
-    """Nodes that nobody takes for alive."""
+    """The ids of the nodes that all other nodes consider down."""
 
-    def treat(
+    def add_rule(
         self,
-        fate: Fate,
-        *kinds: type,
+        delivery: Delivery,
+        *request_types: type,
         source: int | None = None,
         target: int | None = None,
-        answer_after_s: float = 0.0,
-        then: Callable[[], None] | None = None,
+        reply_delay_s: float = 0.0,
+        on_match: Callable[[], None] | None = None,
     ) -> None:
-        if ReadRecord in kinds:  # whichever way a read goes
-            kinds = (*kinds, DigestRead)
-        if Prepare in kinds:  # whichever way it goes
-            kinds = (*kinds, PrepareMany)
-        if Accept in kinds:  # whichever way it goes
-            kinds = (*kinds, AcceptMany)
-        self.rules.append(Rule(fate, kinds, source, target, answer_after_s, then))
+        """Apply `delivery` to all matching requests from now on.
+
+        A rule for ReadRecord, Prepare or Accept also matches the batched form of that request.
+        """
+        if ReadRecord in request_types:
+            request_types = (*request_types, DigestRead)
+        if Prepare in request_types:
+            request_types = (*request_types, PrepareMany)
+        if Accept in request_types:
+            request_types = (*request_types, AcceptMany)
+        self.rules.append(Rule(delivery, request_types, source, target, reply_delay_s, on_match))
 
     def cut_off(self, node_id: int) -> None:
-        """The node is gone and everybody knows it."""
+        """Disconnect a node, and make the other nodes consider it down."""
         self.down.add(node_id)
-        self.treat(Fate.UNSENT, source=node_id)
-        self.treat(Fate.UNSENT, target=node_id)
+        self.add_rule(Delivery.UNSENT, source=node_id)
+        self.add_rule(Delivery.UNSENT, target=node_id)
 
     def rejoin(self, node_id: int) -> None:
-        """What was cut off is back."""
+        """Reconnect a node that was cut off."""
         self.down.discard(node_id)
-        unsent = [rule for rule in self.rules if rule.fate is Fate.UNSENT and node_id in (rule.source, rule.target)]
+        unsent = [
+            rule for rule in self.rules if rule.delivery is Delivery.UNSENT and node_id in (rule.source, rule.target)
+        ]
         self.rules = [rule for rule in self.rules if rule not in unsent]
 
     def heal(self) -> None:
+        """Remove all rules and reconnect all nodes."""
         self.rules.clear()
         self.down.clear()
 
     def rule_for(self, source: int, target: int, request: PeerRequest) -> Rule:
-        return next((rule for rule in reversed(self.rules) if rule.covers(source, target, request)), AS_USUAL)
+        return next((rule for rule in reversed(self.rules) if rule.matches(source, target, request)), DEFAULT_RULE)
 
 
 class FakeTransport:
-    """One node's end of the network."""
+    """One node's connection to the simulated network."""
 
     def __init__(self, network: Network, node_id: int) -> None:
         self._network = network
@@ -171,71 +178,75 @@ class FakeTransport:
     def is_alive(self, node_id: int) -> bool:
         return node_id == self._node_id or node_id not in self._network.down
 
-    def send(self, node_id: int, request: PeerRequest, on_answer: OnReply) -> None:
+    def send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
         if node_id == self._node_id:
-            self._network.nodes[node_id].on_request(request, 0, on_answer, node_id)
+            self._network.nodes[node_id].on_request(request, 0, on_reply, node_id)
         else:
-            self._send(node_id, request, on_answer)
+            self._send(node_id, request, on_reply)
 
-    def _send(self, node_id: int, request: PeerRequest, on_answer: OnReply) -> None:
+    def _send(self, node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
         node = self._network.nodes[node_id]
         loop = asyncio.get_running_loop()
         rule = self._network.rule_for(self._node_id, node_id, request)
-        if rule.then is not None:
-            rule.then()
-        if rule.fate in (Fate.UNSENT, Fate.LOST):
-            loop.call_soon(on_answer, node_id, NoReply(sent=rule.fate is Fate.LOST))
+        if rule.on_match is not None:
+            rule.on_match()
+        if rule.delivery in (Delivery.UNSENT, Delivery.LOST):
+            loop.call_soon(on_reply, node_id, NoReply(sent=rule.delivery is Delivery.LOST))
         elif (reason := node.rejection_reason(self._node_id)) is not None and not is_safe_with_bad_clock(request):
-            loop.call_soon(on_answer, node_id, Unhealthy(reason))
-        elif rule.fate is not Fate.SILENT:
+            loop.call_soon(on_reply, node_id, Unhealthy(reason))
+        elif rule.delivery is not Delivery.SILENT:
 
             def respond(_: int, reply: PeerReply) -> None:
-                if rule.fate is Fate.ANSWER_LOST:
-                    loop.call_later(rule.answer_after_s, on_answer, node_id, NoReply(sent=True))
+                if rule.delivery is Delivery.REPLY_LOST:
+                    loop.call_later(rule.reply_delay_s, on_reply, node_id, NoReply(sent=True))
                 else:
-                    loop.call_later(rule.answer_after_s, arrive, node.state_loss.commit_position(), reply)
+                    loop.call_later(rule.reply_delay_s, deliver_reply, node.state_loss.commit_position(), reply)
 
-            def arrive(mark: tuple[int, int], reply: PeerReply) -> None:
-                self._network.nodes[self._node_id].state_loss.peers.note_commit_sequence(node_id, *mark)
-                on_answer(node_id, reply)
+            def deliver_reply(commit_position: tuple[int, int], reply: PeerReply) -> None:
+                self._network.nodes[self._node_id].state_loss.peers.note_commit_sequence(node_id, *commit_position)
+                on_reply(node_id, reply)
 
             loop.call_soon(node.on_request, request, 0, respond, 0)
 
 
 class Node(ClusterNode):
-    """A cluster node, and what a test wants to lay its hands on."""
+    """A cluster node that exposes the parts that tests inspect or manipulate."""
 
     engine: MemoryEngine
-    disk: asyncio.Event
-    """Cleared, every commit of this node waits."""
+    disk_ready: asyncio.Event
+    """Clear this event to stall the node's disk. Every commit then waits until the event is set again."""
     clock: VirtualClock
     commits: GroupCommit
     tasks: Tasks
 
 
 class Cluster:
-    """Some nodes n0, n1, ... in slots 0, 1, ..."""
+    """Nodes with the names n0, n1, ... and the ids 0, 1, ...
+
+    In the request methods, `via` is the id of the coordinator, the node that receives the request.
+    """
 
     def __init__(self, topology: Topology) -> None:
         self.topology = topology
         self.network = Network()
         self.nodes = self.network.nodes
         self.starts = 0
-        self.anti_entropy_interval_s = NEVER_S
-        """Of nodes that start from now on."""
+        self.anti_entropy_interval_s = ANTI_ENTROPY_OFF_S
+        """The anti-entropy interval of the nodes that are added from now on."""
 
-    async def add(self, node_id: int, *, folder: MemoryDirectory | None = None, wall_step_ms: int = 0) -> None:
-        disk = asyncio.Event()
+    async def add(self, node_id: int, *, directory: MemoryDirectory | None = None, wall_step_ms: int = 0) -> None:
+        """Create a node without starting it. The node replaces any earlier node with the same id."""
+        disk_ready = asyncio.Event()
         clock = VirtualClock()
         tasks = Tasks()
-        disk.set()
+        disk_ready.set()
         clock.wall_step_ms = wall_step_ms
 
         async def commit_delay() -> None:
             await asyncio.sleep(0)
-            await disk.wait()
+            await disk_ready.wait()
 
-        engine = MemoryEngine(folder, commit_delay=commit_delay)
+        engine = MemoryEngine(directory, commit_delay=commit_delay)
         await engine.open()
         commits = GroupCommit(engine, _commit_failed)
         commits.start()
@@ -253,22 +264,22 @@ class Cluster:
             anti_entropy_interval_s=self.anti_entropy_interval_s,
         )
         node.engine = engine
-        node.disk = disk
+        node.disk_ready = disk_ready
         node.clock = clock
         node.commits = commits
         node.tasks = tasks
         self.starts += 1
         self.nodes[node_id : node_id + 1] = [node]
 
-    async def end(self, node_id: int) -> MemoryDirectory:
-        """The node is killed at rest, and everybody knows it; its folder, of which copy.deepcopy makes another."""
+    async def kill(self, node_id: int) -> MemoryDirectory:
+        """Cut off and stop an idle node, and return its data directory."""
         self.network.cut_off(node_id)
-        await self._end(self.nodes[node_id])
+        await self._shut_down(self.nodes[node_id])
         return self.nodes[node_id].engine.directory
 
-    async def begin(self, node_id: int, folder: MemoryDirectory | None = None) -> Node:
-        """The node that has ended starts on this folder, a new one if none is given; nothing is waited for."""
-        await self.add(node_id, folder=folder)
+    async def start_node(self, node_id: int, directory: MemoryDirectory | None = None) -> Node:
+        """Start a killed node on `directory`, or on an empty data directory. Do not wait until the node is healthy."""
+        await self.add(node_id, directory=directory)
         self.network.rejoin(node_id)
         node = self.nodes[node_id]
         await node.load()
@@ -276,22 +287,23 @@ class Cluster:
         return node
 
     @staticmethod
-    async def _end(node: Node) -> None:
+    async def _shut_down(node: Node) -> None:
         await node.tasks.cancel_all()
         await node.commits.stop()
         await node.engine.close()
 
     async def restart_all(self) -> None:
-        """Every node is killed at rest and starts again on its folder, with its wall clock right."""
-        folders = [node.engine.directory for node in self.nodes]
+        """Stop all nodes and start each again on its data directory, with a correct wall clock."""
+        directories = [node.engine.directory for node in self.nodes]
         for node in self.nodes:
-            await self._end(node)
+            await self._shut_down(node)
         self.nodes.clear()
-        for node_id, folder in enumerate(folders):
-            await self.add(node_id, folder=folder)
+        for node_id, directory in enumerate(directories):
+            await self.add(node_id, directory=directory)
         await self.start()
 
     async def start(self) -> None:
+        """Start all nodes, and wait until every connected node has passed its startup check."""
         for node in self.nodes:
             await node.load()
             await node.start()
@@ -301,21 +313,21 @@ class Cluster:
                 not any(node.health.flags & HealthFlag.UNVERIFIED for node in self.nodes if node.node_id not in down)
             )
         )
-        await asyncio.sleep(TURN_S)
+        await asyncio.sleep(ROUND_TRIP_S)
 
-    def key_led_by(self, node_id: int) -> bytes:
-        """A key whose primary is that node while all are well."""
+    def key_with_primary(self, node_id: int) -> bytes:
+        """Return a key whose primary is the given node while all nodes are healthy."""
         return next(key for key in MANY_KEYS if self.topology.replicas_of(key)[0] == node_id)
 
-    def key_without(self, node_id: int) -> bytes:
-        """A key of which that node holds no replica."""
+    def key_without_replica_on(self, node_id: int) -> bytes:
+        """Return a key of which the given node holds no replica."""
         return next(key for key in MANY_KEYS if node_id not in self.topology.replicas_of(key))
 
-    # -- what applications ask ---------------------------------------------------------------------------------
+    # -- Client requests -----------------------------------------------------------------------------------------------
 
     async def put(
         self,
-        at: int,
+        via: int,
         key: bytes,
         value: bytes | None,
         *,
@@ -325,16 +337,16 @@ class Cluster:
         condition: Condition = ALWAYS,
         ttl_ms: int = 0,
         fence: FencingToken | None = None,
-        turn: int = 0,
+        queue_ticket: int = 0,
     ) -> WriteOutcome:
         request = WriteRequest(
-            key, value, "", level, self._needed(level, needed), timeout_s, condition, ttl_ms, fence, turn
+            key, value, "", level, self._needed(level, needed), timeout_s, condition, ttl_ms, fence, queue_ticket
         )
-        return await _in_time(self.nodes[at].write(request), timeout_s)
+        return await _await_by_deadline(self.nodes[via].write(request), timeout_s)
 
     async def get(
         self,
-        at: int,
+        via: int,
         key: bytes,
         *,
         level: Level = Level.STRONG,
@@ -343,32 +355,34 @@ class Cluster:
         fence: FencingToken | None = None,
     ) -> FencedReadOutcome:
         request = ReadRequest(key, level, self._needed(level, needed), timeout_s, fence)
-        return await _in_time(self.nodes[at].read(request), timeout_s)
+        return await _await_by_deadline(self.nodes[via].read(request), timeout_s)
 
-    async def page(self, at: int, prefix: bytes, *, level: Level = Level.STRONG, timeout_s: float = 5.0) -> ListOutcome:
+    async def page(
+        self, via: int, prefix: bytes, *, level: Level = Level.STRONG, timeout_s: float = 5.0
+    ) -> ListOutcome:
         request = ListRequest(prefix, None, 100, True, level, self._needed(level, None), timeout_s)
-        return await _in_time(self.nodes[at].page(request), timeout_s)
+        return await _await_by_deadline(self.nodes[via].page(request), timeout_s)
 
     def _needed(self, level: Level, needed: int | None) -> int:
         return needed or (majority(self.topology.n) if level is Level.STRONG else 1)
 
-    # -- behind the scenes -------------------------------------------------------------------------------------
+    # -- Direct access to replicas -------------------------------------------------------------------------------------
 
-    async def ask(self, node_id: int, request: ReplicaRequest) -> PeerReply:
-        """One message to one replica, as a peer would send it."""
-        answered: asyncio.Future[PeerReply] = asyncio.get_running_loop().create_future()
-        self.nodes[node_id].on_request(request, 0, lambda _, reply: answered.set_result(reply), 0)
-        return await answered
+    async def send(self, node_id: int, request: ReplicaRequest) -> PeerReply:
+        """Send one peer request directly to a node, bypassing the network rules, and return the reply."""
+        replied: asyncio.Future[PeerReply] = asyncio.get_running_loop().create_future()
+        self.nodes[node_id].on_request(request, 0, lambda _, reply: replied.set_result(reply), 0)
+        return await replied
 
-    async def leave_unsettled(self, node_id: int, key: bytes, value: bytes) -> Record:
-        """Only this replica has a strong proposal: its proposer died after the first accept."""
+    async def accept_on_one_replica(self, node_id: int, key: bytes, value: bytes) -> Record:
+        """Make one replica accept a strong write, as if the proposer had died after its first accept."""
         ballot = self.nodes[node_id].ballots.next_ballot(max(self._promised(node, key) for node in self.nodes))
         record = Record(ballot, ballot, False, value)
-        await self.ask(node_id, Accept(key, record, NONE))
+        await self.send(node_id, Accept(key, record, NONE))
         return record
 
     def values_on_disk(self, key: bytes) -> list[bytes | None]:
-        """What each node has committed under the key, by slot."""
+        """Return the value that each node has on disk for the key, ordered by node id."""
         states = [node.engine.directory.states.get(key) for node in self.nodes]
         return [state.record.value if state is not None and state.record is not None else None for state in states]
 
@@ -383,35 +397,38 @@ async def form_cluster(
     *,
     replicas: int = 3,
     wall_steps_ms: Mapping[int, int] = MappingProxyType({}),
-    without: Collection[int] = (),
+    down: Collection[int] = (),
     partitions: int = PARTITIONS,
-    anti_entropy_interval_s: float = NEVER_S,
-    folders: Mapping[int, MemoryDirectory] = MappingProxyType({}),
+    anti_entropy_interval_s: float = ANTI_ENTROPY_OFF_S,
+    directories: Mapping[int, MemoryDirectory] = MappingProxyType({}),
 ) -> Cluster:
-    """That many nodes, all at work but those that are cut off from the start.
+    """Start a cluster of `count` nodes.
 
-    wall_steps_ms: how far a node's wall clock is ahead, by slot.
+    Args:
+        wall_steps_ms: How far each node's wall clock is ahead, by node id.
+        down: The ids of the nodes that are cut off from the start.
+        directories: Existing data directories, by node id.
     """
     addresses = {f"n{node_id}": ("127.0.0.1", 7100 + node_id) for node_id in range(count)}
     cluster = Cluster(initial_topology("test", addresses, {}, replicas, partitions))
     cluster.anti_entropy_interval_s = anti_entropy_interval_s
     for node_id in range(count):
-        await cluster.add(node_id, folder=folders.get(node_id), wall_step_ms=wall_steps_ms.get(node_id, 0))
-    for node_id in without:
+        await cluster.add(node_id, directory=directories.get(node_id), wall_step_ms=wall_steps_ms.get(node_id, 0))
+    for node_id in down:
         cluster.network.cut_off(node_id)
     await cluster.start()
     return cluster
 
 
 async def until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
-    """Waits, in virtual time, until the condition is true."""
+    """Wait in virtual time until the condition is true."""
     async with asyncio.timeout(timeout_s):
-        while not condition():  # noqa: ASYNC110  # virtual time: looking costs nothing
-            await asyncio.sleep(TURN_S)
+        while not condition():  # noqa: ASYNC110  # Polling is cheap in virtual time.
+            await asyncio.sleep(ROUND_TRIP_S)
 
 
-async def _in_time(work: Awaitable[Result], timeout_s: float) -> Result:
-    return await asyncio.wait_for(work, timeout_s + GRACE_S)
+async def _await_by_deadline(request: Awaitable[Result], timeout_s: float) -> Result:
+    return await asyncio.wait_for(request, timeout_s + DEADLINE_SLACK_S)
 
 
 def _commit_failed(error: BaseException) -> None:

@@ -1,6 +1,7 @@
-"""An event loop whose time passes only when nobody has anything to do: a deadline of five seconds takes no time.
+"""An event loop with a virtual clock, which jumps to the next timer whenever all tasks are waiting.
 
-Nothing real may be waited for on it (a socket, a thread): the clock would have run on long before that came.
+A timeout of five seconds therefore takes no real time. Code on this loop must not wait for a socket or a thread,
+because the clock would run far ahead in the meantime.
 """
 
 from __future__ import annotations
@@ -9,34 +10,34 @@ import asyncio
 import selectors
 
 WALL_START_MS = 1_790_000_000_000
-"""Unix time at which every test begins."""
+"""The Unix time at which every test starts."""
 
 
-class _Selector(selectors.DefaultSelector):
-    """Does not wait for the next timer: lets the time pass instead."""
+class _SkippingSelector(selectors.DefaultSelector):
+    """A selector that advances the virtual clock to the next timer instead of sleeping."""
 
-    passed_s = 0.0
+    elapsed_s = 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout is None:
-            raise RuntimeError("everybody waits and no timer is set: this would hang for ever")
-        self.passed_s += max(timeout, 0.0)
+            raise RuntimeError("Deadlock: all tasks are waiting and no timer is set.")
+        self.elapsed_s += max(timeout, 0.0)
         return super().select(0)
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """asyncio's own loop with another clock."""
+    """The standard asyncio event loop with a virtual clock."""
 
     def __init__(self) -> None:
-        self._virtual = _Selector()
-        super().__init__(self._virtual)
+        self._skipping_selector = _SkippingSelector()
+        super().__init__(self._skipping_selector)
 
     def time(self) -> float:
-        return self._virtual.passed_s
+        return self._skipping_selector.elapsed_s
 
 
 class VirtualClock:
-    """A node's Clock on the running loop; `wall_step_ms` may be set to let its wall clock jump."""
+    """A node's Clock, driven by the running event loop. Set `wall_step_ms` to make the wall clock jump."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()

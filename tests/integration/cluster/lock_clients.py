@@ -1,4 +1,4 @@
-"""Clients of locks on nodes in virtual time, who know exactly what they hold and until when."""
+"""Lock clients for tests on the in-process cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.in_process_cluster import Cluster
 
 
 class Connection:
-    """A client's connection, which a test can end."""
+    """A client connection that a test can close."""
 
     def __init__(self) -> None:
         self.is_connected = True
@@ -24,18 +24,18 @@ class Connection:
         else:
             callback()
 
-    def end(self) -> None:
+    def close(self) -> None:
         self.is_connected = False
         for callback in self._callbacks:
             callback()
 
 
-_numbers = count()
+_token_numbers = count()
 
 
 @dataclass
-class Locker:
-    """One client. Each time it asks it has a new token."""
+class LockClient:
+    """A lock client that uses a new token for each acquire."""
 
     cluster: Cluster
     name: str
@@ -43,14 +43,14 @@ class Locker:
     connection: Connection = field(default_factory=Connection)
     token: bytes = b""
 
-    async def acquire(self, at: int, lock: str, wait_s: float = 0.0, timeout_s: float = 5.0) -> AcquireOutcome:
-        self.token = token_digest(f"{self.name}/{next(_numbers)}")
-        wish = LockRequest(self.name, self.token, int(self.ttl_s * 1000))
-        return await self.cluster.nodes[at].locks.acquire(lock, wish, wait_s, timeout_s, self.connection)
+    async def acquire(self, via: int, lock: str, wait_s: float = 0.0, timeout_s: float = 5.0) -> AcquireOutcome:
+        self.token = token_digest(f"{self.name}/{next(_token_numbers)}")
+        request = LockRequest(self.name, self.token, int(self.ttl_s * 1000))
+        return await self.cluster.nodes[via].locks.acquire(lock, request, wait_s, timeout_s, self.connection)
 
 
-def lock_led_by(cluster: Cluster, node_id: int) -> str:
-    """A lock whose keeper is that node while all are well."""
+def lock_managed_by(cluster: Cluster, node_id: int) -> str:
+    """Return the name of a lock whose lock manager is the given node while all nodes are healthy."""
     return next(
         name for name in map("lock-{}".format, count()) if cluster.topology.replicas_of(lock_key(name))[0] == node_id
     )

@@ -1,10 +1,9 @@
-"""Replicas that differ, for whatever reason, become equal by themselves, and replicas that don't are left in peace."""
+"""Tests that anti-entropy repairs replicas that differ, and exchanges little data between replicas that are equal."""
 
 from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random
@@ -29,109 +28,51 @@ from kvstore.cluster.protocol.repair_messages import (
     CompareEntries,
     CompareLeaves,
     CompareRoots,
-    EntriesCompared,
-    LeavesCompared,
-    PartitionRepaired,
     RepairPartition,
-    RootsCompared,
 )
 from kvstore.cluster.repair.anti_entropy import comparison, loop, reconciler
-from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, digest, pack
+from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, digest
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import RowPage, RowSummary
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
-from tests.support.in_process_cluster import MANY_KEYS, Cluster, Fate, Node, Rule, form_cluster, until
+from tests.integration.cluster.anti_entropy_helpers import (
+    COMPARE_REQUESTS,
+    INTERVAL_S,
+    SEVERAL_ROUNDS_S,
+    accept_on,
+    all_hold,
+    are_equal,
+    count_by_type,
+    form_with_anti_entropy,
+    new_record,
+    records_on_disk,
+    totals,
+)
+from tests.support.in_process_cluster import MANY_KEYS, Cluster, Delivery, Node, Rule, form_cluster, until
 from tests.support.memory_engine import MemoryDirectory
+from tests.support.message_recorder import record_requests_with_source
 
-INTERVAL_S = 1.0
-ROUNDS_S = 3 * INTERVAL_S
-COMPARING = (CompareRoots, CompareLeaves, CompareEntries)
-
-
-async def form(count: int = 3, *, partitions: int = 8) -> Cluster:
-    return await form_cluster(count, partitions=partitions, anti_entropy_interval_s=INTERVAL_S)
+# -- Convergence and traffic -------------------------------------------------------------------------------------------
 
 
-def new_record(cluster: Cluster, value: bytes | None = b"new", *, weak: bool = False) -> Record:
-    """A record that is newer than all there is."""
-    highest = max(node.ballots.highest for node in cluster.nodes)
-    ballot = cluster.nodes[0].ballots.next_ballot(highest)
-    return Record(ballot, ballot, weak, value)
-
-
-async def plant(cluster: Cluster, key: bytes, record: Record, node_ids: Iterable[int]) -> None:
-    """Only these replicas have heard of the record."""
-    for node_id in node_ids:
-        await cluster.ask(node_id, Accept(key, record, NONE))
-
-
-def held(cluster: Cluster, key: bytes) -> list[Record | None]:
-    """What the replicas of the key have on disk."""
-    states = [cluster.nodes[node_id].engine.directory.states.get(key) for node_id in cluster.topology.replicas_of(key)]
-    return [state.record if state is not None else None for state in states]
-
-
-def all_hold(cluster: Cluster, records: dict[bytes, Record]) -> bool:
-    """Whether all replicas hold these writes; under whatever ballots, but the same ones."""
-    for key, record in records.items():
-        found = held(cluster, key)
-        if any(one is None or one.version != record.version or one.value != record.value for one in found):
-            return False
-        if len({one.ballot for one in found if one is not None}) > 1:
-            return False
-    return True
-
-
-def are_equal(cluster: Cluster) -> bool:
-    return all(len(set(held(cluster, key))) == 1 for node in cluster.nodes for key in node.engine.directory.states)
-
-
-def watch(cluster: Cluster) -> list[tuple[int, int, PeerRequest]]:
-    """All that nodes say to one another from now on: (source, target, request)."""
-    said: list[tuple[int, int, PeerRequest]] = []
-    rule_for = cluster.network.rule_for
-
-    def noting(source: int, target: int, request: PeerRequest) -> Rule:
-        said.append((source, target, request))
-        return rule_for(source, target, request)
-
-    cluster.network.rule_for = noting  # type: ignore[method-assign]
-    return said
-
-
-def kinds(said: Iterable[tuple[int, int, PeerRequest]], *wanted: type) -> Counter[str]:
-    return Counter(type(request).__name__ for _, _, request in said if not wanted or isinstance(request, wanted))
-
-
-def totals(cluster: Cluster, name: str) -> int:
-    return sum(getattr(node.anti_entropy.stats.totals, name) for node in cluster.nodes)
-
-
-async def answer_of(node: Node, request: PeerRequest) -> PeerReply:
-    answered: asyncio.Future[PeerReply] = asyncio.get_running_loop().create_future()
-    node.on_request(request, 0, lambda _, reply: answered.set_result(reply), 0)
-    return await answered
-
-
-# -- what is exchanged -------------------------------------------------------------------------------------------
-
-
-async def test_equal_replicas_exchange_only_roots_and_one_of_two_asks() -> None:
-    cluster = await form()
+async def test_equal_replicas_exchange_only_root_hashes_in_one_direction() -> None:
+    cluster = await form_with_anti_entropy()
     for number in range(30):
         assert isinstance(await cluster.put(number % 3, b"key-%d" % number, b"value"), WriteOk)
-    said = watch(cluster)
+    recorded = record_requests_with_source(cluster)
     await asyncio.sleep(10 * INTERVAL_S)
-    compared = [(source, target, type(request)) for source, target, request in said if isinstance(request, COMPARING)]
+    compared = [
+        (source, target, type(request)) for source, target, request in recorded if isinstance(request, COMPARE_REQUESTS)
+    ]
     assert {kind for _, _, kind in compared} == {CompareRoots}
     assert {(source, target) for source, target, _ in compared} == {(0, 1), (0, 2), (1, 2)}
     assert 7 * 3 <= len(compared) <= 14 * 3
     assert totals(cluster, "keys_differed") == 0
 
 
-async def test_what_a_comparison_of_many_keys_moves() -> None:
-    """Equal: a few bytes a partition. Different: 2 KiB for each partition that is, and a leaf for each key that is."""
+async def test_comparison_traffic_grows_with_the_differences_not_with_the_keys() -> None:
+    """An equal partition costs a few bytes. A differing partition costs 2 KiB, plus one leaf per differing key."""
     keys = [b"user/%07d" % number for number in range(20_000)]
     base = MemoryDirectory()
     trees = HashTrees(64, {})
@@ -139,10 +80,10 @@ async def test_what_a_comparison_of_many_keys_moves() -> None:
         base.states[key] = ReplicaState(number, Record(number, number, False, b"value"))
         leaf, total = trees.replace_digest(hash_of(key), 0, digest(key, number))
         base.leaves[leaf] = total
-    folders = {node_id: MemoryDirectory(states=dict(base.states), leaves=dict(base.leaves)) for node_id in range(2)}
-    cluster = await form_cluster(2, partitions=64, anti_entropy_interval_s=INTERVAL_S, folders=folders)
+    directories = {node_id: MemoryDirectory(states=dict(base.states), leaves=dict(base.leaves)) for node_id in range(2)}
+    cluster = await form_cluster(2, partitions=64, anti_entropy_interval_s=INTERVAL_S, directories=directories)
     for node in cluster.nodes:
-        index(node, keys)
+        add_row_index(node, keys)
     totals = cluster.nodes[0].anti_entropy.stats.totals
     await until(lambda: cluster.nodes[0].anti_entropy.stats.last_round_s)
     assert totals.keys_differed == 0
@@ -151,20 +92,20 @@ async def test_what_a_comparison_of_many_keys_moves() -> None:
     totals.comparing_bytes = 0
     records = {key: new_record(cluster, bytes(1_000)) for key in Random(5).sample(keys, 100)}
     for number, (key, record) in enumerate(records.items()):
-        await plant(cluster, key, record, [number % 2])
+        await accept_on(cluster, key, record, [number % 2])
     await until(partial(all_hold, cluster, records), 20)
     assert (totals.keys_differed, totals.keys_sent, totals.keys_fetched) == (100, 50, 50)
     assert 30 * 8 * LEAVES < totals.comparing_bytes < 300_000
     assert 100 * 1_000 < totals.record_bytes < 100 * 1_300
 
 
-def index(node: Node, keys: Iterable[bytes]) -> None:
-    """Rows by place, for keys that don't come and go: what an engine on disk has and the one in memory has not."""
-    places = sorted((hash_of(key), key) for key in keys)
+def add_row_index(node: Node, keys: Iterable[bytes]) -> None:
+    """Give the memory engine a sorted index over a fixed set of keys, so that range scans are as cheap as on disk."""
+    by_hash = sorted((hash_of(key), key) for key in keys)
 
-    async def rows(first: int, behind: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
-        start = bisect_left(places, (first, b"")) if after is None else bisect_right(places, after)
-        found = places[start : bisect_left(places, (behind, b""))]
+    async def rows(first: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
+        start = bisect_left(by_hash, (first, b"")) if after is None else bisect_right(by_hash, after)
+        found = by_hash[start : bisect_left(by_hash, (end, b""))]
         states = [(key, node.engine.directory.states[key]) for _, key in found[:limit]]
         page = [
             RowSummary(
@@ -179,75 +120,78 @@ def index(node: Node, keys: Iterable[bytes]) -> None:
 
 @pytest.mark.parametrize("count", [1, 100])
 @pytest.mark.parametrize("newer", [(0,), (1,), (2,), (0, 2)])
-async def test_what_some_hold_all_hold_soon(count: int, newer: tuple[int, ...]) -> None:
-    """Whoever compares, records go both ways, each once to each replica that lacks it."""
-    cluster = await form()
+async def test_newer_records_reach_all_replicas(count: int, newer: tuple[int, ...]) -> None:
+    """Records move in both directions, whichever replica starts the comparison."""
+    cluster = await form_with_anti_entropy()
     records = {}
     for key in MANY_KEYS[:count]:
         await cluster.put(0, key, b"old", needed=3)
         records[key] = new_record(cluster)
-        await plant(cluster, key, records[key], newer)
+        await accept_on(cluster, key, records[key], newer)
     await until(partial(all_hold, cluster, records), 20)
-    assert all(one == record for key, record in records.items() for one in held(cluster, key)), "under its own ballot"
+    assert all(stored == record for key, record in records.items() for stored in records_on_disk(cluster, key)), (
+        "the ballot must not change"
+    )
     moved = totals(cluster, "keys_sent") + totals(cluster, "keys_fetched")
     assert totals(cluster, "keys_cleared") == 0
     assert count * (3 - len(newer)) <= moved <= count * 2
 
 
-async def test_a_deletion_that_one_replica_knows_of_reaches_the_others() -> None:
-    cluster = await form()
+async def test_deletion_on_one_replica_reaches_the_others() -> None:
+    cluster = await form_with_anti_entropy()
     await cluster.put(0, b"key", b"old", needed=3)
     tombstone = new_record(cluster, None)
-    await plant(cluster, b"key", tombstone, [1])
+    await accept_on(cluster, b"key", tombstone, [1])
     await until(partial(all_hold, cluster, {b"key": tombstone}), 20)
 
 
-async def test_a_key_that_differs_on_all_three() -> None:
-    cluster = await form()
+async def test_key_that_differs_on_all_replicas_converges_to_the_newest_record() -> None:
+    cluster = await form_with_anti_entropy()
     newest: dict[bytes, Record] = {}
     for number, key in enumerate(MANY_KEYS[:30]):
         for node_id in (number, number + 1, number + 2):
             newest[key] = new_record(cluster, b"at-%d" % node_id, weak=number % 2 == 0)
-            await plant(cluster, key, newest[key], [node_id % 3])
+            await accept_on(cluster, key, newest[key], [node_id % 3])
     await until(partial(all_hold, cluster, newest), 30)
 
 
-async def test_a_weak_record_takes_no_round_where_only_an_old_prepared_ballot_stands() -> None:
-    """After each strong write a promise is outstanding for as long as nobody writes.
-
-    A repair that always stepped back before it cost two rounds for each weak write that a replica had missed.
-    """
-    cluster = await form()
+async def test_weak_record_is_repaired_past_an_idle_promise_without_a_paxos_round() -> None:
+    """Every strong write leaves a promise behind. Yielding to it would cost two rounds for each missed weak write."""
+    cluster = await form_with_anti_entropy()
     records = {}
     for key in MANY_KEYS[:20]:
         await cluster.put(0, key, b"strong", needed=3)
         records[key] = new_record(cluster, weak=True)
-        await plant(cluster, key, records[key], [0, 1])
-    said = watch(cluster)
+        await accept_on(cluster, key, records[key], [0, 1])
+    recorded = record_requests_with_source(cluster)
     await until(partial(all_hold, cluster, records), 20)
-    assert all(one == record for key, record in records.items() for one in held(cluster, key))
-    assert kinds(said, Prepare, Forward) == {}
-    assert any(isinstance(request, Accept) and request.yielding for _, _, request in said), "it asks politely first"
+    assert all(stored == record for key, record in records.items() for stored in records_on_disk(cluster, key))
+    assert count_by_type(recorded, Prepare, Forward) == {}
+    assert any(isinstance(request, Accept) and request.yielding for _, _, request in recorded), (
+        "the first accept must yield"
+    )
 
 
-async def test_a_weak_record_gives_way_to_a_strong_proposer_that_is_at_work() -> None:
-    """A promise that was not there at the first look is somebody's who is about to write."""
-    cluster = await form()
+async def test_weak_record_repair_yields_to_an_active_strong_proposer() -> None:
+    """A promise that appears between the two checks belongs to a proposer that is about to write."""
+    cluster = await form_with_anti_entropy()
     await cluster.put(0, b"key", b"strong", needed=3)
     record = new_record(cluster, weak=True)
-    await plant(cluster, b"key", record, [0, 1])
-    said = watch(cluster)
-    cluster.network.treat(Fate.DELIVERED, CompareEntries, target=2, then=lambda: promise_soon(cluster, 2, record))
-    await until(lambda: kinds(said, Accept), 20)
-    first = next(request for _, target, request in said if isinstance(request, Accept) and target == 2)
+    await accept_on(cluster, b"key", record, [0, 1])
+    recorded = record_requests_with_source(cluster)
+    cluster.network.add_rule(
+        Delivery.DELIVERED, CompareEntries, target=2, on_match=lambda: promise_soon(cluster, 2, record)
+    )
+    await until(lambda: count_by_type(recorded, Accept), 20)
+    first = next(request for _, target, request in recorded if isinstance(request, Accept) and target == 2)
     assert first.yielding
-    assert held(cluster, b"key")[cluster.topology.replicas_of(b"key").index(2)] != record
+    assert records_on_disk(cluster, b"key")[cluster.topology.replicas_of(b"key").index(2)] != record
     await until(partial(all_hold, cluster, {b"key": record}), 20)
     assert totals(cluster, "keys_cleared") == 1
 
 
 def promise_soon(cluster: Cluster, node_id: int, below: Record) -> None:
-    """Between the two looks that replica promises another ballot, which the record is above all the same."""
+    """Make a replica promise a ballot below the record's, between the two checks that precede a repair."""
     node = cluster.nodes[node_id]
     state = node.replica.peek(b"key")
     assert state is not None
@@ -260,273 +204,285 @@ def promise_soon(cluster: Cluster, node_id: int, below: Record) -> None:
 
 @pytest.mark.parametrize("weak", [False, True])
 @pytest.mark.parametrize("stuck", [0, 1, 2])
-async def test_a_promise_whose_proposer_died_is_cleared(weak: bool, stuck: int) -> None:
-    """Both for the replica that compares and for one that it compares itself with."""
-    cluster = await form()
+async def test_promise_of_a_dead_proposer_is_cleared(weak: bool, stuck: int) -> None:
+    """The promise can be on the replica that starts the comparison or on its peer."""
+    cluster = await form_with_anti_entropy()
     await cluster.put(0, b"key", b"old", needed=3)
     record = new_record(cluster, weak=weak)
-    await plant(cluster, b"key", record, {0, 1, 2} - {stuck})
+    await accept_on(cluster, b"key", record, {0, 1, 2} - {stuck})
     highest = new_record(cluster).ballot
-    await cluster.ask(stuck, Prepare(b"key", highest))
+    await cluster.send(stuck, Prepare(b"key", highest))
     await until(partial(all_hold, cluster, {b"key": record}), 20)
     assert totals(cluster, "keys_cleared") >= 1
-    assert all(one is not None and one.ballot > highest for one in held(cluster, b"key")), "by a round, not past it"
+    assert all(stored is not None and stored.ballot > highest for stored in records_on_disk(cluster, b"key")), (
+        "a Paxos round must clear the promise"
+    )
 
 
-async def test_a_weak_record_behind_a_promise_is_merged_before_the_key_is_settled() -> None:
-    """Settling alone might settle on the older record of the two others, and push the weak one out."""
-    cluster = await form()
-    key = cluster.key_led_by(1)
+async def test_weak_record_blocked_by_a_promise_is_merged_before_the_read_back() -> None:
+    """A read-back alone could choose the older record of the other two replicas and displace the weak record."""
+    cluster = await form_with_anti_entropy()
+    key = cluster.key_with_primary(1)
     await cluster.put(1, key, b"old", needed=3)
     record = new_record(cluster, weak=True)
-    await plant(cluster, key, record, [0])
+    await accept_on(cluster, key, record, [0])
     for node_id in (1, 2):
-        await cluster.ask(node_id, Prepare(key, new_record(cluster).ballot))
-    said = watch(cluster)
+        await cluster.send(node_id, Prepare(key, new_record(cluster).ballot))
+    recorded = record_requests_with_source(cluster)
     await until(partial(all_hold, cluster, {key: record}), 20)
-    changes = [request.change for source, _, request in said if isinstance(request, Forward) and source == 0]
+    changes = [request.change for source, _, request in recorded if isinstance(request, Forward) and source == 0]
     assert changes[:2] == [Merge(record), FORCED_READ_BACK]
 
 
-async def test_five_nodes_of_which_three_hold_each_key() -> None:
-    cluster = await form(5)
+async def test_records_are_repaired_only_on_the_replicas_of_their_key() -> None:
+    cluster = await form_with_anti_entropy(5)
     records: dict[bytes, Record] = {}
     for number, key in enumerate(MANY_KEYS[:120]):
         records[key] = new_record(cluster, weak=number % 3 == 0)
-        await plant(cluster, key, records[key], [cluster.topology.replicas_of(key)[number % 3]])
+        await accept_on(cluster, key, records[key], [cluster.topology.replicas_of(key)[number % 3]])
     await until(partial(all_hold, cluster, records), 30)
     for node_id, node in enumerate(cluster.nodes):
         assert all(node_id in cluster.topology.replicas_of(key) for key in node.engine.directory.states)
 
 
-async def test_more_differences_than_fit_a_reply_or_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_more_differences_than_fit_in_a_reply_or_batch_are_all_repaired(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(comparison, "ROWS_MAX", 3)
     monkeypatch.setattr(comparison, "KEYS_PER_BATCH", 20)
-    cluster = await form(partitions=1)
+    cluster = await form_with_anti_entropy(partitions=1)
     records = {}
     for key in MANY_KEYS:
         records[key] = new_record(cluster)
-        await plant(cluster, key, records[key], [2])
-    said = watch(cluster)
+        await accept_on(cluster, key, records[key], [2])
+    recorded = record_requests_with_source(cluster)
     await until(partial(all_hold, cluster, records), 300)
-    rounds = [source for source, target, request in said if isinstance(request, CompareRoots) and source != target]
-    assert len(rounds) > len(MANY_KEYS) / 100, "in batches"
+    rounds = [source for source, target, request in recorded if isinstance(request, CompareRoots) and source != target]
+    assert len(rounds) > len(MANY_KEYS) / 100, "the repair must take several batches"
 
 
-async def test_one_batch_follows_another_without_waiting_for_the_next_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_next_batch_starts_without_waiting_for_the_next_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(comparison, "KEYS_PER_BATCH", 10)
     cluster = await form_cluster(anti_entropy_interval_s=30.0)
     records = {}
     for key in MANY_KEYS[:100]:
         records[key] = new_record(cluster)
-        await plant(cluster, key, records[key], [0, 2])
+        await accept_on(cluster, key, records[key], [0, 2])
     await until(partial(all_hold, cluster, records), 1.25 * 30 + 20)
 
 
-async def test_what_a_batch_left_out_counts_as_differing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_partitions_that_a_full_batch_skipped_are_reported_as_differing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(comparison, "KEYS_PER_BATCH", 1)
-    cluster = await form()
+    cluster = await form_with_anti_entropy()
     for key in MANY_KEYS[:100]:
-        await plant(cluster, key, new_record(cluster), [2])
-    said = watch(cluster)
-    await until(lambda: len([one for one in said if one[:2] == (0, 2) and isinstance(one[2], CompareRoots)]) == 2, 20)
-    told = [request.differed for source, _, request in said if isinstance(request, CompareRoots) and source == 0]
-    assert max(len(differed or []) for differed in told) >= 6
+        await accept_on(cluster, key, new_record(cluster), [2])
+    recorded = record_requests_with_source(cluster)
+    await until(
+        lambda: len([entry for entry in recorded if entry[:2] == (0, 2) and isinstance(entry[2], CompareRoots)]) == 2,
+        20,
+    )
+    reported = [
+        request.differed for source, _, request in recorded if isinstance(request, CompareRoots) and source == 0
+    ]
+    assert max(len(differed or []) for differed in reported) >= 6
     await until(lambda: are_equal(cluster), 300)
 
 
-# -- trouble on the way --------------------------------------------------------------------------------------------
+# -- Failures during repair --------------------------------------------------------------------------------------------
 
 
-async def test_messages_are_lost() -> None:
-    cluster = await form()
-    chance = Random(7)
+async def test_replicas_converge_despite_lost_messages() -> None:
+    cluster = await form_with_anti_entropy()
+    random = Random(7)
     records = {}
     for number, key in enumerate(MANY_KEYS[:60]):
         await cluster.put(0, key, b"old", needed=3)
         records[key] = new_record(cluster, weak=number % 2 == 0)
-        await plant(cluster, key, records[key], [number % 3])
-    fates = [Fate.UNSENT, Fate.LOST, Fate.ANSWER_LOST]
+        await accept_on(cluster, key, records[key], [number % 3])
+    faults = [Delivery.UNSENT, Delivery.LOST, Delivery.REPLY_LOST]
     rule_for = cluster.network.rule_for
 
-    def losing(source: int, target: int, request: PeerRequest) -> Rule:
-        if chance.random() < 0.2 and isinstance(request, (*COMPARING, ReadRecord, Accept, AcceptMany)):
-            return Rule(chance.choice(fates), (), None, None, 0.0)
+    def lossy_rule_for(source: int, target: int, request: PeerRequest) -> Rule:
+        if random.random() < 0.2 and isinstance(request, (*COMPARE_REQUESTS, ReadRecord, Accept, AcceptMany)):
+            return Rule(random.choice(faults), (), None, None, 0.0)
         return rule_for(source, target, request)
 
-    cluster.network.rule_for = losing  # type: ignore[method-assign]
+    cluster.network.rule_for = lossy_rule_for  # type: ignore[method-assign]
     await until(partial(all_hold, cluster, records), 120)
 
 
 @pytest.mark.parametrize("kind", [CompareLeaves, CompareEntries, ReadRecord, Accept])
-@pytest.mark.parametrize("known", [True, False])
-async def test_a_peer_that_dies_in_the_middle_holds_up_nobody(kind: type, known: bool) -> None:
-    cluster = await form()
+@pytest.mark.parametrize("is_detected", [True, False])
+async def test_peer_that_dies_during_repair_does_not_block_other_peers(kind: type, is_detected: bool) -> None:
+    cluster = await form_with_anti_entropy()
     records = {}
     for key in MANY_KEYS[:400]:
         records[key] = new_record(cluster)
-        await plant(cluster, key, records[key], [0])
+        await accept_on(cluster, key, records[key], [0])
 
     def die() -> None:
-        if known:
+        if is_detected:
             cluster.network.cut_off(2)
         else:
-            cluster.network.treat(Fate.SILENT, target=2)
-            cluster.network.treat(Fate.UNSENT, source=2)
+            cluster.network.add_rule(Delivery.SILENT, target=2)
+            cluster.network.add_rule(Delivery.UNSENT, source=2)
 
-    cluster.network.treat(Fate.DELIVERED, kind, target=2, then=die)
-    said = watch(cluster)
+    cluster.network.add_rule(Delivery.DELIVERED, kind, target=2, on_match=die)
+    recorded = record_requests_with_source(cluster)
     await until(
         lambda: all(
-            held(cluster, key)[place] == record for key, record in records.items() for place in places(cluster, key)
+            records_on_disk(cluster, key)[index] == record
+            for key, record in records.items()
+            for index in first_two_positions(cluster, key)
         ),
         20,
     )
     await asyncio.sleep(60)
     assert not all_hold(cluster, records)
-    to_the_dead = [
+    to_dead_peer = [
         request
-        for _, target, request in said
-        if target == 2 and isinstance(request, (*COMPARING, ReadRecord, Accept, AcceptMany))
+        for _, target, request in recorded
+        if target == 2 and isinstance(request, (*COMPARE_REQUESTS, ReadRecord, Accept, AcceptMany))
     ]
-    assert len(to_the_dead) < 300, "most of them are not even tried"
+    assert len(to_dead_peer) < 300, "most repairs must not even be attempted"
     cluster.network.heal()
     await until(partial(all_hold, cluster, records), 60)
 
 
-async def test_a_peer_that_becomes_unfit_in_the_middle_is_asked_no_more() -> None:
-    cluster = await form()
+async def test_peer_that_becomes_unhealthy_during_repair_gets_no_more_requests() -> None:
+    cluster = await form_with_anti_entropy()
     for key in MANY_KEYS[:400]:
-        await plant(cluster, key, new_record(cluster), [2])
+        await accept_on(cluster, key, new_record(cluster), [2])
     for node in cluster.nodes[:2]:
-        told = partial(node.peer_health.note_flags, 2, HealthFlag.RECOVERING)
-        cluster.network.treat(Fate.DELIVERED, ReadRecord, source=node.node_id, target=2, then=told)
-    said = watch(cluster)
-    await until(lambda: kinds(said, ReadRecord), 20)
+        report_unhealthy = partial(node.peer_health.note_flags, 2, HealthFlag.RECOVERING)
+        cluster.network.add_rule(
+            Delivery.DELIVERED, ReadRecord, source=node.node_id, target=2, on_match=report_unhealthy
+        )
+    recorded = record_requests_with_source(cluster)
+    await until(lambda: count_by_type(recorded, ReadRecord), 20)
     await asyncio.sleep(0.1)
-    assert 1 <= kinds(said, ReadRecord)["ReadRecord"] <= 2 * reconciler.BATCH_KEYS_MAX
+    assert 1 <= count_by_type(recorded, ReadRecord)["ReadRecord"] <= 2 * reconciler.BATCH_KEYS_MAX
 
 
-async def test_an_answer_that_never_comes_ends_nothing() -> None:
-    """The other process was paused for a moment, and the message is gone: nobody says so."""
-    cluster = await form()
+async def test_anti_entropy_continues_after_a_reply_that_never_arrives() -> None:
+    """The request is dropped without an error, as if the peer had been paused."""
+    cluster = await form_with_anti_entropy()
     for other in (1, 2):
-        cluster.network.treat(Fate.SILENT, *COMPARING, source=other)
+        cluster.network.add_rule(Delivery.SILENT, *COMPARE_REQUESTS, source=other)
     record = new_record(cluster)
-    await plant(cluster, b"key", record, [0, 2])
-    cluster.network.treat(Fate.SILENT, CompareEntries, target=1)
-    await asyncio.sleep(ROUNDS_S)
+    await accept_on(cluster, b"key", record, [0, 2])
+    cluster.network.add_rule(Delivery.SILENT, CompareEntries, target=1)
+    await asyncio.sleep(SEVERAL_ROUNDS_S)
     cluster.network.rules.pop()
     await until(partial(all_hold, cluster, {b"key": record}), 30)
 
 
-def places(cluster: Cluster, key: bytes) -> list[int]:
-    """Where the nodes 0 and 1 stand among the replicas of a key."""
+def first_two_positions(cluster: Cluster, key: bytes) -> list[int]:
+    """Return the positions of nodes 0 and 1 in the key's preference list."""
     return [cluster.topology.replicas_of(key).index(node_id) for node_id in (0, 1)]
 
 
 @pytest.mark.parametrize("newer", [0, 1])
-async def test_one_direction_of_a_link_is_enough(newer: int) -> None:
-    """It is 0 that compares itself with 1; when it can't, 1 does it."""
-    cluster = await form()
-    cluster.network.treat(Fate.UNSENT, source=0, target=1)
-    cluster.network.treat(Fate.UNSENT, source=2)
-    cluster.network.treat(Fate.UNSENT, target=2)
+async def test_link_that_works_in_one_direction_is_enough_for_repair(newer: int) -> None:
+    """Node 0 normally starts the comparison with node 1. If node 0 cannot, node 1 starts it."""
+    cluster = await form_with_anti_entropy()
+    cluster.network.add_rule(Delivery.UNSENT, source=0, target=1)
+    cluster.network.add_rule(Delivery.UNSENT, source=2)
+    cluster.network.add_rule(Delivery.UNSENT, target=2)
     record = new_record(cluster)
-    await plant(cluster, b"key", record, [newer])
+    await accept_on(cluster, b"key", record, [newer])
     own, peer = (cluster.topology.replicas_of(b"key").index(node_id) for node_id in (0, 1))
-    await until(lambda: held(cluster, b"key")[own] == held(cluster, b"key")[peer] == record, 60)
+    await until(lambda: records_on_disk(cluster, b"key")[own] == records_on_disk(cluster, b"key")[peer] == record, 60)
 
 
-@pytest.mark.parametrize("barred", [0, 2])
-async def test_a_replica_that_recovers_is_left_alone_and_leaves_others_alone(barred: int) -> None:
-    cluster = await form()
+@pytest.mark.parametrize("recovering", [0, 2])
+async def test_recovering_replica_takes_no_part_in_anti_entropy(recovering: int) -> None:
+    cluster = await form_with_anti_entropy()
     await cluster.put(1, b"key", b"old", needed=3)
     record = new_record(cluster)
-    fitness = cluster.nodes[barred].health
-    fitness.recovering.update(range(8))
-    fitness.set_flag(HealthFlag.RECOVERING, "recovering")
-    await plant(cluster, b"key", record, [1])
+    health = cluster.nodes[recovering].health
+    health.recovering.update(range(8))
+    health.set_flag(HealthFlag.RECOVERING, "recovering")
+    await accept_on(cluster, b"key", record, [1])
     partitions = [(cluster.nodes[1].trees.partition_of(b"key"), 0)]
-    assert isinstance(await answer_of(cluster.nodes[barred], CompareRoots(1, partitions, [])), Unhealthy)
-    assert isinstance(await answer_of(cluster.nodes[barred], RepairPartition(*partitions[0])), Unhealthy)
-    said = watch(cluster)
+    assert isinstance(await cluster.send(recovering, CompareRoots(1, partitions, [])), Unhealthy)
+    assert isinstance(await cluster.send(recovering, RepairPartition(*partitions[0])), Unhealthy)
+    recorded = record_requests_with_source(cluster)
     await asyncio.sleep(10 * INTERVAL_S)
-    assert [request for _, target, request in said if target == barred and isinstance(request, Accept)] == []
-    assert [request for source, _, request in said if source == barred and isinstance(request, COMPARING)] == []
-    fitness.recovering.clear()
-    fitness.clear_flag(HealthFlag.RECOVERING)
+    assert [request for _, target, request in recorded if target == recovering and isinstance(request, Accept)] == []
+    assert [
+        request for source, _, request in recorded if source == recovering and isinstance(request, COMPARE_REQUESTS)
+    ] == []
+    health.recovering.clear()
+    health.clear_flag(HealthFlag.RECOVERING)
     await until(partial(all_hold, cluster, {b"key": record}), 20)
 
 
-async def test_a_replica_without_room_is_not_pressed_and_gives_what_it_has() -> None:
-    cluster = await form()
-    newer_there = new_record(cluster)
-    newer_here = new_record(cluster)
-    await plant(cluster, b"there", newer_there, [2])
-    await plant(cluster, b"here", newer_here, [0])
+async def test_replica_with_a_full_disk_sends_records_but_receives_none() -> None:
+    cluster = await form_with_anti_entropy()
+    newer_on_full = new_record(cluster)
+    newer_on_healthy = new_record(cluster)
+    await accept_on(cluster, b"there", newer_on_full, [2])
+    await accept_on(cluster, b"here", newer_on_healthy, [0])
     cluster.nodes[2].engine.directory.bytes_free = 1 << 10
     await until(lambda: cluster.nodes[2].health.flags & HealthFlag.READ_ONLY)
     await until(lambda: cluster.nodes[0].peer_health.flags.get(2))
-    said = watch(cluster)
-    await until(lambda: held(cluster, b"there").count(newer_there) == 3, 20)
+    recorded = record_requests_with_source(cluster)
+    await until(lambda: records_on_disk(cluster, b"there").count(newer_on_full) == 3, 20)
     await asyncio.sleep(20 * INTERVAL_S)
-    assert [request for _, target, request in said if target == 2 and isinstance(request, Accept)] == []
-    asked = kinds((one for one in said if one[:2] == (0, 2)), CompareRoots)["CompareRoots"]
-    assert asked >= 3
+    assert [request for _, target, request in recorded if target == 2 and isinstance(request, Accept)] == []
+    assert count_by_type((entry for entry in recorded if entry[:2] == (0, 2)), CompareRoots)["CompareRoots"] >= 3
     assert all(node.anti_entropy.stats.sync_status().differing == 1 for node in cluster.nodes[::2])
     cluster.nodes[2].engine.directory.bytes_free = 1 << 40
-    await until(partial(all_hold, cluster, {b"here": newer_here}), 60)
+    await until(partial(all_hold, cluster, {b"here": newer_on_healthy}), 60)
 
 
-# -- what is under way is left alone -------------------------------------------------------------------------------
+# -- Concurrent requests -----------------------------------------------------------------------------------------------
 
 
-async def test_a_busy_cluster_does_no_useless_repair() -> None:
-    """Every message takes a while to arrive, so replicas differ nearly always, and never for long."""
-    cluster = await form()
-    chance = Random(3)
+async def test_writes_in_flight_are_not_repaired() -> None:
+    """Messages are delayed, so the replicas nearly always differ, but never for long."""
+    cluster = await form_with_anti_entropy()
+    random = Random(3)
     for node in cluster.nodes:
-        slow_down(node, chance)
-    said = watch(cluster)
-    ended = asyncio.get_running_loop().time() + 10
+        slow_down(node, random)
+    recorded = record_requests_with_source(cluster)
+    end_s = asyncio.get_running_loop().time() + 10
 
     async def write(number: int) -> None:
-        while asyncio.get_running_loop().time() < ended:
+        while asyncio.get_running_loop().time() < end_s:
             level = Level.STRONG if number % 3 else Level.WEAK
-            await cluster.put(number % 3, b"key-%d" % number, b"%d" % chance.randrange(1000), level=level)
+            await cluster.put(number % 3, b"key-%d" % number, b"%d" % random.randrange(1000), level=level)
 
     await asyncio.gather(*(write(number) for number in range(30)))
-    assert kinds(said, CompareEntries)["CompareEntries"] > 20, "they were seen to differ"
+    assert count_by_type(recorded, CompareEntries)["CompareEntries"] > 20, "the comparisons must have found differences"
     assert totals(cluster, "keys_differed") == 0
-    await asyncio.sleep(ROUNDS_S)
+    await asyncio.sleep(SEVERAL_ROUNDS_S)
     assert are_equal(cluster)
 
 
-def slow_down(node: Node, chance: Random) -> None:
-    """What others send to this node takes up to 0.2 s."""
+def slow_down(node: Node, random: Random) -> None:
+    """Delay each prepare and accept that the node receives by up to 0.2 s."""
     handle: Callable[..., None] = node.on_request
 
-    def later(request: PeerRequest, *rest: object) -> None:
+    def delayed(request: PeerRequest, *rest: object) -> None:
         if isinstance(request, Accept | AcceptMany | Prepare):
-            asyncio.get_running_loop().call_later(0.2 * chance.random(), handle, request, *rest)
+            asyncio.get_running_loop().call_later(0.2 * random.random(), handle, request, *rest)
         else:
             handle(request, *rest)
 
-    node.on_request = later  # type: ignore[method-assign]
+    node.on_request = delayed  # type: ignore[method-assign]
 
 
 @pytest.mark.parametrize("late", [0, 2])
-async def test_what_arrives_between_the_two_looks_needs_no_help(late: int) -> None:
-    cluster = await form()
+async def test_record_that_arrives_during_the_repair_delay_is_not_repaired(late: int) -> None:
+    cluster = await form_with_anti_entropy()
     record = new_record(cluster)
-    await plant(cluster, b"key", record, {0, 1, 2} - {late})
-    said = watch(cluster)
-    cluster.network.treat(Fate.DELIVERED, CompareEntries, then=lambda: arrive_soon(cluster, late, record))
-    await until(lambda: kinds(said, CompareEntries), 20)
-    await asyncio.sleep(ROUNDS_S)
-    assert held(cluster, b"key") == [record] * 3
-    assert (totals(cluster, "keys_differed"), kinds(said, Accept)) == (0, {})
+    await accept_on(cluster, b"key", record, {0, 1, 2} - {late})
+    recorded = record_requests_with_source(cluster)
+    cluster.network.add_rule(Delivery.DELIVERED, CompareEntries, on_match=lambda: arrive_soon(cluster, late, record))
+    await until(lambda: count_by_type(recorded, CompareEntries), 20)
+    await asyncio.sleep(SEVERAL_ROUNDS_S)
+    assert records_on_disk(cluster, b"key") == [record] * 3
+    assert (totals(cluster, "keys_differed"), count_by_type(recorded, Accept)) == (0, {})
 
 
 def arrive_soon(cluster: Cluster, node_id: int, record: Record) -> None:
@@ -536,299 +492,126 @@ def arrive_soon(cluster: Cluster, node_id: int, record: Record) -> None:
     )
 
 
-async def test_clients_go_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While many requests are under way on a node, its repairs are spread over time."""
+async def test_repair_slows_down_while_the_node_is_busy_with_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconciler, "BUSY_PROTOCOL_RUNS", 0)
     monkeypatch.setattr(reconciler, "BUSY_PAUSE_S", 3.0)
     monkeypatch.setattr(reconciler, "BATCH_KEYS_MAX", 10)
-    cluster = await form()
+    cluster = await form_with_anti_entropy()
     records = {}
     for key in MANY_KEYS[:50]:
         records[key] = new_record(cluster)
-        await plant(cluster, key, records[key], [0, 2])
+        await accept_on(cluster, key, records[key], [0, 2])
     began_s = asyncio.get_running_loop().time()
     await until(partial(all_hold, cluster, records), 60)
     assert asyncio.get_running_loop().time() - began_s > 4 * 3.0
 
 
-async def test_large_values_move_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_values_are_repaired_in_small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconciler, "BATCH_BYTES_MAX", 64 * 100)
-    cluster = await form()
+    cluster = await form_with_anti_entropy()
     records = {}
     for key in MANY_KEYS[:200]:
         records[key] = new_record(cluster, bytes(3_000))
-        await plant(cluster, key, records[key], [1, 2])
-    under_way = most = 0
+        await accept_on(cluster, key, records[key], [1, 2])
+    in_flight = max_in_flight = 0
     handle: Callable[..., None] = cluster.nodes[0].on_request
 
     def counting(request: PeerRequest, age_ms: int, respond: Callable[[int, PeerReply], None], token: int) -> None:
-        nonlocal under_way, most
+        nonlocal in_flight, max_in_flight
 
         def respond_counted(token: int, reply: PeerReply) -> None:
-            nonlocal under_way
-            under_way -= 1
+            nonlocal in_flight
+            in_flight -= 1
             respond(token, reply)
 
         is_accept = isinstance(request, Accept)
-        under_way += is_accept
-        most = max(most, under_way)
+        in_flight += is_accept
+        max_in_flight = max(max_in_flight, in_flight)
         handle(request, age_ms, respond_counted if is_accept else respond, token)
 
     cluster.nodes[0].on_request = counting  # type: ignore[method-assign]
     await until(partial(all_hold, cluster, records), 60)
-    assert 1 <= most <= 2 * 2, "two at a time from each of the two others"
+    assert 1 <= max_in_flight <= 2 * 2, "each of the two peers sends two at a time"
 
 
-# -- deleted for good ----------------------------------------------------------------------------------------------
+# -- Purged tombstones -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("behind", [0, 1, 2])
-async def test_what_a_floor_covers_is_not_sent_and_the_lower_floor_rises(behind: int) -> None:
-    """The replica behind missed the purge: its tombstone must not come back to the others, as it did for ever."""
-    cluster = await form()
+@pytest.mark.parametrize("lagging", [0, 1, 2])
+async def test_tombstone_below_the_gc_watermark_is_not_sent_and_the_watermark_spreads(lagging: int) -> None:
+    """One replica missed the purge. Its tombstone must not return to the other replicas."""
+    cluster = await form_with_anti_entropy()
     await cluster.put(0, b"key", b"old", needed=3)
     tombstone = new_record(cluster, None)
-    await plant(cluster, b"key", tombstone, [0, 1, 2])
+    await accept_on(cluster, b"key", tombstone, [0, 1, 2])
     partition = cluster.nodes[0].trees.partition_of(b"key")
     await asyncio.sleep(0.1)
-    said = watch(cluster)
-    cluster.nodes[behind].replica.barriers.commit(partition, tombstone.ballot)  # it had confirmed, as all had
-    for node_id in {0, 1, 2} - {behind}:
-        gone, ticket = await cluster.nodes[node_id].replica.partitions.purge(
+    recorded = record_requests_with_source(cluster)
+    cluster.nodes[lagging].replica.barriers.commit(partition, tombstone.ballot)  # All replicas had confirmed.
+    for node_id in {0, 1, 2} - {lagging}:
+        purged, ticket = await cluster.nodes[node_id].replica.partitions.purge(
             partition, tombstone.ballot, unix_ms_of(tombstone.ballot)
         )
         await cluster.nodes[node_id].commits.wait(ticket)
-        assert gone == 1
-    await until(lambda: held(cluster, b"key") == [None, None, None], 20)
+        assert purged == 1
+    await until(lambda: records_on_disk(cluster, b"key") == [None, None, None], 20)
     assert all(node.watermarks.gc_watermarks.get(partition) == tombstone.ballot for node in cluster.nodes)
-    await asyncio.sleep(ROUNDS_S)
-    assert held(cluster, b"key") == [None, None, None]
-    assert kinds(said, Accept, Prepare, Forward) == {}
+    await asyncio.sleep(SEVERAL_ROUNDS_S)
+    assert records_on_disk(cluster, b"key") == [None, None, None]
+    assert count_by_type(recorded, Accept, Prepare, Forward) == {}
     assert len({node.trees.root(partition) for node in cluster.nodes}) == 1
 
 
-@pytest.mark.parametrize("behind", [0, 1, 2])
-async def test_a_tombstone_that_can_t_go_yet_does_not_rise_from_the_dead(behind: int) -> None:
-    """The others refuse it for their floor; a round to clear that would have given it a new ballot everywhere."""
-    cluster = await form()
+@pytest.mark.parametrize("lagging", [0, 1, 2])
+async def test_tombstone_that_cannot_be_purged_yet_is_not_copied_back(lagging: int) -> None:
+    """The other replicas reject the tombstone because of their GC watermark. A Paxos round to override the rejection
+    would store the tombstone everywhere under a new ballot.
+    """
+    cluster = await form_with_anti_entropy()
     tombstone = new_record(cluster, None)
-    await plant(cluster, b"key", tombstone, [0, 1, 2])
-    await cluster.ask(behind, Prepare(b"key", new_record(cluster).ballot))
+    await accept_on(cluster, b"key", tombstone, [0, 1, 2])
+    await cluster.send(lagging, Prepare(b"key", new_record(cluster).ballot))
     partition = cluster.nodes[0].trees.partition_of(b"key")
-    for node_id in {0, 1, 2} - {behind}:
+    for node_id in {0, 1, 2} - {lagging}:
         await cluster.nodes[node_id].replica.partitions.purge(partition, tombstone.ballot, unix_ms_of(tombstone.ballot))
-    said = watch(cluster)
-    await asyncio.sleep(3 * ROUNDS_S)
-    assert held(cluster, b"key").count(None) == 2
-    assert kinds(said, CompareEntries), "it was seen"
-    assert kinds(said, Accept, Prepare, Forward) == {}
+    recorded = record_requests_with_source(cluster)
+    await asyncio.sleep(3 * SEVERAL_ROUNDS_S)
+    assert records_on_disk(cluster, b"key").count(None) == 2
+    assert count_by_type(recorded, CompareEntries), "the difference must have been found"
+    assert count_by_type(recorded, Accept, Prepare, Forward) == {}
     assert all(node.watermarks.gc_watermarks.get(partition) == tombstone.ballot for node in cluster.nodes)
-    assert cluster.nodes[behind].anti_entropy.stats.sync_status() == (8, 0, 0), "there is nothing to be done about it"
-
-
-# -- by hand -------------------------------------------------------------------------------------------------------
-
-
-async def test_a_partition_is_repaired_when_asked() -> None:
-    cluster = await form_cluster()
-    keys = [key for key in MANY_KEYS if cluster.nodes[0].trees.partition_of(key) == 3][:12]
-    asked = cluster.topology.replica_ids[3][0]
-    other, third = (node_id for node_id in range(3) if node_id != asked)
-    records = {key: new_record(cluster) for key in keys}
-    for number, key in enumerate(keys):
-        await plant(cluster, key, records[key], [asked] if number < 4 else [other] if number < 9 else [other, third])
-    report = await cluster.nodes[2].repair(3, 60)
-    assert isinstance(report, PartitionRepaired)
-    assert all_hold(cluster, records)
-    assert (report.differed, report.fetched, report.left, report.unreachable) == (12, 8, 0, [])
-    assert report.sent == 4 * 2 + 5
-    assert report.bytes_moved > 12 * 50
-    again = await cluster.nodes[1].repair(3, 60)
-    assert isinstance(again, PartitionRepaired)
-    assert (again.differed, again.fetched, again.sent, again.left) == (0, 0, 0, 0)
-    assert again.bytes_moved < 100
-
-
-async def test_a_repair_says_whom_it_could_not_ask_and_what_is_left() -> None:
-    cluster = await form_cluster()
-    record = new_record(cluster)
-    partition = cluster.nodes[0].trees.partition_of(b"key")
-    await plant(cluster, b"key", record, [cluster.topology.replica_ids[partition][0]])
-    away = cluster.topology.replica_ids[partition][2]
-    cluster.network.cut_off(away)
-    report = await cluster.nodes[cluster.topology.replica_ids[partition][1]].repair(partition, 60)
-    assert isinstance(report, PartitionRepaired)
-    assert (report.sent, report.left, report.unreachable) == (1, 0, [away])
-    cluster.network.heal()
-    cluster.network.treat(Fate.UNSENT, Accept, target=away)
-    report = await cluster.nodes[0].repair(partition, 60)
-    assert isinstance(report, PartitionRepaired)
-    assert (report.differed, report.sent, report.left, report.unreachable) == (1, 0, 1, [])
-
-
-async def test_a_repair_ends_with_its_budget() -> None:
-    cluster = await form_cluster()
-    partition = cluster.nodes[0].trees.partition_of(b"key")
-    asked = cluster.topology.replica_ids[partition][0]
-    await plant(cluster, b"key", new_record(cluster), [asked])
-    began_s = asyncio.get_running_loop().time()
-    report = await answer_of(cluster.nodes[asked], RepairPartition(partition, 500))
-    assert asyncio.get_running_loop().time() - began_s < 0.6
-    assert isinstance(report, PartitionRepaired)
-    assert (report.differed, report.sent, report.left) == (1, 0, 1)
-    assert isinstance(await answer_of(cluster.nodes[asked], RepairPartition(partition, 60_000)), PartitionRepaired)
-    assert are_equal(cluster), "nothing of the first is in the way"
-
-
-async def test_a_repair_says_why_there_is_none() -> None:
-    cluster = await form_cluster(4)
-    without = next(number for number, node_ids in enumerate(cluster.topology.replica_ids) if 3 not in node_ids)
-    refused = await answer_of(cluster.nodes[3], RepairPartition(without, 1000))
-    assert isinstance(refused, Unhealthy)
-    assert "holds no replica" in refused.reason
-    first = cluster.topology.replica_ids[without][0]
-    cluster.network.treat(Fate.LOST, RepairPartition, target=first)
-    assert "was lost" in str(await cluster.nodes[3].repair(without, 5))
-    cluster.network.treat(Fate.SILENT, RepairPartition, target=first)
-    assert "timeout while waiting" in str(await cluster.nodes[3].repair(without, 5))
-    for node_id in cluster.topology.replica_ids[without]:
-        cluster.network.cut_off(node_id)
-    assert "no replica" in str(await cluster.nodes[3].repair(without, 5))
-
-
-async def test_a_repair_by_hand_and_the_loop_don_t_do_the_same_twice() -> None:
-    cluster = await form()
-    keys = [key for key in MANY_KEYS if cluster.nodes[0].trees.partition_of(key) == 3][:20]
-    await asyncio.sleep(2 * INTERVAL_S)
-    records = {key: new_record(cluster) for key in keys}
-    for key in keys:
-        await plant(cluster, key, records[key], [0, 1])
-    said = watch(cluster)
-    await answer_of(cluster.nodes[0], RepairPartition(3, 60_000))
-    sent = Counter(request.key for source, _, request in said if isinstance(request, Accept) and source == 0)
-    assert sent == Counter(keys)
-
-
-async def test_with_one_peer_there_is_one_comparison_at_a_time() -> None:
-    """The one by hand waits for an answer here, and the loop for the one by hand."""
-    cluster = await form()
-    await plant(cluster, b"key", new_record(cluster), [0, 1])
-    partition = cluster.nodes[0].trees.partition_of(b"key")
-    cluster.network.treat(Fate.SILENT, CompareLeaves)
-    repair = asyncio.create_task(answer_of(cluster.nodes[0], RepairPartition(partition, 8_000)))
-    await asyncio.sleep(0.1)
-    said = watch(cluster)
-    await asyncio.sleep(5 * INTERVAL_S)
-    assert kinds((one for one in said if one[:2] == (0, 2)), CompareRoots) == {}
-    assert kinds((one for one in said if one[:2] == (1, 2)), CompareRoots) != {}, "others are not held up"
-    cluster.network.heal()
-    assert isinstance(await repair, PartitionRepaired)
-    await until(lambda: are_equal(cluster), 20)
-
-
-# -- the answering side --------------------------------------------------------------------------------------------
-
-
-async def test_no_reply_shows_what_is_not_on_disk() -> None:
-    cluster = await form_cluster()
-    node = cluster.nodes[1]
-    leaf = node.trees.leaf_of(b"key")
-    partition = node.trees.partition_of(b"key")
-    empty = pack([0] * LEAVES)
-    node.disk.clear()
-    asyncio.get_running_loop().create_task(cluster.ask(1, Accept(b"key", new_record(cluster), NONE))).add_done_callback(
-        lambda _: None
+    assert cluster.nodes[lagging].anti_entropy.stats.sync_status() == (8, 0, 0), (
+        "the tombstone does not count as differing"
     )
-    await asyncio.sleep(0.1)
-    asked = [CompareRoots(0, [(partition, 0)], []), CompareLeaves(partition, empty), CompareEntries(leaf, 1, b"")]
-    replies = [asyncio.ensure_future(answer_of(node, request)) for request in asked]
-    await asyncio.sleep(1)
-    assert not any(reply.done() for reply in replies)
-    node.disk.set()
-    roots, leaves, entries = await asyncio.gather(*replies)
-    assert isinstance(roots, RootsCompared)
-    assert isinstance(leaves, LeavesCompared)
-    assert isinstance(entries, EntriesCompared)
-    assert (roots.differing, leaves.leaves, [row.key for row in entries.rows]) == ([partition], [leaf], [b"key"])
 
 
-async def test_a_reply_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(comparison, "ROWS_MAX", 3)
-    cluster = await form_cluster(partitions=1)
-    by_leaf: dict[int, list[bytes]] = {}
-    for key in MANY_KEYS:
-        by_leaf.setdefault(cluster.nodes[0].trees.leaf_of(key), []).append(key)
-    leaf, keys = max(by_leaf.items(), key=lambda one: len(one[1]))
-    assert len(keys) > 3
-    for key in keys:
-        await plant(cluster, key, new_record(cluster), [0])
-    answer = await answer_of(cluster.nodes[0], CompareEntries(leaf, 1, pack([7])))
-    assert isinstance(answer, EntriesCompared)
-    assert (len(answer.rows), answer.missing) == (3, pack([7]))
+# -- Statistics and backoff --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    "request_",
-    [
-        CompareRoots(0, [(8, 1)], []),
-        CompareRoots(0, [(-1, 1)], []),
-        CompareLeaves(8, pack([0] * LEAVES)),
-        CompareLeaves(0, pack([0] * (LEAVES - 1))),
-        CompareLeaves(0, b"1234567"),
-        CompareEntries(0, 0, b""),
-        CompareEntries(0, 1, b"1234567"),
-        CompareEntries(0, 17, b""),
-        CompareEntries(LEAVES - 1, 2, b""),
-        CompareEntries(-1, 1, b""),
-        CompareEntries(8 * LEAVES, 1, b""),
-        RepairPartition(8, 1000),
-        RepairPartition(-1, 1000),
-    ],
-    ids=str,
-)
-async def test_what_no_replica_would_ask_is_refused(request_: PeerRequest) -> None:
-    cluster = await form_cluster()
-    assert isinstance(await answer_of(cluster.nodes[0], request_), Unhealthy)
-
-
-async def test_a_leaf_whose_sum_is_wrong_is_summed_up_anew() -> None:
-    """It would be compared for ever and nothing be found in it, and it would hide what does differ."""
-    cluster = await form()
-    await cluster.put(0, b"key", b"value", needed=3)
-    leaf = cluster.nodes[0].trees.leaf_of(b"key")
-    right = cluster.nodes[0].trees.sum_of(leaf)
-    for node_id in (0, 2):
-        cluster.nodes[node_id].trees.set_sum(leaf, 12345 + node_id)
-    await until(lambda: all(node.trees.sum_of(leaf) == right for node in cluster.nodes), 20)
-    await asyncio.sleep(0.1)
-    assert all(node.engine.directory.leaves[leaf] == right for node in cluster.nodes)
-
-
-# -- what is told --------------------------------------------------------------------------------------------------
-
-
-async def test_the_ledger_says_how_partitions_stand() -> None:
-    cluster = await form()
+async def test_stats_report_the_sync_status_of_partitions() -> None:
+    cluster = await form_with_anti_entropy()
     first = cluster.nodes[0].anti_entropy.stats
     last = cluster.nodes[2].anti_entropy.stats
-    cluster.network.treat(Fate.UNSENT, *COMPARING)
+    cluster.network.add_rule(Delivery.UNSENT, *COMPARE_REQUESTS)
     assert (first.sync_status(), first.last_round_s) == ((0, 0, 8), None)
     cluster.network.heal()
-    await asyncio.sleep(ROUNDS_S)
+    await asyncio.sleep(SEVERAL_ROUNDS_S)
     now_s = asyncio.get_running_loop().time()
-    for ledger in (first, last):  # the one only asks, the other is only asked
-        assert ledger.sync_status() == (8, 0, 0)
-        assert ledger.last_round_s is not None
-        assert 0 <= now_s - ledger.last_round_s < 2 * INTERVAL_S
-    cluster.network.treat(Fate.UNSENT, Accept, target=2)
-    await plant(cluster, b"key", new_record(cluster), [0])
-    await asyncio.sleep(ROUNDS_S + 3 * reconciler.REPAIR_DELAY_S)
-    for ledger in (first, last):
-        assert ledger.sync_status() == (7, 1, 0)
+    for stats in (first, last):  # Node 0 only starts comparisons, and node 2 only replies to them.
+        assert stats.sync_status() == (8, 0, 0)
+        assert stats.last_round_s is not None
+        assert 0 <= now_s - stats.last_round_s < 2 * INTERVAL_S
+    cluster.network.add_rule(Delivery.UNSENT, Accept, target=2)
+    await accept_on(cluster, b"key", new_record(cluster), [0])
+    await asyncio.sleep(SEVERAL_ROUNDS_S + 3 * reconciler.REPAIR_DELAY_S)
+    for stats in (first, last):
+        assert stats.sync_status() == (7, 1, 0)
     cluster.network.cut_off(2)
-    await asyncio.sleep(2 * ROUNDS_S)
+    await asyncio.sleep(2 * SEVERAL_ROUNDS_S)
     assert first.last_round_s is not None
-    assert asyncio.get_running_loop().time() - first.last_round_s > ROUNDS_S, "it did not reach all peers since"
+    assert asyncio.get_running_loop().time() - first.last_round_s > SEVERAL_ROUNDS_S, (
+        "no round has reached all peers since the cut"
+    )
     cluster.network.heal()
     await until(lambda: first.sync_status() == last.sync_status() == (8, 0, 0), 60)
     assert first.totals.keys_sent >= 1
@@ -836,14 +619,14 @@ async def test_the_ledger_says_how_partitions_stand() -> None:
     assert first.totals.record_bytes > 100
 
 
-async def test_a_peer_with_which_nothing_can_be_done_is_asked_less_and_less() -> None:
-    cluster = await form()
-    cluster.network.treat(Fate.UNSENT, Accept, target=2)
-    cluster.network.treat(Fate.UNSENT, *COMPARING, source=2)
-    await plant(cluster, b"key", new_record(cluster), [0, 1])
-    await asyncio.sleep(ROUNDS_S)
-    said = watch(cluster)
+async def test_anti_entropy_backs_off_from_a_peer_that_cannot_be_repaired() -> None:
+    cluster = await form_with_anti_entropy()
+    cluster.network.add_rule(Delivery.UNSENT, Accept, target=2)
+    cluster.network.add_rule(Delivery.UNSENT, *COMPARE_REQUESTS, source=2)
+    await accept_on(cluster, b"key", new_record(cluster), [0, 1])
+    await asyncio.sleep(SEVERAL_ROUNDS_S)
+    recorded = record_requests_with_source(cluster)
     await asyncio.sleep(100 * INTERVAL_S)
-    assert 3 <= kinds((one for one in said if one[:2] == (0, 2)), CompareRoots)["CompareRoots"] <= 20
+    assert 3 <= count_by_type((entry for entry in recorded if entry[:2] == (0, 2)), CompareRoots)["CompareRoots"] <= 20
     cluster.network.heal()
     await until(lambda: are_equal(cluster), (loop.SKIPPED_INTERVALS_MAX + 3) * INTERVAL_S * 1.5)

@@ -1,4 +1,4 @@
-"""The puts of a batch that nothing stands in the way of, at their primary and at the replicas."""
+"""Tests how the primary and the replicas handle the puts of a batch on the fast path."""
 
 from __future__ import annotations
 
@@ -40,77 +40,88 @@ from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.states import BULK_KEYS_MIN
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
-from tests.support.in_process_cluster import GRACE_S, MANY_KEYS, PARTITIONS, Cluster, Fate, Node, Told, form_cluster
-from tests.support.message_recorder import watch
+from tests.support.in_process_cluster import (
+    DEADLINE_SLACK_S,
+    MANY_KEYS,
+    PARTITIONS,
+    BatchOutcomes,
+    Cluster,
+    Delivery,
+    Node,
+    form_cluster,
+)
+from tests.support.message_recorder import record_requests
 
 COUNT = 12
 
 
-async def prepared() -> tuple[Cluster, list[bytes]]:
-    """Three nodes, and keys that node 0 leads and has prepared ballots for."""
+async def with_prepared_keys() -> tuple[Cluster, list[bytes]]:
+    """Return a cluster and keys for which node 0, their primary, has prepared ballots."""
     cluster = await form_cluster()
     keys = [key for key in MANY_KEYS if cluster.topology.replicas_of(key)[0] == 0][:COUNT]
-    assert all(isinstance(outcome, WriteOk) for outcome in (await put(cluster, keys, b"before")).values())
+    assert all(isinstance(outcome, WriteOk) for outcome in (await put_batch(cluster, keys, b"before")).values())
     return cluster, keys
 
 
-def begin(
+def start_batch(
     cluster: Cluster, keys: list[bytes], value: bytes, timeout_s: float = 5.0, condition: Condition = ALWAYS
-) -> Told:
-    told = Told()
+) -> BatchOutcomes:
+    reported = BatchOutcomes()
     requests = [WriteRequest(key, value, "", Level.STRONG, 2, timeout_s, condition) for key in keys]
-    cluster.nodes[0].begin_writes(requests, timeout_s, told)
-    return told
+    cluster.nodes[0].begin_writes(requests, timeout_s, reported)
+    return reported
 
 
-async def put(cluster: Cluster, keys: list[bytes], value: bytes, timeout_s: float = 5.0) -> Told:
-    told = begin(cluster, keys, value, timeout_s)
+async def put_batch(cluster: Cluster, keys: list[bytes], value: bytes, timeout_s: float = 5.0) -> BatchOutcomes:
+    reported = start_batch(cluster, keys, value, timeout_s)
     async with asyncio.timeout(timeout_s + 0.1):
-        while len(told) < len(keys):  # noqa: ASYNC110  # virtual time
+        while len(reported) < len(keys):  # noqa: ASYNC110  # Polling is cheap in virtual time.
             await asyncio.sleep(0.01)
-    return told
+    return reported
 
 
-async def test_they_are_one_message_to_each_replica_every_time() -> None:
-    """The ballot that was promised with one round serves the next."""
-    cluster, keys = await prepared()
+async def test_each_batch_of_prepared_keys_takes_one_message_per_replica() -> None:
+    """Each round uses the ballots that were promised in the previous round."""
+    cluster, keys = await with_prepared_keys()
     for value in (b"one", b"two"):
-        said = watch(cluster)
-        outcomes = await put(cluster, keys, value)
-        rounds_sent = [(target, len(request.accepts)) for target, request in said if isinstance(request, AcceptMany)]
+        recorded = record_requests(cluster)
+        outcomes = await put_batch(cluster, keys, value)
+        rounds_sent = [
+            (target, len(request.accepts)) for target, request in recorded if isinstance(request, AcceptMany)
+        ]
         assert sorted(rounds_sent) == [(1, COUNT), (2, COUNT)]
-        assert not [request for _, request in said if isinstance(request, Prepare | PrepareMany)]
+        assert not [request for _, request in recorded if isinstance(request, Prepare | PrepareMany)]
         assert len({outcome.version for outcome in outcomes.values() if isinstance(outcome, WriteOk)}) == COUNT
         assert all(cluster.values_on_disk(key).count(value) >= 2 for key in keys)
 
 
-# -- new keys: promises first, together ------------------------------------------------------------------------------
+# -- New keys share a prepare round ------------------------------------------------------------------------------------
 
 
-async def led_by_node_0() -> tuple[Cluster, list[bytes]]:
-    """Three nodes, and keys that nobody has heard of."""
+async def with_new_keys() -> tuple[Cluster, list[bytes]]:
+    """Return a cluster and keys that were never written and whose primary is node 0."""
     cluster = await form_cluster()
     return cluster, [key for key in MANY_KEYS if cluster.topology.replicas_of(key)[0] == 0][:COUNT]
 
 
-async def test_new_keys_take_two_messages_to_each_replica() -> None:
-    cluster, keys = await led_by_node_0()
-    said = watch(cluster)
-    outcomes = await put(cluster, keys, b"first")
+async def test_batch_of_new_keys_takes_two_messages_per_replica() -> None:
+    cluster, keys = await with_new_keys()
+    recorded = record_requests(cluster)
+    outcomes = await put_batch(cluster, keys, b"first")
     assert all(isinstance(outcome, WriteOk) for outcome in outcomes.values())
     sizes = [
         (target, len(request.prepares if isinstance(request, PrepareMany) else request.accepts))
-        for target, request in said
+        for target, request in recorded
         if isinstance(request, PrepareMany | AcceptMany)
     ]
     assert sorted(sizes) == [(1, COUNT)] * 2 + [(2, COUNT)] * 2
-    assert not [request for _, request in said if isinstance(request, Prepare | Accept)]
+    assert not [request for _, request in recorded if isinstance(request, Prepare | Accept)]
     assert all(cluster.values_on_disk(key).count(b"first") >= 2 for key in keys)
 
 
-async def test_a_new_key_that_a_batch_names_twice_is_written_twice() -> None:
-    cluster, keys = await led_by_node_0()
-    outcomes = await put(cluster, [*keys, keys[3]], b"first")
+async def test_new_key_that_occurs_twice_in_a_batch_is_written_twice() -> None:
+    cluster, keys = await with_new_keys()
+    outcomes = await put_batch(cluster, [*keys, keys[3]], b"first")
     earlier = outcomes[3]
     later = outcomes[COUNT]
     assert isinstance(earlier, WriteOk)
@@ -118,57 +129,57 @@ async def test_a_new_key_that_a_batch_names_twice_is_written_twice() -> None:
     assert earlier.version < later.version
 
 
-async def test_a_key_with_fences_goes_its_own_way_and_keeps_them() -> None:
-    cluster, keys = await led_by_node_0()
+async def test_key_with_fences_falls_back_to_its_own_run_and_keeps_its_fences() -> None:
+    cluster, keys = await with_new_keys()
     ballot = cluster.nodes[1].ballots.next_ballot()
     fenced = Record(ballot, ballot, False, b"there", fences={"a lock": 7})
     for node_id in (1, 2):
-        await cluster.ask(node_id, Accept(keys[3], fenced, NONE))
-    said = watch(cluster)
-    outcomes = await put(cluster, keys, b"first")
+        await cluster.send(node_id, Accept(keys[3], fenced, NONE))
+    recorded = record_requests(cluster)
+    outcomes = await put_batch(cluster, keys, b"first")
     assert all(isinstance(outcome, WriteOk) for outcome in outcomes.values())
-    assert {request.key for _, request in said if isinstance(request, Prepare)} == {keys[3]}
+    assert {request.key for _, request in recorded if isinstance(request, Prepare)} == {keys[3]}
     state = cluster.nodes[1].replica.peek(keys[3])
     assert state is not None
     assert state.record is not None
     assert (state.record.value, state.record.fences) == (b"first", {"a lock": 7})
 
 
-# -- what gets in the way --------------------------------------------------------------------------------------------
+# -- Conflicts and faults ----------------------------------------------------------------------------------------------
 
 
-async def test_two_batches_of_the_same_keys_take_turns() -> None:
-    cluster, keys = await prepared()
-    first = begin(cluster, keys, b"first")
-    second = begin(cluster, keys, b"second")
+async def test_two_batches_of_the_same_keys_are_applied_in_order() -> None:
+    cluster, keys = await with_prepared_keys()
+    first = start_batch(cluster, keys, b"first")
+    second = start_batch(cluster, keys, b"second")
     await asyncio.sleep(1.0)
-    for place, key in enumerate(keys):
-        earlier = first[place]
-        later = second[place]
+    for index, key in enumerate(keys):
+        earlier = first[index]
+        later = second[index]
         assert isinstance(earlier, WriteOk)
         assert isinstance(later, WriteOk)
         assert earlier.version < later.version
         assert cluster.values_on_disk(key).count(b"second") >= 2
 
 
-async def test_a_round_is_cut_where_its_values_are_large() -> None:
-    cluster, keys = await prepared()
-    said = watch(cluster)
+async def test_batch_with_large_values_is_split_into_rounds() -> None:
+    cluster, keys = await with_prepared_keys()
+    recorded = record_requests(cluster)
     value = bytes(ROUND_BYTES_MAX // 4)
     puts = [(key, PutChange(value, "")) for key in keys]
-    told = Told()
+    reported = BatchOutcomes()
     node = cluster.nodes[0]
-    node.primary.submit(ChangeBatch(puts, 2, node.clock.monotonic_s() + 5.0, told), range(COUNT))
+    node.primary.submit(ChangeBatch(puts, 2, node.clock.monotonic_s() + 5.0, reported), range(COUNT))
     await asyncio.sleep(1.0)
-    assert all(isinstance(told[place], WriteOk) for place in range(COUNT))
-    rounds_sent = [request for target, request in said if target == 1 and isinstance(request, AcceptMany)]
-    assert [len(together.accepts) for together in rounds_sent] == [4, 4, 4]
+    assert all(isinstance(reported[index], WriteOk) for index in range(COUNT))
+    rounds_sent = [request for target, request in recorded if target == 1 and isinstance(request, AcceptMany)]
+    assert [len(request.accepts) for request in rounds_sent] == [4, 4, 4]
 
 
-async def test_those_that_one_replica_leaves_out_do_not_scatter_the_others() -> None:
-    cluster, keys = await prepared()
-    cluster.nodes[1].replica.states.mark_corrupt(keys[3], "its record is damaged")
-    cluster.network.treat(Fate.DELIVERED, AcceptMany, target=2, answer_after_s=0.01)
+async def test_put_skipped_by_one_replica_does_not_split_the_outcomes_of_the_others() -> None:
+    cluster, keys = await with_prepared_keys()
+    cluster.nodes[1].replica.states.mark_corrupt(keys[3], "its record is corrupt")
+    cluster.network.add_rule(Delivery.DELIVERED, AcceptMany, target=2, reply_delay_s=0.01)
     calls: list[WriteOutcomes] = []
     requests = [WriteRequest(key, b"new", "", Level.STRONG, 2, 5.0) for key in keys]
     cluster.nodes[0].begin_writes(requests, 5.0, calls.append)
@@ -176,72 +187,75 @@ async def test_those_that_one_replica_leaves_out_do_not_scatter_the_others() -> 
     assert sorted(len(outcomes) for outcomes in calls) == [1, COUNT - 1]
 
 
-async def test_a_slow_replica_holds_on_to_nothing_of_a_batch_that_has_ended() -> None:
-    """Its answer is waited for all the same; with a disk that hangs that may be thousands of batches."""
-    cluster, keys = await prepared()
+async def test_slow_replica_does_not_keep_a_finished_batch_in_memory() -> None:
+    """The reply is still awaited, and a stalled disk can leave thousands of batches in this state."""
+    cluster, keys = await with_prepared_keys()
     transport = cluster.nodes[0].context.transport
     rounds = []
     send = transport.send
 
-    def keep(node_id: int, request: PeerRequest, on_answer: OnReply) -> None:
+    def hold_back_accepts(node_id: int, request: PeerRequest, on_reply: OnReply) -> None:
         if node_id == 2 and isinstance(request, AcceptMany):
-            rounds.append(on_answer.__self__)  # type: ignore[attr-defined]
+            rounds.append(on_reply.__self__)  # type: ignore[attr-defined]
         else:
-            send(node_id, request, on_answer)
+            send(node_id, request, on_reply)
 
-    transport.send = keep  # type: ignore[method-assign]
-    assert len(await put(cluster, keys, b"new")) == COUNT
+    transport.send = hold_back_accepts  # type: ignore[method-assign]
+    assert len(await put_batch(cluster, keys, b"new")) == COUNT
     assert [type(found) for found in rounds] == [AcceptRound]
     assert not vars(rounds[0]).keys() & {"request", "writes"}
 
 
-async def test_a_callback_that_fails_at_once_keeps_nobody_from_hearing() -> None:
-    """Where too few replicas are there, that is told before begin_writes() returns."""
+async def test_callback_that_fails_synchronously_does_not_lose_other_outcomes() -> None:
+    """Puts without a quorum get their outcome before begin_writes() returns."""
     cluster = await form_cluster(5, replicas=3)
     cluster.network.cut_off(3)
     cluster.network.cut_off(4)
-    told = Told()
+    reported = BatchOutcomes()
 
-    def tell(outcomes: WriteOutcomes) -> None:
-        told(outcomes)
+    def report(outcomes: WriteOutcomes) -> None:
+        reported(outcomes)
         raise RuntimeError("this callback fails")
 
     requests = [WriteRequest(key, b"new", "", Level.STRONG, 2, 1.0) for key in MANY_KEYS[:20]]
-    cluster.nodes[0].begin_writes(requests, 1.0, tell)
+    cluster.nodes[0].begin_writes(requests, 1.0, report)
     await asyncio.sleep(2.0)
-    assert {type(outcome) for outcome in told.values()} == {WriteOk, ReplicasUnavailable}
-    assert len(told) == 20
+    assert {type(outcome) for outcome in reported.values()} == {WriteOk, ReplicasUnavailable}
+    assert len(reported) == 20
 
 
 @pytest.mark.parametrize("seed", range(15))
-async def test_batches_in_trouble(seed: int) -> None:
-    """Messages and answers are lost, disks hang, little fits into memory: each put is told once and in time, what is
-    called not applied was never sent, no key stays taken, and no ballot of a key bears two writes."""
+async def test_batches_keep_their_guarantees_under_random_faults(seed: int) -> None:
+    """The faults are lost messages, stalled disks and small caches.
+
+    Each put must get exactly one outcome by its deadline. A put reported as not applied must never have been sent. No
+    key may stay blocked, and no ballot may carry two different writes.
+    """
     random = Random(seed)
     cluster = await form_cluster(random.choice([3, 5]), replicas=3)
     nodes = cluster.nodes
     loop = asyncio.get_running_loop()
     network = cluster.network
-    written = overhear_writes(cluster)
+    written = record_accepted_writes(cluster)
     for node in nodes:
         node.replica.states.cache._bytes_max = random.choice([1, 20_000, 1 << 24])
-    batches: list[tuple[list[WriteRequest], Told, float]] = []
+    batches: list[tuple[list[WriteRequest], BatchOutcomes, float]] = []
     for number in range(60):
         if random.random() < 0.35:
             kinds = random.choice([(), (AcceptMany,), (Accept,), (Prepare,), (ForwardMany,), (Forward,)])
             ends = [random.choice([None, *range(len(nodes))]) for _ in range(2)]
-            fate = random.choice(list(Fate))
+            delivery = random.choice(list(Delivery))
             after_s = random.choice([0.0, 0.01, 0.2])
-            network.treat(fate, *kinds, source=ends[0], target=ends[1], answer_after_s=after_s)
+            network.add_rule(delivery, *kinds, source=ends[0], target=ends[1], reply_delay_s=after_s)
         if random.random() < 0.4:
             network.rules.clear()
         if random.random() < 0.1:
-            disk = random.choice(nodes).disk
+            disk = random.choice(nodes).disk_ready
             disk.clear()
             loop.call_later(random.random(), disk.set)
         timeout_s = random.choice([0.05, 0.5, 2.0])
         needed = random.choice([2, 2, 2, 3])
-        told = Told()
+        reported = BatchOutcomes()
         requests = [
             WriteRequest(
                 key,
@@ -255,32 +269,32 @@ async def test_batches_in_trouble(seed: int) -> None:
             )
             for key in random.sample(MANY_KEYS[:60], random.randrange(1, 60))
         ]
-        random.choice(nodes).begin_writes(requests, timeout_s, told)
-        batches.append((requests, told, loop.time() + timeout_s))
+        random.choice(nodes).begin_writes(requests, timeout_s, reported)
+        batches.append((requests, reported, loop.time() + timeout_s))
         await asyncio.sleep(random.choice([0, 0, 0.001, 0.02, 0.1]))
     network.heal()
     for node in nodes:
-        node.disk.set()
+        node.disk_ready.set()
     await asyncio.sleep(5.0)
-    for requests, told, deadline_s in batches:
-        assert len(told) == len(requests)
-        assert told.last_s <= deadline_s + GRACE_S
-        for place, outcome in told.items():
+    for requests, reported, deadline_s in batches:
+        assert len(reported) == len(requests)
+        assert reported.last_outcome_s <= deadline_s + DEADLINE_SLACK_S
+        for index, outcome in reported.items():
             if (
                 isinstance(outcome, Conflict | ReplicasUnavailable | NodeOverloaded)
-                and requests[place].value is not None
+                and requests[index].value is not None
             ):
-                assert (requests[place].key, requests[place].value) not in written
+                assert (requests[index].key, requests[index].value) not in written
     for node in nodes:
         assert node.primary.queues == {}
         assert node.forward_handler.admission.in_flight == 0
-        await on_disk(node)
+        await disk_contents(node)
 
 
-def overhear_writes(cluster: Cluster) -> set[tuple[bytes, bytes | None]]:
-    """What any replica is asked to take from now on. One ballot must not bear two writes."""
+def record_accepted_writes(cluster: Cluster) -> set[tuple[bytes, bytes | None]]:
+    """Collect the key and value of every accept from now on, and check that no ballot carries two different writes."""
     written = set[tuple[bytes, bytes | None]]()
-    borne = dict[tuple[bytes, int], tuple[int, bytes | None]]()
+    write_by_ballot = dict[tuple[bytes, int], tuple[int, bytes | None]]()
 
     def listen(node: Node) -> None:
         on_request = node.on_request
@@ -290,7 +304,7 @@ def overhear_writes(cluster: Cluster) -> set[tuple[bytes, bytes | None]]:
             for accept in request.accepts if isinstance(request, AcceptMany) else alone:
                 record = accept.record
                 write = record.version, record.value
-                assert borne.setdefault((accept.key, record.ballot), write) == write, "one ballot, two writes"
+                assert write_by_ballot.setdefault((accept.key, record.ballot), write) == write, "one ballot, two writes"
                 written.add((accept.key, record.value))
             on_request(request, age_ms, respond, token)
 
@@ -301,30 +315,30 @@ def overhear_writes(cluster: Cluster) -> set[tuple[bytes, bytes | None]]:
     return written
 
 
-# -- what a replica makes of many accepts at once ------------------------------------------------------------------
+# -- Batched accepts on a replica --------------------------------------------------------------------------------------
 
 
-async def on_disk(node: Node) -> tuple[object, ...]:
-    """All that it has written; the sums beside its rows are those that the rows have."""
-    folder = node.engine.directory
+async def disk_contents(node: Node) -> tuple[object, ...]:
+    """Return the node's rows, displaced writes and leaf sums, after checking that the stored sums match the rows."""
+    directory = node.engine.directory
     sums = await HashTrees(PARTITIONS, {}).rebuild(node.engine)
-    assert {leaf: total for leaf, total in folder.leaves.items() if total} == sums
-    return folder.states, folder.displaced_writes, sums
+    assert {leaf: total for leaf, total in directory.leaves.items() if total} == sums
+    return directory.states, directory.displaced_writes, sums
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_many_at_once_are_decided_as_one_after_the_other(seed: int) -> None:
-    """Of keys that stand in it twice, of weak records that are pushed out, of ballots that come too late."""
+async def test_replica_decides_batched_accepts_exactly_as_single_accepts(seed: int) -> None:
+    """The accepts include repeated keys, weak records that get displaced, and outdated ballots."""
     random = Random(seed)
     cluster = await form_cluster()
     together = cluster.nodes[1]
     alone = cluster.nodes[2]
     keys = MANY_KEYS[: 2 * BULK_KEYS_MIN]
     ballots = [cluster.nodes[0].ballots.next_ballot() for _ in range(200)]
-    await put(cluster, keys[:BULK_KEYS_MIN], b"there")
-    for key in keys:  # in memory from here on: what has to be loaded is answered otherwise
-        await cluster.ask(1, ReadRecord(key, value=False))
-        await cluster.ask(2, ReadRecord(key, value=False))
+    await put_batch(cluster, keys[:BULK_KEYS_MIN], b"there")
+    for key in keys:  # Cache the keys, because replies differ for keys that must be loaded.
+        await cluster.send(1, ReadRecord(key, value=False))
+        await cluster.send(2, ReadRecord(key, value=False))
     for _ in range(10):
         sent = []
         for _ in range(random.randrange(1, 3 * BULK_KEYS_MIN)):
@@ -332,32 +346,32 @@ async def test_many_at_once_are_decided_as_one_after_the_other(seed: int) -> Non
             weak = random.random() < 0.4
             next_ballot = NONE if weak else ballot + (random.randrange(3) << 10)
             sent.append(Accept(random.choice(keys), Record(ballot, ballot, weak, b"%d" % ballot), next_ballot, weak))
-        left = []
+        skipped = []
         unpromised = []
-        for place, accept in enumerate(sent):
-            reply = await cluster.ask(2, AcceptMany([accept]))  # type: ignore[arg-type]
+        for index, accept in enumerate(sent):
+            reply = await cluster.send(2, AcceptMany([accept]))  # type: ignore[arg-type]
             assert isinstance(reply, AcceptedMany)
-            left += [place] * len(reply.skipped)
-            unpromised += [place] * len(reply.unpromised)
-        assert await cluster.ask(1, AcceptMany(sent)) == AcceptedMany(left, unpromised)  # type: ignore[arg-type]
-        assert await on_disk(together) == await on_disk(alone)
+            skipped += [index] * len(reply.skipped)
+            unpromised += [index] * len(reply.unpromised)
+        assert await cluster.send(1, AcceptMany(sent)) == AcceptedMany(skipped, unpromised)  # type: ignore[arg-type]
+        assert await disk_contents(together) == await disk_contents(alone)
 
 
-async def test_what_is_not_on_disk_yet_stays_in_memory() -> None:
-    """However little room there is: read from disk, it would have forgotten what it has just promised."""
+async def test_uncommitted_batch_stays_in_a_full_cache() -> None:
+    """If the replica reloaded these keys from disk, it would forget what it has just accepted."""
     cluster = await form_cluster()
     node = cluster.nodes[1]
     keys = MANY_KEYS[: 4 * BULK_KEYS_MIN]
     ballots = [cluster.nodes[0].ballots.next_ballot() for _ in range(len(keys) + 1)]
     for key in keys:
-        await cluster.ask(1, ReadRecord(key, value=False))
+        await cluster.send(1, ReadRecord(key, value=False))
     weak = Record(ballots[0], ballots[0], True, b"weak")
-    await cluster.ask(1, Accept(keys[0], weak, NONE))  # will be pushed out, so all are written one by one
-    node.disk.clear()
+    await cluster.send(1, Accept(keys[0], weak, NONE))  # Displacing this record disables the bulk write.
+    node.disk_ready.clear()
     node.replica.states.cache._bytes_max = 1
     records = [Record(ballot, ballot, False, b"new") for ballot in ballots[1:]]
     together = AcceptMany([Accept(key, record, NONE) for key, record in zip(keys, records, strict=True)])
     node.on_request(together, 0, lambda *_: None, 0)
     states = [node.replica.peek(key) for key in keys]
     assert [state.record for state in states if state is not None] == records
-    node.disk.set()
+    node.disk_ready.set()

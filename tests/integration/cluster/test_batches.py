@@ -1,4 +1,4 @@
-"""Puts of a batch: those of one primary are handed to it together, and each is a write for itself all the same."""
+"""Tests batches of puts. Puts with the same primary are forwarded together, but each put has its own outcome."""
 
 from __future__ import annotations
 
@@ -46,33 +46,33 @@ from kvstore.server.http.handlers.batch_parsing import parse_batch
 from kvstore.server.http.handlers.batch_run import BatchRun
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline.service import HttpService
-from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, Told, form_cluster
-from tests.support.message_recorder import Said, watch
+from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, BatchOutcomes, Cluster, Delivery, form_cluster
+from tests.support.message_recorder import RecordedRequests, record_requests
 
 KEYS = MANY_KEYS[:30]
 
 
-def begin(
+def start_batch(
     cluster: Cluster,
-    at: int,
+    via: int,
     keys: list[bytes],
     value: bytes = b"new",
     *,
     needed: int = 2,
     timeout_s: float = 5.0,
     conditions: dict[bytes, Condition] | None = None,
-) -> Told:
-    told = Told()
+) -> BatchOutcomes:
+    reported = BatchOutcomes()
     requests = [
         WriteRequest(key, value, "", Level.STRONG, needed, 99.0, (conditions or {}).get(key, ALWAYS)) for key in keys
     ]
-    cluster.nodes[at].begin_writes(requests, timeout_s, told)
-    return told
+    cluster.nodes[via].begin_writes(requests, timeout_s, reported)
+    return reported
 
 
-async def put(
+async def put_batch(
     cluster: Cluster,
-    at: int,
+    via: int,
     keys: list[bytes],
     value: bytes = b"new",
     *,
@@ -80,32 +80,36 @@ async def put(
     timeout_s: float = 5.0,
     conditions: dict[bytes, Condition] | None = None,
 ) -> list[WriteOutcome]:
-    """What became of each, all by the deadline."""
-    told = begin(cluster, at, keys, value, needed=needed, timeout_s=timeout_s, conditions=conditions)
+    """Write the keys as one batch and return the outcomes, which must all arrive by the deadline."""
+    reported = start_batch(cluster, via, keys, value, needed=needed, timeout_s=timeout_s, conditions=conditions)
     latest_s = asyncio.get_running_loop().time() + timeout_s + 0.1
-    while len(told) < len(keys):
-        assert asyncio.get_running_loop().time() < latest_s, f"{len(told)} of {len(keys)} were told in time"
-        await asyncio.sleep(TURN_S)
-    return [told[place] for place in range(len(keys))]
+    while len(reported) < len(keys):
+        assert asyncio.get_running_loop().time() < latest_s, f"{len(reported)} of {len(keys)} outcomes arrived in time"
+        await asyncio.sleep(ROUND_TRIP_S)
+    return [reported[index] for index in range(len(keys))]
 
 
-def handed_over(said: Said) -> list[tuple[int, list[bytes]]]:
-    return [(target, [key for key, _ in asked.puts]) for target, asked in said if isinstance(asked, ForwardMany)]
+def forwarded_batches(recorded: RecordedRequests) -> list[tuple[int, list[bytes]]]:
+    return [
+        (target, [key for key, _ in request.puts]) for target, request in recorded if isinstance(request, ForwardMany)
+    ]
 
 
-def led_by(cluster: Cluster, node_id: int, keys: list[bytes] = KEYS) -> list[bytes]:
+def keys_with_primary(cluster: Cluster, node_id: int, keys: list[bytes] = KEYS) -> list[bytes]:
     return [key for key in keys if cluster.topology.replicas_of(key)[0] == node_id]
 
 
-async def test_what_has_one_primary_goes_to_it_together() -> None:
+async def test_puts_with_the_same_primary_are_forwarded_together() -> None:
     cluster = await form_cluster()
-    said = watch(cluster)
-    outcomes = await put(cluster, 0, KEYS)
-    assert sorted(handed_over(said)) == [(node_id, led_by(cluster, node_id)) for node_id in (1, 2)]
-    assert not [asked for _, asked in said if isinstance(asked, Forward)]
-    assert cluster.nodes[0].coordinator.forwarded == len(led_by(cluster, 1)) + len(led_by(cluster, 2))
+    recorded = record_requests(cluster)
+    outcomes = await put_batch(cluster, 0, KEYS)
+    assert sorted(forwarded_batches(recorded)) == [(node_id, keys_with_primary(cluster, node_id)) for node_id in (1, 2)]
+    assert not [request for _, request in recorded if isinstance(request, Forward)]
+    assert cluster.nodes[0].coordinator.forwarded == len(keys_with_primary(cluster, 1)) + len(
+        keys_with_primary(cluster, 2)
+    )
     versions = [outcome.version for outcome in outcomes if isinstance(outcome, WriteOk)]
-    assert len(set(versions)) == len(KEYS), "each has a version of its own"
+    assert len(set(versions)) == len(KEYS), "each put must get its own version"
     for key, outcome in zip(KEYS, outcomes, strict=True):
         found = await cluster.get(1, key)
         assert isinstance(found, ReadOk)
@@ -114,244 +118,254 @@ async def test_what_has_one_primary_goes_to_it_together() -> None:
         assert (found.record.value, found.record.version) == (b"new", outcome.version)
 
 
-async def test_each_has_its_own_outcome() -> None:
-    """A condition that does not hold is that key's matter alone."""
+async def test_failed_condition_affects_only_its_own_put() -> None:
     cluster = await form_cluster()
-    there = KEYS[::3]
-    await put(cluster, 1, there, b"old")
+    existing = KEYS[::3]
+    await put_batch(cluster, 1, existing, b"old")
     absent = dict.fromkeys(KEYS, Condition(ConditionKind.IF_ABSENT))
-    outcomes = await put(cluster, 0, KEYS, conditions=absent)
+    outcomes = await put_batch(cluster, 0, KEYS, conditions=absent)
     for key, outcome in zip(KEYS, outcomes, strict=True):
-        assert isinstance(outcome, Conflict if key in there else WriteOk), key
-        assert cluster.values_on_disk(key).count(b"old" if key in there else b"new") >= 2
+        assert isinstance(outcome, Conflict if key in existing else WriteOk), key
+        assert cluster.values_on_disk(key).count(b"old" if key in existing else b"new") >= 2
 
 
-async def test_a_large_value_is_handed_over_by_itself() -> None:
+async def test_large_value_is_forwarded_alone() -> None:
     cluster = await form_cluster()
-    said = watch(cluster)
+    recorded = record_requests(cluster)
     value = bytes(coordinator.BATCHED_VALUE_BYTES_MAX + 1)
-    assert all(isinstance(outcome, WriteOk) for outcome in await put(cluster, 0, KEYS, value))
-    assert not handed_over(said)
-    assert len([asked for _, asked in said if isinstance(asked, Forward)]) == cluster.nodes[0].coordinator.forwarded
+    assert all(isinstance(outcome, WriteOk) for outcome in await put_batch(cluster, 0, KEYS, value))
+    assert not forwarded_batches(recorded)
+    assert (
+        len([request for _, request in recorded if isinstance(request, Forward)])
+        == cluster.nodes[0].coordinator.forwarded
+    )
 
 
-async def test_what_was_not_sent_goes_on_to_others() -> None:
-    """The connection to a primary is down and nobody has noticed: its keys are written all the same."""
+async def test_unsent_batch_is_forwarded_to_another_replica() -> None:
+    """The connection to the primary is down, but the primary is still considered alive."""
     cluster = await form_cluster()
-    await asyncio.sleep(REDIRECT_S)  # nodes that have just met pass writes on to their primaries
-    cluster.network.treat(Fate.UNSENT, ForwardMany, source=0, target=1)
-    cluster.network.treat(Fate.UNSENT, Forward, source=0, target=1)
-    said = watch(cluster)
-    outcomes = await put(cluster, 0, KEYS)
+    await asyncio.sleep(REDIRECT_S)  # Right after startup, nodes redirect writes to the primary.
+    cluster.network.add_rule(Delivery.UNSENT, ForwardMany, source=0, target=1)
+    cluster.network.add_rule(Delivery.UNSENT, Forward, source=0, target=1)
+    recorded = record_requests(cluster)
+    outcomes = await put_batch(cluster, 0, KEYS)
     assert all(isinstance(outcome, WriteOk) for outcome in outcomes)
-    assert not [target for target, asked in said if isinstance(asked, Forward) and target == 1], "not asked again"
+    assert not [target for target, request in recorded if isinstance(request, Forward) and target == 1], (
+        "node 1 must not be tried again"
+    )
 
 
-@pytest.mark.parametrize("bar", [HealthFlag.READ_ONLY, HealthFlag.RECOVERING])
-async def test_what_the_primary_refuses_goes_on_to_others(bar: HealthFlag) -> None:
+@pytest.mark.parametrize("flag", [HealthFlag.READ_ONLY, HealthFlag.RECOVERING])
+async def test_batch_rejected_by_an_unhealthy_primary_is_forwarded_to_another_replica(flag: HealthFlag) -> None:
     cluster = await form_cluster()
-    cluster.nodes[1].health.set_flag(bar, "for the test")  # nobody has heard of it yet
-    outcomes = await put(cluster, 0, KEYS)
+    cluster.nodes[1].health.set_flag(flag, "for the test")  # The other nodes do not know this yet.
+    outcomes = await put_batch(cluster, 0, KEYS)
     assert all(isinstance(outcome, WriteOk) for outcome in outcomes)
 
 
-async def test_nobody_is_left_to_take_it() -> None:
+async def test_batch_is_not_applied_when_no_replica_is_reachable() -> None:
     cluster = await form_cluster()
-    cluster.network.treat(Fate.UNSENT, ForwardMany, Forward, Prepare, Accept, source=0)
-    keys = led_by(cluster, 1)
-    outcomes = await put(cluster, 0, keys, timeout_s=1.0)
+    cluster.network.add_rule(Delivery.UNSENT, ForwardMany, Forward, Prepare, Accept, source=0)
+    keys = keys_with_primary(cluster, 1)
+    outcomes = await put_batch(cluster, 0, keys, timeout_s=1.0)
     assert all(isinstance(outcome, ReplicasUnavailable) for outcome in outcomes)
     cluster.network.heal()
     await asyncio.sleep(2.0)
     assert all(cluster.values_on_disk(key) == [None, None, None] for key in keys)
 
 
-@pytest.mark.parametrize(("fate", "is_there"), [(Fate.LOST, False), (Fate.ANSWER_LOST, True), (Fate.SILENT, False)])
-async def test_what_may_have_arrived_is_unknown_and_handed_to_nobody_else(fate: Fate, is_there: bool) -> None:
+@pytest.mark.parametrize(
+    ("delivery", "is_applied"), [(Delivery.LOST, False), (Delivery.REPLY_LOST, True), (Delivery.SILENT, False)]
+)
+async def test_batch_that_may_have_arrived_is_unknown_and_not_forwarded_again(
+    delivery: Delivery, is_applied: bool
+) -> None:
     cluster = await form_cluster()
-    cluster.network.treat(fate, ForwardMany, source=0, target=1)
-    said = watch(cluster)
-    outcomes = await put(cluster, 0, KEYS, timeout_s=1.0)
+    cluster.network.add_rule(delivery, ForwardMany, source=0, target=1)
+    recorded = record_requests(cluster)
+    outcomes = await put_batch(cluster, 0, KEYS, timeout_s=1.0)
     for key, outcome in zip(KEYS, outcomes, strict=True):
         is_lost = cluster.topology.replicas_of(key)[0] == 1
         assert isinstance(outcome, Unknown if is_lost else WriteOk)
-        assert (b"new" in cluster.values_on_disk(key)) == (is_there or not is_lost)
-    assert not [asked for _, asked in said if isinstance(asked, Forward)]
-    assert len(handed_over(said)) == 2
+        assert (b"new" in cluster.values_on_disk(key)) == (is_applied or not is_lost)
+    assert not [request for _, request in recorded if isinstance(request, Forward)]
+    assert len(forwarded_batches(recorded)) == 2
 
 
-async def test_a_lost_majority_is_told_for_each_before_anything_is_sent() -> None:
+async def test_every_put_fails_without_quorum_before_anything_is_sent() -> None:
     cluster = await form_cluster()
     cluster.network.cut_off(1)
     cluster.network.cut_off(2)
-    said = watch(cluster)
-    outcomes = await put(cluster, 0, KEYS)
+    recorded = record_requests(cluster)
+    outcomes = await put_batch(cluster, 0, KEYS)
     assert [outcome for outcome in outcomes if not isinstance(outcome, ReplicasUnavailable)] == []
-    assert not [asked for _, asked in said if isinstance(asked, Forward | ForwardMany | Prepare)]
+    assert not [request for _, request in recorded if isinstance(request, Forward | ForwardMany | Prepare)]
 
 
-async def test_more_replicas_than_a_majority_may_be_asked_for() -> None:
+async def test_batch_can_require_all_replicas() -> None:
     cluster = await form_cluster()
-    outcomes = await put(cluster, 0, KEYS, needed=3)
+    outcomes = await put_batch(cluster, 0, KEYS, needed=3)
     assert {outcome.acks for outcome in outcomes if isinstance(outcome, WriteOk)} == {3}
     assert all(cluster.values_on_disk(key) == [b"new"] * 3 for key in KEYS)
 
 
-async def test_they_have_the_time_that_is_left_to_the_batch() -> None:
-    """Not what each request says of itself, which is 99 seconds here."""
+async def test_puts_use_the_timeout_of_the_batch() -> None:
+    """The timeout in each request, 99 seconds here, is ignored."""
     cluster = await form_cluster()
-    cluster.network.treat(Fate.SILENT)
-    outcomes = await put(cluster, 0, KEYS, timeout_s=0.5)
+    cluster.network.add_rule(Delivery.SILENT)
+    outcomes = await put_batch(cluster, 0, KEYS, timeout_s=0.5)
     assert all(isinstance(outcome, Unknown | ReplicasUnavailable) for outcome in outcomes)
 
 
-async def test_a_callback_that_fails_keeps_nobody_from_hearing() -> None:
+async def test_failing_callback_does_not_lose_other_outcomes() -> None:
     cluster = await form_cluster()
-    told = Told()
+    reported = BatchOutcomes()
 
-    def tell(outcomes: WriteOutcomes) -> None:
-        told(outcomes)
+    def report(outcomes: WriteOutcomes) -> None:
+        reported(outcomes)
         raise RuntimeError("this callback fails")
 
     requests = [WriteRequest(key, b"new", "", Level.STRONG, 2, 5.0) for key in KEYS]
-    cluster.nodes[0].begin_writes(requests, 5.0, tell)
+    cluster.nodes[0].begin_writes(requests, 5.0, report)
     await asyncio.sleep(1.0)
-    assert len(told) == len(KEYS)
-    assert all(isinstance(outcome, WriteOk) for outcome in told.values())
+    assert len(reported) == len(KEYS)
+    assert all(isinstance(outcome, WriteOk) for outcome in reported.values())
 
 
-# -- at the primary ----------------------------------------------------------------------------------------------
+# -- On the primary ----------------------------------------------------------------------------------------------------
 
 
-async def ask(
+async def forward_batch(
     cluster: Cluster, node_id: int, puts: list[tuple[bytes, PutChange]], budget_ms: int, age_ms: int = 0
 ) -> list[PeerReply]:
-    """What that node replies, until it says that there is no more."""
+    """Send a ForwardMany request to a node and return all its replies."""
     replies: list[PeerReply] = []
-    answered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    replied: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def respond(token: int, reply: PeerReply) -> None:
         assert token == 10
         replies.append(reply)
         if not has_more(reply):
-            answered.set_result(None)
+            replied.set_result(None)
 
     cluster.nodes[node_id].on_request(ForwardMany(puts, 2, budget_ms), age_ms, respond, 10)
-    await answered
+    await replied
     return replies
 
 
-async def test_what_comes_too_late_is_not_begun() -> None:
-    """Whoever asked has told its client by now that nobody knows."""
+async def test_primary_does_not_start_a_batch_that_arrives_after_its_deadline() -> None:
+    """The coordinator has already reported an unknown outcome to the client."""
     cluster = await form_cluster()
-    keys = led_by(cluster, 1)
-    replies = await ask(cluster, 1, [(key, PutChange(b"new", "")) for key in keys], budget_ms=100, age_ms=100)
+    keys = keys_with_primary(cluster, 1)
+    replies = await forward_batch(cluster, 1, [(key, PutChange(b"new", "")) for key in keys], budget_ms=100, age_ms=100)
     assert all(isinstance(reply, Unhealthy) for reply in replies)
     await asyncio.sleep(1.0)
     assert all(cluster.values_on_disk(key) == [None, None, None] for key in keys)
 
 
-async def test_what_can_not_make_its_deadline_is_refused_and_counted() -> None:
+async def test_primary_rejects_and_counts_puts_that_cannot_meet_their_deadline() -> None:
     cluster = await form_cluster()
     admission = cluster.nodes[1].forward_handler.admission
     now_s = asyncio.get_running_loop().time()
     admission.advance(now_s)
     admission.begin(SHORT_QUEUE + 1)
-    admission.end(1.0, True)  # the last took a second
+    admission.end(1.0, True)  # The last write took one second.
     admission.advance(now_s + WINDOW_S)
-    keys = led_by(cluster, 1)
-    outcomes = await put(cluster, 0, keys, timeout_s=0.5)
+    keys = keys_with_primary(cluster, 1)
+    outcomes = await put_batch(cluster, 0, keys, timeout_s=0.5)
     assert all(isinstance(outcome, NodeOverloaded) for outcome in outcomes)
     assert all(cluster.values_on_disk(key) == [None, None, None] for key in keys)
     assert admission.rejected == len(keys)
-    assert admission.in_flight == SHORT_QUEUE, "those that were refused are not under way"
+    assert admission.in_flight == SHORT_QUEUE, "rejected puts must not count as in flight"
 
 
-async def test_all_of_them_count_as_under_way_until_they_have_ended() -> None:
+async def test_each_put_counts_as_in_flight_until_it_ends() -> None:
     cluster = await form_cluster()
-    keys = led_by(cluster, 1)
+    keys = keys_with_primary(cluster, 1)
     admission = cluster.nodes[1].forward_handler.admission
-    cluster.network.treat(Fate.SILENT, source=1)
-    told = begin(cluster, 0, keys, timeout_s=1.0)
+    cluster.network.add_rule(Delivery.SILENT, source=1)
+    reported = start_batch(cluster, 0, keys, timeout_s=1.0)
     await asyncio.sleep(0.1)
     assert admission.in_flight == len(keys)
     await asyncio.sleep(2.0)
     assert admission.in_flight == 0
-    assert len(told) == len(keys)
+    assert len(reported) == len(keys)
 
 
-async def test_a_node_without_a_replica_refuses_all_of_it() -> None:
+async def test_node_rejects_the_whole_batch_if_it_is_no_replica_of_one_key() -> None:
     cluster = await form_cluster(5)
-    key = cluster.key_without(1)
-    others = led_by(cluster, 1)
-    replies = await ask(cluster, 1, [(one, PutChange(b"new", "")) for one in (*others, key)], budget_ms=1_000)
+    key = cluster.key_without_replica_on(1)
+    others = keys_with_primary(cluster, 1)
+    replies = await forward_batch(
+        cluster, 1, [(other, PutChange(b"new", "")) for other in (*others, key)], budget_ms=1_000
+    )
     assert all(isinstance(reply, Unhealthy) for reply in replies)
     await asyncio.sleep(1.0)
-    assert not any(b"new" in cluster.values_on_disk(one) for one in others)
+    assert not any(b"new" in cluster.values_on_disk(other) for other in others)
 
 
-async def test_two_puts_of_one_key_take_turns() -> None:
-    """No batch sends such, but the protocol allows it."""
+async def test_two_forwarded_puts_of_one_key_are_applied_in_order() -> None:
+    """No coordinator sends such a batch, but the protocol allows it."""
     cluster = await form_cluster()
-    key = cluster.key_led_by(1)
-    replies = await ask(cluster, 1, [(key, PutChange(b"first", "")), (key, PutChange(b"second", ""))], budget_ms=1_000)
-    told = Told()
+    key = cluster.key_with_primary(1)
+    replies = await forward_batch(
+        cluster, 1, [(key, PutChange(b"first", "")), (key, PutChange(b"second", ""))], budget_ms=1_000
+    )
+    reported = BatchOutcomes()
     for reply in replies:
         assert isinstance(reply, ForwardManyReply)
-        told(reply.outcomes)
-    first = told[0]
-    second = told[1]
+        reported(reply.outcomes)
+    first = reported[0]
+    second = reported[1]
     assert isinstance(first, WriteOk)
     assert isinstance(second, WriteOk)
     assert first.version < second.version
     assert cluster.values_on_disk(key).count(b"second") >= 2
 
 
-def hang(cluster: Cluster, key: bytes) -> None:
-    """Two of its replicas take part in nothing for it."""
+def make_writes_hang(cluster: Cluster, key: bytes) -> None:
+    """Mark the key as corrupt on two replicas, so that writes of the key cannot reach a quorum."""
     for node_id in (1, 2):
-        cluster.nodes[node_id].replica.states.mark_corrupt(key, "damaged")
+        cluster.nodes[node_id].replica.states.mark_corrupt(key, "its record is corrupt")
 
 
-async def test_one_that_hangs_holds_up_none_of_the_others() -> None:
-    """They were told when it had ended, at its deadline or, where that came too late, as unknown."""
+async def test_hanging_put_does_not_delay_the_other_outcomes() -> None:
     cluster = await form_cluster()
-    keys = led_by(cluster, 1)
-    hang(cluster, keys[3])
-    told = begin(cluster, 0, keys, timeout_s=0.3)
-    await asyncio.sleep(5 * TURN_S)
-    assert sorted(told) == [place for place in range(len(keys)) if place != 3]
-    assert all(isinstance(outcome, WriteOk) for outcome in told.values())
+    keys = keys_with_primary(cluster, 1)
+    make_writes_hang(cluster, keys[3])
+    reported = start_batch(cluster, 0, keys, timeout_s=0.3)
+    await asyncio.sleep(5 * ROUND_TRIP_S)
+    assert sorted(reported) == [index for index in range(len(keys)) if index != 3]
+    assert all(isinstance(outcome, WriteOk) for outcome in reported.values())
     await asyncio.sleep(0.4)
-    assert isinstance(told[3], Unknown | ReplicasUnavailable)
+    assert isinstance(reported[3], Unknown | ReplicasUnavailable)
 
 
-async def test_nor_does_it_make_the_primary_seem_slow() -> None:
+async def test_hanging_put_does_not_make_admission_control_reject_other_writes() -> None:
     cluster = await form_cluster()
-    keys = led_by(cluster, 1)
+    keys = keys_with_primary(cluster, 1)
     admission = cluster.nodes[1].forward_handler.admission
-    hang(cluster, keys[3])
-    await put(cluster, 0, keys, timeout_s=1.0)
+    make_writes_hang(cluster, keys[3])
+    await put_batch(cluster, 0, keys, timeout_s=1.0)
     admission.begin(SHORT_QUEUE)
     admission.advance(asyncio.get_running_loop().time())
     assert admission.can_finish_within(0.5)
 
 
-ROOM = SimpleNamespace(reads=None, writes=None, can_meet_deadline=lambda *_: True)
-"""An Overload (kvstore/server/http/admission/overload.py) that lets all in."""
+NO_OVERLOAD = SimpleNamespace(reads=None, writes=None, can_meet_deadline=lambda *_: True)
+"""A stand-in for Overload (kvstore/server/http/admission/overload.py) that admits every request."""
 
 
-async def test_a_batch_goes_on_while_some_of_it_hang() -> None:
-    """So many hung with them that nothing more of the batch was begun."""
+async def test_http_batch_continues_while_some_puts_hang() -> None:
     cluster = await form_cluster()
     for node_id in (1, 2):
-        hang(cluster, led_by(cluster, node_id, MANY_KEYS[:100])[0])
+        make_writes_hang(cluster, keys_with_primary(cluster, node_id, MANY_KEYS[:100])[0])
     body = {"operations": [{"op": "put", "key": key.decode(), "value": "new"} for key in MANY_KEYS]}
     service = SimpleNamespace(
         backend=cluster.nodes[0],
         value_bytes_max=1 << 20,
         view=SimpleNamespace(node_name="n0", topology=cluster.topology),
-        overload=ROOM,
+        overload=NO_OVERLOAD,
         access=None,
     )
     run = BatchRun(cast(HttpService, service), QueryParams(Level.STRONG, 2, 2, 0.5), "id", AUTH_DISABLED)
@@ -360,43 +374,43 @@ async def test_a_batch_goes_on_while_some_of_it_hang() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-async def test_operations_of_one_key_take_effect_in_their_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As if they came one by one, however many are under way at once."""
+async def test_http_batch_applies_the_operations_of_a_key_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The results must equal those of sequential execution, however many operations run concurrently."""
     random = Random(seed)
     cluster = await form_cluster(3 if seed % 2 else 5)
     monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", random.choice([1, 2, 7, 128]))
     backend = cluster.nodes[0]
-    there = dict[str, str]()
+    existing = dict[str, str]()
     service = SimpleNamespace(
         backend=backend,
         value_bytes_max=1 << 20,
         view=SimpleNamespace(node_name="n0", topology=cluster.topology),
         wall_ms=backend.ballots.now_ms,
-        overload=ROOM,
+        overload=NO_OVERLOAD,
         access=None,
     )
     for number in range(4):
         operations: list[dict[str, object]] = []
         expected: list[tuple[int, str | None]] = []
-        for place in range(random.choice([1, 40, 300])):
+        for index in range(random.choice([1, 40, 300])):
             key = f"k{random.randrange(random.choice([1, 8, 60]))}"
-            value = f"{number}-{place}"
-            kind = random.choice(["put", "put", "get", "delete", "create", "senseless"])
+            value = f"{number}-{index}"
+            kind = random.choice(["put", "put", "get", "delete", "create", "invalid"])
             if kind == "get":
                 operations.append({"op": "get", "key": key})
-                expected.append((200, there[key]) if key in there else (404, None))
+                expected.append((200, existing[key]) if key in existing else (404, None))
             elif kind == "delete":
                 operations.append({"op": "delete", "key": key})
                 expected.append((200, None))
-                there.pop(key, None)
-            elif kind == "senseless":
+                existing.pop(key, None)
+            elif kind == "invalid":
                 operations.append({"op": "put", "key": key})
                 expected.append((400, None))
             else:
-                is_refused = kind == "create" and key in there
+                is_refused = kind == "create" and key in existing
                 operations.append({"op": "put", "key": key, "value": value, "create": kind == "create"})
                 expected.append((412 if is_refused else 200, None))
-                there[key] = there[key] if is_refused else value
+                existing[key] = existing[key] if is_refused else value
         run = BatchRun(
             cast(HttpService, service), QueryParams(Level.STRONG, 2, random.choice([2, 3]), 20.0), "id", AUTH_DISABLED
         )

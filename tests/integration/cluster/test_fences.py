@@ -1,10 +1,8 @@
-"""Fenced writes through whole nodes: who is refused, what fences outlive, and how replicas come to agree on them."""
+"""Tests writes with a fencing token: which writes are rejected, and how the tokens persist and replicate."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from copy import deepcopy
 
 import pytest
 
@@ -33,98 +31,81 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.protocol.messages import Accept, Prepare, ReadRecord
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
-from kvstore.cluster.replica.hash_trees import digest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptRow
-from kvstore.storage.fences import fences_digest
 from kvstore.storage.record import Record
-from tests.integration.cluster.lock_clients import Locker
-from tests.support.in_process_cluster import Cluster, Fate, Node, form_cluster, until
+from tests.integration.cluster.lock_clients import LockClient
+from tests.integration.cluster.replica_helpers import assert_hash_trees_match_rows, copy_directory, wait_until_recovered
+from tests.integration.cluster.request_helpers import store_granted_fences
+from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until
 
 INTERVAL_S = 1.0
-LONG_AFTER_S = PURGE_AFTER_S + 4 * PASS_INTERVAL_S
+PURGE_WAIT_S = PURGE_AFTER_S + 4 * PASS_INTERVAL_S
 KEY = b"key"
-MINE = FencingToken("lock", 7)
+CURRENT = FencingToken("lock", 7)
 STALE = FencingToken("lock", 6)
 
 
-async def form(*, anti_entropy: bool = False, highest: int = 9) -> Cluster:
-    """Three nodes, and a lock that has granted the fences up to that one."""
+async def with_granted_fences(*, anti_entropy: bool = False, highest: int = 9) -> Cluster:
+    """Return a cluster with a lock that has granted the fencing tokens 1 to `highest`."""
     cluster = await form_cluster(anti_entropy_interval_s=INTERVAL_S) if anti_entropy else await form_cluster()
-    await grant(cluster, "lock", highest)
+    await store_granted_fences(cluster, "lock", highest)
     return cluster
 
 
-async def grant(cluster: Cluster, lock: str, highest: int) -> None:
-    state = LockState(highest, recent=tuple(range(1, highest + 1)))
-    assert isinstance(await cluster.put(0, lock_key(lock), encode(state), needed=3), WriteOk)
-
-
-def held(cluster: Cluster, key: bytes = KEY) -> list[Record | None]:
+def records_on_disk(cluster: Cluster, key: bytes = KEY) -> list[Record | None]:
     states = [node.engine.directory.states.get(key) for node in cluster.nodes]
     return [state.record if state is not None else None for state in states]
 
 
-def fences(cluster: Cluster, key: bytes = KEY) -> list[dict[str, int] | None]:
-    return [record.fences if record is not None else None for record in held(cluster, key)]
+def fences_on_disk(cluster: Cluster, key: bytes = KEY) -> list[dict[str, int] | None]:
+    return [record.fences if record is not None else None for record in records_on_disk(cluster, key)]
 
 
-def assert_trees_are_right(cluster: Cluster) -> None:
-    """What is on disk of the hash trees, and in memory, is the sum of the rows."""
-    for node in cluster.nodes:
-        sums = Counter[int]()
-        for key, state in node.engine.directory.states.items():
-            if (record := state.record) is not None:
-                sums[node.trees.leaf_of(key)] += digest(key, record.ballot, fences_digest(record.fences))
-        expected = {leaf: total & (1 << 64) - 1 for leaf, total in sums.items()}
-        assert {leaf: total for leaf, total in node.engine.directory.leaves.items() if total} == expected
-        assert all(node.trees.sum_of(leaf) == total for leaf, total in expected.items())
+def is_fenced_off(outcome: WriteOutcome) -> bool:
+    return isinstance(outcome, Conflict) and outcome.fence == CURRENT.number
 
 
-def is_refused(outcome: WriteOutcome) -> bool:
-    return isinstance(outcome, Conflict) and outcome.fence == MINE.number
+# -- Stale fencing tokens ----------------------------------------------------------------------------------------------
 
 
-# -- who is refused ------------------------------------------------------------------------------------------------
-
-
-async def test_a_lower_fence_is_refused_through_every_node_and_says_what_was_seen() -> None:
-    cluster = await form()
-    written = await cluster.put(0, KEY, b"mine", fence=MINE, needed=3)
+async def test_write_with_a_stale_fence_is_rejected_on_every_node_with_the_current_fence() -> None:
+    cluster = await with_granted_fences()
+    written = await cluster.put(0, KEY, b"mine", fence=CURRENT, needed=3)
     assert isinstance(written, WriteOk)
-    for at in range(3):
-        refused = await cluster.put(at, KEY, b"late", fence=STALE)
+    for via in range(3):
+        refused = await cluster.put(via, KEY, b"late", fence=STALE)
         assert isinstance(refused, Conflict)
         assert (refused.fence, refused.version) == (7, written.version)
     read = await cluster.get(1, KEY)
     assert isinstance(read, ReadOk)
     assert read.record is not None
     assert read.record.value == b"mine"
-    assert isinstance(await cluster.put(1, KEY, b"mine again", fence=MINE), WriteOk)
+    assert isinstance(await cluster.put(1, KEY, b"mine again", fence=CURRENT), WriteOk)
     assert isinstance(await cluster.put(2, KEY, b"another's", fence=FencingToken("lock", 9)), WriteOk)
-    assert isinstance(await cluster.put(0, KEY, b"nobody's"), WriteOk), "a fence is checked where one is sent"
-    assert await settled_fences(cluster) == {"lock": 9}
+    assert isinstance(await cluster.put(0, KEY, b"nobody's"), WriteOk), "a write without a fence is not checked"
+    assert await agreed_fences(cluster) == {"lock": 9}
 
 
-async def settled_fences(cluster: Cluster) -> dict[str, int] | None:
+async def agreed_fences(cluster: Cluster) -> dict[str, int] | None:
     await asyncio.sleep(0.1)
-    found = fences(cluster)
+    found = fences_on_disk(cluster)
     assert found[0] == found[1] == found[2]
     return found[0]
 
 
-async def test_the_fence_is_told_before_the_condition() -> None:
-    cluster = await form()
-    await cluster.put(0, KEY, b"mine", fence=MINE)
+async def test_fence_is_checked_before_the_condition() -> None:
+    cluster = await with_granted_fences()
+    await cluster.put(0, KEY, b"mine", fence=CURRENT)
     create = Condition(ConditionKind.IF_ABSENT)
-    assert is_refused(await cluster.put(1, KEY, b"late", fence=STALE, condition=create))
-    failed = await cluster.put(1, KEY, b"late", fence=MINE, condition=create)
+    assert is_fenced_off(await cluster.put(1, KEY, b"late", fence=STALE, condition=create))
+    failed = await cluster.put(1, KEY, b"late", fence=CURRENT, condition=create)
     assert isinstance(failed, Conflict)
     assert failed.fence is None
     assert failed.version is not None
 
 
-WROTE_OVER: dict[str, tuple[bytes | None, Level]] = {
+OVERWRITES: dict[str, tuple[bytes | None, Level]] = {
     "a strong write": (b"other", Level.STRONG),
     "a strong deletion": (None, Level.STRONG),
     "a weak write": (b"other", Level.WEAK),
@@ -133,47 +114,47 @@ WROTE_OVER: dict[str, tuple[bytes | None, Level]] = {
 }
 
 
-@pytest.mark.parametrize("what", WROTE_OVER)
-@pytest.mark.parametrize("away", [None, 0, 1, 2])
-async def test_whatever_is_written_over_it_the_fence_stays(what: str, away: int | None) -> None:
-    """Even if the replica that was away when the fenced write came is the one that has the newest record."""
-    value, level = WROTE_OVER[what]
-    cluster = await form()
-    if away is not None:
-        cluster.network.cut_off(away)
-    at = next(node_id for node_id in range(3) if node_id != away)
-    assert isinstance(await cluster.put(at, KEY, b"mine", fence=MINE), WriteOk)
-    if away is not None:
-        cluster.network.rejoin(away)
-    for writer in (away or 0, at):
+@pytest.mark.parametrize("overwrite", OVERWRITES)
+@pytest.mark.parametrize("down", [None, 0, 1, 2])
+async def test_fence_survives_any_unfenced_overwrite(overwrite: str, down: int | None) -> None:
+    """This holds even if the newest record is on the replica that missed the fenced write."""
+    value, level = OVERWRITES[overwrite]
+    cluster = await with_granted_fences()
+    if down is not None:
+        cluster.network.cut_off(down)
+    via = next(node_id for node_id in range(3) if node_id != down)
+    assert isinstance(await cluster.put(via, KEY, b"mine", fence=CURRENT), WriteOk)
+    if down is not None:
+        cluster.network.rejoin(down)
+    for writer in (down or 0, via):
         outcome = await cluster.put(writer, KEY, value, level=level)
         assert isinstance(outcome, WriteOk)
         for node_id in range(3):
-            assert is_refused(await cluster.put(node_id, KEY, b"late", fence=STALE)), (writer, node_id)
+            assert is_fenced_off(await cluster.put(node_id, KEY, b"late", fence=STALE)), (writer, node_id)
 
 
-async def test_a_fence_outlives_a_restart_of_all() -> None:
-    cluster = await form()
-    await cluster.put(0, KEY, b"mine", fence=MINE)
+async def test_fence_survives_a_cluster_restart() -> None:
+    cluster = await with_granted_fences()
+    await cluster.put(0, KEY, b"mine", fence=CURRENT)
     await cluster.put(0, KEY, None)
     await cluster.restart_all()
-    assert is_refused(await cluster.put(2, KEY, b"late", fence=STALE))
+    assert is_fenced_off(await cluster.put(2, KEY, b"late", fence=STALE))
 
 
-async def test_a_fence_outlives_an_expired_value() -> None:
-    cluster = await form()
-    await cluster.put(0, KEY, b"mine", fence=MINE, ttl_ms=500)
+async def test_fence_survives_the_expiry_of_the_value() -> None:
+    cluster = await with_granted_fences()
+    await cluster.put(0, KEY, b"mine", fence=CURRENT, ttl_ms=500)
     await asyncio.sleep(1)
-    assert is_refused(await cluster.put(2, KEY, b"late", fence=STALE))
+    assert is_fenced_off(await cluster.put(2, KEY, b"late", fence=STALE))
     read = await cluster.get(1, KEY)
     assert isinstance(read, ReadOk)
     assert read.record is not None
     assert (read.record.value, read.record.fences) == (None, {"lock": 7})
 
 
-async def test_a_fenced_deletion_is_not_purged_and_keeps_no_floor_busy() -> None:
-    cluster = await form(anti_entropy=True)
-    await cluster.put(0, KEY, b"mine", fence=MINE, needed=3)
+async def test_fenced_tombstone_is_not_purged_and_does_not_block_gc() -> None:
+    cluster = await with_granted_fences(anti_entropy=True)
+    await cluster.put(0, KEY, b"mine", fence=CURRENT, needed=3)
     await cluster.put(0, KEY, None, needed=3)
     neighbour = next(
         b"n%d" % number
@@ -182,88 +163,88 @@ async def test_a_fenced_deletion_is_not_purged_and_keeps_no_floor_busy() -> None
     )
     await cluster.put(0, neighbour, b"x", needed=3)
     await cluster.put(0, neighbour, None, needed=3)
-    await asyncio.sleep(LONG_AFTER_S)
-    assert held(cluster, neighbour) == [None] * 3
-    assert all(record is not None and record.fences == {"lock": 7} for record in held(cluster))
-    assert is_refused(await cluster.put(2, KEY, b"late", fence=STALE))
+    await asyncio.sleep(PURGE_WAIT_S)
+    assert records_on_disk(cluster, neighbour) == [None] * 3
+    assert all(record is not None and record.fences == {"lock": 7} for record in records_on_disk(cluster))
+    assert is_fenced_off(await cluster.put(2, KEY, b"late", fence=STALE))
     await until(lambda: not any(node.tombstone_gc.blocked_by for node in cluster.nodes))
     partition = cluster.nodes[0].trees.partition_of(KEY)
-    floors = [node.watermarks.gc_watermarks[partition] for node in cluster.nodes]
-    for _ in range(3):  # nothing there to purge: the floor stays where it is, but for the rare look at the others
+    watermarks = [node.watermarks.gc_watermarks[partition] for node in cluster.nodes]
+    for _ in range(3):  # Nothing is purgeable, so GC has no reason to raise the watermark.
         await cluster.nodes[0].tombstone_gc.run_pass()
-        places = cluster.nodes[0].trees.partition_bounds(partition)
-        assert await cluster.nodes[0].engine.purgeable(*places, floors[0], 0) == []
-    assert_trees_are_right(cluster)
+        bounds = cluster.nodes[0].trees.partition_bounds(partition)
+        assert await cluster.nodes[0].engine.purgeable(*bounds, watermarks[0], 0) == []
+    assert_hash_trees_match_rows(*cluster.nodes)
 
 
-async def test_a_key_takes_so_many_locks_and_no_more() -> None:
-    cluster = await form()
+async def test_key_accepts_fences_of_a_limited_number_of_locks() -> None:
+    cluster = await with_granted_fences()
     for number in range(FENCES_MAX + 1):
-        await grant(cluster, f"lock{number}", 5)
+        await store_granted_fences(cluster, f"lock{number}", 5)
     for number in range(FENCES_MAX):
         assert isinstance(await cluster.put(number % 3, KEY, b"x", fence=FencingToken(f"lock{number}", 5)), WriteOk)
-    one_more = await cluster.put(0, KEY, b"too much", fence=FencingToken(f"lock{FENCES_MAX}", 5))
-    assert isinstance(one_more, Conflict)
-    assert (one_more.too_many_fences, one_more.fence) == (True, None)
+    over_limit = await cluster.put(0, KEY, b"too much", fence=FencingToken(f"lock{FENCES_MAX}", 5))
+    assert isinstance(over_limit, Conflict)
+    assert (over_limit.too_many_fences, over_limit.fence) == (True, None)
     assert isinstance(await cluster.put(0, KEY, b"known", fence=FencingToken("lock3", 5)), WriteOk)
     assert cluster.values_on_disk(KEY)[0] == b"known"
 
 
-# -- a fence that was never granted --------------------------------------------------------------------------------
+# -- Fencing tokens that were never granted ----------------------------------------------------------------------------
 
 
-async def test_a_fence_that_the_lock_never_granted_is_refused_before_anything_is_sent() -> None:
-    cluster = await form(highest=9)
-    for at in range(3):
-        assert await cluster.put(at, KEY, b"typo", fence=FencingToken("lock", 10)) == InvalidFence(9)
-        assert await cluster.put(at, KEY, b"typo", fence=FencingToken("no such lock", 1)) == InvalidFence(0)
-    assert held(cluster) == [None] * 3
+async def test_write_with_a_fence_that_was_never_granted_is_rejected() -> None:
+    cluster = await with_granted_fences(highest=9)
+    for via in range(3):
+        assert await cluster.put(via, KEY, b"typo", fence=FencingToken("lock", 10)) == InvalidFence(9)
+        assert await cluster.put(via, KEY, b"typo", fence=FencingToken("no such lock", 1)) == InvalidFence(0)
+    assert records_on_disk(cluster) == [None] * 3
     assert isinstance(await cluster.put(1, KEY, b"mine", fence=FencingToken("lock", 9)), WriteOk)
 
 
-async def test_what_was_granted_once_needs_no_second_look() -> None:
-    cluster = await form()
-    assert isinstance(await cluster.put(0, KEY, b"mine", fence=MINE), WriteOk)
-    looks: list[int] = []
-    cluster.network.treat(Fate.DELIVERED, ReadRecord, then=lambda: looks.append(1))
+async def test_granted_fence_is_cached() -> None:
+    cluster = await with_granted_fences()
+    assert isinstance(await cluster.put(0, KEY, b"mine", fence=CURRENT), WriteOk)
+    lock_reads: list[int] = []
+    cluster.network.add_rule(Delivery.DELIVERED, ReadRecord, on_match=lambda: lock_reads.append(1))
     for key in (KEY, b"other key"):
-        assert isinstance(await cluster.put(0, key, b"x", fence=MINE), WriteOk)
-    assert not looks
-    await grant(cluster, "lock", 12)
+        assert isinstance(await cluster.put(0, key, b"x", fence=CURRENT), WriteOk)
+    assert not lock_reads
+    await store_granted_fences(cluster, "lock", 12)
     assert isinstance(await cluster.put(0, KEY, b"x", fence=FencingToken("lock", 12)), WriteOk)
-    assert looks
+    assert lock_reads
 
 
-async def test_a_lock_that_can_not_be_asked_leaves_the_write_not_applied() -> None:
-    cluster = await form()
-    cluster.network.treat(Fate.SILENT, ReadRecord)
-    outcome = await cluster.put(0, KEY, b"mine", fence=MINE, timeout_s=1.0)
+async def test_fenced_write_is_not_applied_when_the_lock_cannot_be_read() -> None:
+    cluster = await with_granted_fences()
+    cluster.network.add_rule(Delivery.SILENT, ReadRecord)
+    outcome = await cluster.put(0, KEY, b"mine", fence=CURRENT, timeout_s=1.0)
     assert isinstance(outcome, ReplicasUnavailable)
     assert "register" in outcome.reason
     cluster.network.heal()
     for node_id in (1, 2):
         cluster.network.cut_off(node_id)
-    assert isinstance(await cluster.put(0, KEY, b"mine", fence=MINE, timeout_s=1.0), ReplicasUnavailable)
+    assert isinstance(await cluster.put(0, KEY, b"mine", fence=CURRENT, timeout_s=1.0), ReplicasUnavailable)
     await asyncio.sleep(2)
-    assert held(cluster) == [None] * 3
+    assert records_on_disk(cluster) == [None] * 3
 
 
-async def test_so_many_fences_are_remembered_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cache_of_granted_fences_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.cluster.coordination.granted_fences.CACHED_FENCES_MAX", 2)
-    asked: list[bytes] = []
+    read_keys: list[bytes] = []
 
     async def read(request: ReadRequest) -> ReadOutcome:
-        asked.append(request.key)
+        read_keys.append(request.key)
         record = Record(1, 1, False, encode(LockState(5, recent=(5,))))
         return ReadOk(record, 2, ("n0", "n1"))
 
     granted = GrantedFences(read, lambda: 2)
     for lock in ("a", "b", "a", "c", "a", "b"):
         assert await granted.check(FencingToken(lock, 5), 1.0) is None
-    assert asked == [lock_key(lock) for lock in ("a", "b", "c", "b")]
+    assert read_keys == [lock_key(lock) for lock in ("a", "b", "c", "b")]
 
 
-async def test_a_number_between_two_grants_is_no_fence() -> None:
+async def test_number_between_two_granted_fences_is_invalid() -> None:
     cluster = await form_cluster()
     state = LockState(9, recent=(3, 7, 9))
     await cluster.put(0, lock_key("lock"), encode(state), needed=3)
@@ -273,23 +254,23 @@ async def test_a_number_between_two_grants_is_no_fence() -> None:
         assert isinstance(await cluster.put(0, KEY, b"x", fence=FencingToken("lock", number)), WriteOk)
 
 
-# -- replicas come to agree on fences ------------------------------------------------------------------------------
+# -- Anti-entropy ------------------------------------------------------------------------------------------------------
 
 
-async def plant(cluster: Cluster, record: Record, node_ids: list[int]) -> None:
+async def accept_on(cluster: Cluster, record: Record, node_ids: list[int]) -> None:
     for node_id in node_ids:
-        await cluster.ask(node_id, Accept(KEY, record, NONE))
+        await cluster.send(node_id, Accept(KEY, record, NONE))
 
 
-async def unequal(cluster: Cluster, *, weak: bool = True, value: bytes | None = b"new") -> None:
-    """One ballot everywhere; n0 bears one lock's fence, n1 another's, n2 both of lower numbers."""
-    tick = cluster.nodes[0].ballots.next_ballot
-    for node_id, known in enumerate(({"lock": 7}, {"other": 3}, {"lock": 5, "other": 1})):
-        await plant(cluster, Record(ballot := tick(), ballot, False, b"old", fences=known), [node_id])
-    await plant(cluster, Record(ballot := tick(), ballot, weak, value), [0, 1, 2])
-    assert fences(cluster) == [{"lock": 7}, {"other": 3}, {"lock": 5, "other": 1}]
-    assert len({record.ballot for record in held(cluster) if record is not None}) == 1
-    assert_trees_are_right(cluster)
+async def store_unequal_fences(cluster: Cluster, *, weak: bool = True, value: bytes | None = b"new") -> None:
+    """Store one record under the same ballot on all replicas, with different fencing tokens on each."""
+    next_ballot = cluster.nodes[0].ballots.next_ballot
+    for node_id, tokens in enumerate(({"lock": 7}, {"other": 3}, {"lock": 5, "other": 1})):
+        await accept_on(cluster, Record(ballot := next_ballot(), ballot, False, b"old", fences=tokens), [node_id])
+    await accept_on(cluster, Record(ballot := next_ballot(), ballot, weak, value), [0, 1, 2])
+    assert fences_on_disk(cluster) == [{"lock": 7}, {"other": 3}, {"lock": 5, "other": 1}]
+    assert len({record.ballot for record in records_on_disk(cluster) if record is not None}) == 1
+    assert_hash_trees_match_rows(*cluster.nodes)
 
 
 def roots(cluster: Cluster) -> set[int]:
@@ -299,162 +280,158 @@ def roots(cluster: Cluster) -> set[int]:
 
 @pytest.mark.parametrize("weak", [False, True])
 @pytest.mark.parametrize("value", [b"new", None])
-async def test_anti_entropy_joins_fences_of_one_ballot(weak: bool, value: bytes | None) -> None:
+async def test_anti_entropy_merges_the_fences_of_records_with_the_same_ballot(weak: bool, value: bytes | None) -> None:
     cluster = await form_cluster(anti_entropy_interval_s=INTERVAL_S)
-    await unequal(cluster, weak=weak, value=value)
+    await store_unequal_fences(cluster, weak=weak, value=value)
     assert len(roots(cluster)) == 3
-    ballot = held(cluster)[0].ballot  # type: ignore[union-attr]
+    ballot = records_on_disk(cluster)[0].ballot  # type: ignore[union-attr]
     await until(lambda: len(roots(cluster)) == 1, 30)
-    assert fences(cluster) == [{"lock": 7, "other": 3}] * 3
-    assert {(record.ballot, record.weak, record.value) for record in held(cluster) if record} == {(ballot, weak, value)}
-    assert_trees_are_right(cluster)
-    moved = [node.anti_entropy.stats.totals.keys_differed for node in cluster.nodes]
+    assert fences_on_disk(cluster) == [{"lock": 7, "other": 3}] * 3
+    assert {(record.ballot, record.weak, record.value) for record in records_on_disk(cluster) if record} == {
+        (ballot, weak, value)
+    }
+    assert_hash_trees_match_rows(*cluster.nodes)
+    differed = [node.anti_entropy.stats.totals.keys_differed for node in cluster.nodes]
     await asyncio.sleep(5 * INTERVAL_S)
-    assert [node.anti_entropy.stats.totals.keys_differed for node in cluster.nodes] == moved
+    assert [node.anti_entropy.stats.totals.keys_differed for node in cluster.nodes] == differed
 
 
-async def test_anti_entropy_joins_fences_past_a_promise() -> None:
-    """They come under a ballot that is there already, and no promise stands in their way."""
+async def test_anti_entropy_merges_fences_despite_a_higher_promise() -> None:
+    """The fencing tokens arrive under a ballot that is already accepted, so no promise blocks them."""
     cluster = await form_cluster(anti_entropy_interval_s=INTERVAL_S)
-    await unequal(cluster)
+    await store_unequal_fences(cluster)
     for node_id in range(3):
-        await cluster.ask(node_id, Prepare(KEY, cluster.nodes[node_id].ballots.next_ballot()))
+        await cluster.send(node_id, Prepare(KEY, cluster.nodes[node_id].ballots.next_ballot()))
     await until(lambda: len(roots(cluster)) == 1, 30)
-    assert fences(cluster) == [{"lock": 7, "other": 3}] * 3
+    assert fences_on_disk(cluster) == [{"lock": 7, "other": 3}] * 3
 
 
-async def test_a_newer_record_is_given_the_fences_of_the_older_one_and_gives_its_own() -> None:
+async def test_anti_entropy_merges_the_fences_of_older_and_newer_records() -> None:
     cluster = await form_cluster(anti_entropy_interval_s=INTERVAL_S)
-    tick = cluster.nodes[0].ballots.next_ballot
-    await plant(cluster, Record(ballot := tick(), ballot, False, b"old", fences={"lock": 7}), [0, 1])
-    await plant(cluster, Record(ballot := tick(), ballot, False, b"new", fences={"other": 3}), [2])
+    next_ballot = cluster.nodes[0].ballots.next_ballot
+    await accept_on(cluster, Record(ballot := next_ballot(), ballot, False, b"old", fences={"lock": 7}), [0, 1])
+    await accept_on(cluster, Record(ballot := next_ballot(), ballot, False, b"new", fences={"other": 3}), [2])
     await until(lambda: len(roots(cluster)) == 1, 30)
     assert cluster.values_on_disk(KEY) == [b"new"] * 3
-    assert fences(cluster) == [{"lock": 7, "other": 3}] * 3
+    assert fences_on_disk(cluster) == [{"lock": 7, "other": 3}] * 3
 
 
-async def test_a_fenced_tombstone_that_somebody_lacks_is_sent_though_a_floor_covers_it() -> None:
+async def test_anti_entropy_sends_a_fenced_tombstone_below_the_gc_watermark() -> None:
     cluster = await form_cluster(anti_entropy_interval_s=INTERVAL_S)
     ballot = cluster.nodes[0].ballots.next_ballot()
-    await plant(cluster, Record(ballot, ballot, False, None, fences={"lock": 7}), [0, 1])
-    floor = cluster.nodes[0].ballots.next_ballot()
+    await accept_on(cluster, Record(ballot, ballot, False, None, fences={"lock": 7}), [0, 1])
+    watermark = cluster.nodes[0].ballots.next_ballot()
     for node in cluster.nodes:
-        node.replica.partitions.raise_watermark(node.trees.partition_of(KEY), floor)
-    await until(lambda: fences(cluster) == [{"lock": 7}] * 3, 60)
+        node.replica.partitions.raise_watermark(node.trees.partition_of(KEY), watermark)
+    await until(lambda: fences_on_disk(cluster) == [{"lock": 7}] * 3, 60)
     await until(lambda: len(roots(cluster)) == 1, 30)
 
 
-# -- recovery ------------------------------------------------------------------------------------------------------
+# -- Recovery ----------------------------------------------------------------------------------------------------------
 
 
-async def recovered(node: Node) -> None:
-    await until(lambda: not node.health.flags & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING))
-
-
-async def missed_by(cluster: Cluster, node_id: int) -> None:
-    """A fenced write that this replica missed, and then a weak one that all of them have."""
+async def miss_fenced_write(cluster: Cluster, node_id: int) -> None:
+    """Make a replica miss a fenced write, and then store a newer weak write on all replicas."""
     cluster.network.cut_off(node_id)
-    at = (node_id + 1) % 3
-    assert isinstance(await cluster.put(at, KEY, b"mine", fence=MINE), WriteOk)
+    via = (node_id + 1) % 3
+    assert isinstance(await cluster.put(via, KEY, b"mine", fence=CURRENT), WriteOk)
     cluster.network.rejoin(node_id)
     highest = max(node.ballots.highest for node in cluster.nodes)
-    ballot = cluster.nodes[at].ballots.next_ballot(highest)
-    await plant(cluster, Record(ballot, ballot, True, b"weak"), [0, 1, 2])
-    assert [known is None for known in fences(cluster)] == [number == node_id for number in range(3)]
-    assert isinstance(await cluster.put(at, b"another key", b"heard by all", needed=3), WriteOk)
+    ballot = cluster.nodes[via].ballots.next_ballot(highest)
+    await accept_on(cluster, Record(ballot, ballot, True, b"weak"), [0, 1, 2])
+    assert [tokens is None for tokens in fences_on_disk(cluster)] == [number == node_id for number in range(3)]
+    assert isinstance(await cluster.put(via, b"another key", b"heard by all", needed=3), WriteOk)
 
 
 @pytest.mark.parametrize("missed", [0, 1, 2])
-@pytest.mark.parametrize("forgets", [0, 1, 2])
+@pytest.mark.parametrize("loses_state", [0, 1, 2])
 @pytest.mark.parametrize("is_older", [False, True])
-async def test_recovery_loses_no_fence(missed: int, forgets: int, is_older: bool) -> None:
-    """The two that have not forgotten hold one ballot, and only one of them may bear the fence."""
-    cluster = await form()
-    folder = None
+async def test_recovery_loses_no_fence(missed: int, loses_state: int, is_older: bool) -> None:
+    """The two intact replicas hold the same ballot, and possibly only one of them has the fencing token."""
+    cluster = await with_granted_fences()
+    directory = None
     if is_older:
-        folder = deepcopy(cluster.nodes[forgets].engine.directory)
-        folder.in_use = False
-    await missed_by(cluster, missed)
-    await cluster.end(forgets)
-    node = await cluster.begin(forgets, folder)
+        directory = copy_directory(cluster.nodes[loses_state])
+    await miss_fenced_write(cluster, missed)
+    await cluster.kill(loses_state)
+    node = await cluster.start_node(loses_state, directory)
     await until(lambda: node.health.flags & HealthFlag.RECOVERING)
-    await recovered(node)
-    if missed != forgets:
-        other = 3 - missed - forgets
-        await cluster.end(other)  # the last one that was told of it first-hand
-    assert is_refused(await cluster.put(forgets, KEY, b"late", fence=STALE))
-    assert fences(cluster)[forgets] == {"lock": 7}
+    await wait_until_recovered(node)
+    if missed != loses_state:
+        other = 3 - missed - loses_state
+        await cluster.kill(other)  # This is the last replica that received the fenced write.
+    assert is_fenced_off(await cluster.put(loses_state, KEY, b"late", fence=STALE))
+    assert fences_on_disk(cluster)[loses_state] == {"lock": 7}
 
 
-async def test_an_older_folder_keeps_the_fences_that_only_it_was_told_of() -> None:
-    cluster = await form(anti_entropy=True)
+async def test_recovery_keeps_a_fence_that_only_the_old_data_directory_has() -> None:
+    cluster = await with_granted_fences(anti_entropy=True)
     await cluster.put(0, KEY, b"old", needed=3)
-    record = held(cluster)[0]
+    record = records_on_disk(cluster)[0]
     assert record is not None
-    await plant(cluster, record.with_fences({"lock": 7}), [2])
-    folder = deepcopy(cluster.nodes[2].engine.directory)
-    folder.in_use = False
+    await accept_on(cluster, record.with_fences({"lock": 7}), [2])
+    directory = copy_directory(cluster.nodes[2])
     await cluster.put(0, b"another key", b"x", needed=3)
-    await cluster.end(2)
-    await recovered(await cluster.begin(2, folder))
-    await until(lambda: fences(cluster) == [{"lock": 7}] * 3, 30)
-    assert_trees_are_right(cluster)
+    await cluster.kill(2)
+    await wait_until_recovered(await cluster.start_node(2, directory))
+    await until(lambda: fences_on_disk(cluster) == [{"lock": 7}] * 3, 30)
+    assert_hash_trees_match_rows(*cluster.nodes)
 
 
-@pytest.mark.parametrize("damaged", [0, 1, 2])
-async def test_a_damaged_record_comes_back_with_all_fences(damaged: int) -> None:
+@pytest.mark.parametrize("corrupt", [0, 1, 2])
+async def test_corrupt_record_is_restored_with_the_fences_of_both_peers(corrupt: int) -> None:
     cluster = await form_cluster()
-    await unequal(cluster)
-    node = cluster.nodes[damaged]
+    await store_unequal_fences(cluster)
+    node = cluster.nodes[corrupt]
     row = node.engine.directory.number_of(KEY)
     node.engine.corrupt_row(KEY, "its checksum is wrong")
     await node.state_loss.quarantine.handle_corrupt_rows([CorruptRow(row, KEY, "its checksum is wrong")])
     await until(lambda: KEY not in node.replica.states.corrupt and KEY in node.engine.directory.states)
-    of_the_others = ({"lock": 5, "other": 3}, {"lock": 7, "other": 1}, {"lock": 7, "other": 3})
-    assert fences(cluster)[damaged] == of_the_others[damaged]
-    await asyncio.sleep(1)  # its leaf is summed up anew
-    assert_trees_are_right(cluster)
+    fences_of_peers = ({"lock": 5, "other": 3}, {"lock": 7, "other": 1}, {"lock": 7, "other": 3})
+    assert fences_on_disk(cluster)[corrupt] == fences_of_peers[corrupt]
+    await asyncio.sleep(1)  # The leaf sum is recomputed meanwhile.
+    assert_hash_trees_match_rows(*cluster.nodes)
 
 
-# -- leaves --------------------------------------------------------------------------------------------------------
+# -- Hash trees --------------------------------------------------------------------------------------------------------
 
 
-async def test_leaves_that_are_summed_up_anew_have_the_fences_in_them() -> None:
+async def test_rebuilt_leaf_sum_includes_the_fences() -> None:
     cluster = await form_cluster()
-    await unequal(cluster)
+    await store_unequal_fences(cluster)
     node = cluster.nodes[0]
     leaf = node.trees.leaf_of(KEY)
     node.trees.set_sum(leaf, 4711)
     await node.replica.restorer.rebuild_leaf(leaf)
-    assert_trees_are_right(cluster)
+    assert_hash_trees_match_rows(*cluster.nodes)
     sums = {leaf: total for leaf, total in node.engine.directory.leaves.items() if total}
     assert await node.trees.rebuild(node.engine) == sums
 
 
-# -- what applications don't see -----------------------------------------------------------------------------------
+# -- Internal keys -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("level", list(Level))
-async def test_listings_begin_behind_what_is_the_stores_own(level: Level) -> None:
-    cluster = await form()
-    await grant(cluster, "\U0010ffff", 3)
+async def test_listing_omits_internal_keys_unless_the_prefix_selects_them(level: Level) -> None:
+    cluster = await with_granted_fences()
+    await store_granted_fences(cluster, "\U0010ffff", 3)
     assert lock_key("\U0010ffff") < AFTER_INTERNAL_KEYS < b"\x01"
     for key in (b"\x01", KEY, b"\xf4\x8f"):
         await cluster.put(0, key, b"x", needed=3)
-    for at in range(3):
-        page = await cluster.page(at, b"", level=level)
+    for via in range(3):
+        page = await cluster.page(via, b"", level=level)
         assert isinstance(page, ListOk)
         assert [entry.key for entry in page.entries] == [b"\x01", KEY, b"\xf4\x8f"]
-        own = await cluster.page(at, b"\0lock/", level=level)
-        assert isinstance(own, ListOk)
-        assert [entry.key for entry in own.entries] == [lock_key("lock"), lock_key("\U0010ffff")]
+        internal = await cluster.page(via, b"\0lock/", level=level)
+        assert isinstance(internal, ListOk)
+        assert [entry.key for entry in internal.entries] == [lock_key("lock"), lock_key("\U0010ffff")]
 
 
-async def test_the_stores_own_keys_are_listed_in_pages() -> None:
+async def test_internal_keys_are_listed_in_pages() -> None:
     cluster = await form_cluster()
     names = [f"name{number:03}" for number in range(25)]
     for name in names:
-        await grant(cluster, name, 1)
+        await store_granted_fences(cluster, name, 1)
     found: list[bytes] = []
     after: bytes | None = None
     while True:
@@ -468,16 +445,16 @@ async def test_the_stores_own_keys_are_listed_in_pages() -> None:
     assert found == [lock_key(name) for name in names]
 
 
-async def test_a_number_that_is_too_low_for_the_key_is_fenced_whoever_made_it_up() -> None:
+async def test_ungranted_fence_below_the_current_fence_is_a_conflict() -> None:
     cluster = await form_cluster()
-    granted = await Locker(cluster, "holder").acquire(0, "lock")
+    granted = await LockClient(cluster, "holder").acquire(0, "lock")
     assert isinstance(granted, LockGranted)
     majority = cluster.topology.majority
 
     def write(number: int) -> WriteRequest:
         return WriteRequest(b"key", b"v", "", Level.STRONG, majority, 5.0, fence=FencingToken("lock", number))
 
-    assert isinstance(await cluster.nodes[1].write(write(granted.fence - 1)), InvalidFence)  # the key has seen none yet
+    assert isinstance(await cluster.nodes[1].write(write(granted.fence - 1)), InvalidFence)  # The key has no fence yet.
     written = await cluster.nodes[1].write(write(granted.fence))
     assert isinstance(written, WriteOk)
     for node_id in range(3):

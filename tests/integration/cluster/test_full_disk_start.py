@@ -1,4 +1,4 @@
-"""A node that starts with no room for a single commit: it can't vote, but it reads, and is read."""
+"""Tests a node that starts with no disk space for a single commit. The node cannot vote, but it serves reads."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from tests.support.in_process_cluster import Cluster, Node, form_cluster, until
 from tests.support.memory_engine import MemoryDirectory
 
 KEY = b"key"
-A_WHILE_S = 3.0
+WAIT_S = 3.0
 
 
-async def started_without_room() -> tuple[Cluster, Node, MemoryDirectory]:
-    """n2 has started on its own folder, and nothing that it writes finds room."""
+async def start_with_full_disk() -> tuple[Cluster, Node, MemoryDirectory]:
+    """Restart node 2 on its data directory with no free disk space."""
     cluster = await form_cluster()
     assert isinstance(await cluster.put(0, KEY, b"value", needed=3), WriteOk)
-    folder = await cluster.end(2)
-    folder.bytes_free = -1
-    node = await cluster.begin(2, folder)
-    await asyncio.sleep(A_WHILE_S)
+    directory = await cluster.kill(2)
+    directory.bytes_free = -1
+    node = await cluster.start_node(2, directory)
+    await asyncio.sleep(WAIT_S)
     assert node.commits.blocked_by is not None
-    return cluster, node, folder
+    return cluster, node, directory
 
 
 @pytest.mark.parametrize("level", list(Level))
-async def test_it_is_read_through(level: Level) -> None:
-    cluster, _, _ = await started_without_room()
+async def test_node_started_with_a_full_disk_serves_reads_and_rejects_writes(level: Level) -> None:
+    cluster, _, _ = await start_with_full_disk()
     read = await cluster.get(2, KEY, level=level)
     assert isinstance(read, ReadOk)
     assert read.record is not None
@@ -43,41 +43,41 @@ async def test_it_is_read_through(level: Level) -> None:
     assert isinstance(await cluster.put(2, KEY, b"more"), NoDiskSpace)
 
 
-async def test_it_is_half_of_a_reading_majority_and_no_half_of_a_writing_one() -> None:
-    cluster, node, folder = await started_without_room()
+async def test_node_started_with_a_full_disk_counts_for_read_quorums_only() -> None:
+    cluster, node, directory = await start_with_full_disk()
     assert node.health.flags == HealthFlag.READ_ONLY | HealthFlag.STUCK
     cluster.network.cut_off(0)
-    for at in (1, 2):
-        read = await cluster.get(at, KEY)
+    for via in (1, 2):
+        read = await cluster.get(via, KEY)
         assert isinstance(read, ReadOk)
         assert read.replicas == ("n1", "n2")
-    assert isinstance(await cluster.ask(2, Prepare(KEY, cluster.nodes[1].ballots.next_ballot())), Unhealthy)
+    assert isinstance(await cluster.send(2, Prepare(KEY, cluster.nodes[1].ballots.next_ballot())), Unhealthy)
     assert isinstance(await cluster.put(1, KEY, b"more"), ReplicasUnavailable)
     cluster.network.rejoin(0)
-    sequence = folder.commit_sequence
-    folder.bytes_free = 1 << 40
+    sequence = directory.commit_sequence
+    directory.bytes_free = 1 << 40
     await until(lambda: not node.health.flags)
-    assert folder.commit_sequence > sequence
-    assert folder.metadata[UNVERIFIED_FROM] == b""
-    await asyncio.sleep(A_WHILE_S)
+    assert directory.commit_sequence > sequence
+    assert directory.metadata[UNVERIFIED_FROM] == b""
+    await asyncio.sleep(WAIT_S)
     assert isinstance(await cluster.put(2, KEY, b"more", needed=3), WriteOk)
-    await cluster.end(2)
-    again = await cluster.begin(2, folder)
+    await cluster.kill(2)
+    again = await cluster.start_node(2, directory)
     await until(lambda: not again.health.flags)
-    assert not again.state_loss.recovery.progress.partitions_done, "nothing was lost"
+    assert not again.state_loss.recovery.progress.partitions_done, "the node must not need recovery"
 
 
-async def test_it_answers_nothing_before_its_memory_is_known_to_be_whole() -> None:
+async def test_node_started_with_a_full_disk_serves_nothing_until_its_startup_check_passes() -> None:
     cluster = await form_cluster()
     assert isinstance(await cluster.put(0, KEY, b"value", needed=3), WriteOk)
-    folder = await cluster.end(2)
-    folder.bytes_free = -1
+    directory = await cluster.kill(2)
+    directory.bytes_free = -1
     for node_id in (0, 1):
         cluster.network.cut_off(node_id)
-    node = await cluster.begin(2, folder)
-    await asyncio.sleep(A_WHILE_S)
+    node = await cluster.start_node(2, directory)
+    await asyncio.sleep(WAIT_S)
     assert node.health.flags & HealthFlag.UNVERIFIED
-    assert isinstance(await cluster.ask(2, ReadRecord(KEY, value=True)), Unhealthy)
+    assert isinstance(await cluster.send(2, ReadRecord(KEY, value=True)), Unhealthy)
     cluster.network.rejoin(0)
     await until(lambda: not node.health.flags & HealthFlag.UNVERIFIED)
-    assert isinstance(await cluster.ask(2, ReadRecord(KEY, value=True)), RecordReply)
+    assert isinstance(await cluster.send(2, ReadRecord(KEY, value=True)), RecordReply)

@@ -1,4 +1,4 @@
-"""The hash trees: kept up with each write, the same on disk, and summed up anew from the rows when those are lost."""
+"""Tests that the hash trees follow every write, match their copy on disk, and can be rebuilt from the rows."""
 
 from __future__ import annotations
 
@@ -25,29 +25,29 @@ keys = st.binary(min_size=1, max_size=8)
 ballots = st.integers(1, 1 << 60)
 
 
-def sums(trees: HashTrees) -> list[tuple[int, list[int]]]:
+def all_sums(trees: HashTrees) -> list[tuple[int, list[int]]]:
     return [(trees.root(partition), trees.leaf_sums(partition)) for partition in range(PARTITIONS)]
 
 
 @given(history=st.lists(st.tuples(keys, ballots | st.just(NONE)), max_size=40))
-def test_the_sums_depend_on_what_is_held_and_not_on_how_it_came(history: list[tuple[bytes, int]]) -> None:
+def test_sums_depend_on_the_records_and_not_on_their_history(history: list[tuple[bytes, int]]) -> None:
     trees = HashTrees(PARTITIONS, {})
     held = dict[bytes, int]()
     on_disk = dict[int, int]()
     for key, ballot in history:
         leaf, total = change(trees, key, held.get(key, NONE), ballot)
-        first, behind = trees.leaf_bounds(leaf)
-        assert first <= hash_of(key) < behind
+        first, end = trees.leaf_bounds(leaf)
+        assert first <= hash_of(key) < end
         assert leaf // LEAVES == trees.partition_of(key)
         held[key] = ballot
         on_disk[leaf] = total
     directly = HashTrees(PARTITIONS, {})
     for key in sorted(held):
         change(directly, key, NONE, held[key])
-    assert sums(trees) == sums(directly) == sums(HashTrees(PARTITIONS, on_disk))
+    assert all_sums(trees) == all_sums(directly) == all_sums(HashTrees(PARTITIONS, on_disk))
 
 
-def test_other_ballots_and_other_keys_have_other_sums() -> None:
+def test_different_keys_or_ballots_give_different_sums() -> None:
     seen = set()
     for held in ({b"a": 1}, {b"a": 2}, {b"b": 1}, {b"a": 1, b"b": 1}, {b"a": 1, b"b": 2}, {}):
         trees = HashTrees(1, {})
@@ -57,8 +57,8 @@ def test_other_ballots_and_other_keys_have_other_sums() -> None:
     assert len(seen) == 6
 
 
-def test_two_keys_of_a_leaf_that_swap_their_ballots_don_t_hide_each_other() -> None:
-    """A sum forgets the order; what is summed must not."""
+def test_swapping_the_ballots_of_two_keys_in_a_leaf_changes_the_sum() -> None:
+    """A sum ignores order, so each digest must bind the key to its ballot."""
     trees = HashTrees(1, {})
     first = b"0"
     second = next(key for number in range(1, 10_000) if trees.leaf_of(key := b"%d" % number) == trees.leaf_of(first))
@@ -71,33 +71,33 @@ def test_two_keys_of_a_leaf_that_swap_their_ballots_don_t_hide_each_other() -> N
 
 
 @pytest.mark.parametrize("partitions", [1, 7, 64])
-def test_leaves_and_partitions_cut_the_key_space_without_a_gap(partitions: int) -> None:
+def test_leaves_and_partitions_cover_the_key_space_without_gaps(partitions: int) -> None:
     trees = HashTrees(partitions, {})
-    behind = 0
+    end = 0
     for partition in range(partitions):
-        assert trees.partition_bounds(partition)[0] == behind
+        assert trees.partition_bounds(partition)[0] == end
         for leaf in trees.leaves_of(partition):
-            assert trees.leaf_bounds(leaf)[0] == behind
-            behind = trees.leaf_bounds(leaf)[1]
-        assert trees.partition_bounds(partition)[1] == behind
-    assert behind == 1 << HASH_BITS
+            assert trees.leaf_bounds(leaf)[0] == end
+            end = trees.leaf_bounds(leaf)[1]
+        assert trees.partition_bounds(partition)[1] == end
+    assert end == 1 << HASH_BITS
 
 
-def test_a_leaf_that_is_put_right_puts_its_partition_right() -> None:
+def test_correcting_a_leaf_sum_corrects_the_partition_root() -> None:
     trees = HashTrees(PARTITIONS, {})
-    right = HashTrees(PARTITIONS, {})
+    correct = HashTrees(PARTITIONS, {})
     for number in range(1, 200):
-        for tree in (trees, right):
+        for tree in (trees, correct):
             change(tree, b"%d" % number, NONE, number)
     leaf = trees.leaf_of(b"7")
     trees.set_sum(leaf, 12345)
-    assert sums(trees) != sums(right)
-    total = right.sum_of(leaf)
+    assert all_sums(trees) != all_sums(correct)
+    total = correct.sum_of(leaf)
     assert trees.set_sum(leaf, total + (1 << 64)) == (leaf, total)
-    assert sums(trees) == sums(right)
+    assert all_sums(trees) == all_sums(correct)
 
 
-def test_numbers_packed_are_numbers_unpacked() -> None:
+def test_pack_and_unpack_round_trip() -> None:
     numbers = [0, 1, (1 << 64) - 1, 1 << 63]
     assert unpack(pack(numbers)) == numbers
     assert len(pack(numbers)) == 8 * len(numbers)
@@ -105,55 +105,55 @@ def test_numbers_packed_are_numbers_unpacked() -> None:
         unpack(b"1234567")
 
 
-async def test_rebuilding_goes_through_all_rows_and_forgets_what_was_there(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rebuild_reads_all_rows_and_replaces_the_old_sums(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = MemoryEngine()
     await engine.open()
     states = {b"%d" % number: ReplicaState(9, Record(number + 1, 1, False, None)) for number in range(100)}
     await engine.write(StorageBatch(states | {b"only a promise": ReplicaState(5)}))
-    right = HashTrees(PARTITIONS, {})
+    correct = HashTrees(PARTITIONS, {})
     wrong = HashTrees(PARTITIONS, {3: 7})
     for key, state in states.items():
-        change(right, key, NONE, state.ballot)
+        change(correct, key, NONE, state.ballot)
     monkeypatch.setattr(hash_trees, "ROWS_PER_PAGE", 7)
     rebuilt = await wrong.rebuild(engine)
-    assert sums(wrong) == sums(right) == sums(HashTrees(PARTITIONS, rebuilt))
+    assert all_sums(wrong) == all_sums(correct) == all_sums(HashTrees(PARTITIONS, rebuilt))
     assert 0 not in rebuilt.values()
 
 
-def assert_sound(cluster: Cluster) -> None:
-    """On each node the sums in memory and on disk are those of the rows on disk."""
+def assert_sums_match_rows(cluster: Cluster) -> None:
+    """Check on each node that the leaf sums in memory and on disk match the rows on disk."""
     for node in cluster.nodes:
-        folder = node.engine.directory
+        directory = node.engine.directory
         rows = HashTrees(cluster.topology.partitions, {})
-        for key, state in folder.states.items():
+        for key, state in directory.states.items():
             change(rows, key, NONE, state.ballot)
-        disk = HashTrees(cluster.topology.partitions, folder.leaves)
+        disk = HashTrees(cluster.topology.partitions, directory.leaves)
         for partition in range(cluster.topology.partitions):
             assert node.trees.leaf_sums(partition) == rows.leaf_sums(partition) == disk.leaf_sums(partition)
             assert node.trees.root(partition) == rows.root(partition) == disk.root(partition)
 
 
-async def test_every_write_at_every_level_keeps_the_sums_up() -> None:
+async def test_writes_at_every_consistency_level_update_the_sums() -> None:
     cluster = await form_cluster()
     for number in range(60):
         level = (Level.STRONG, Level.WEAK, Level.EVENTUAL)[number % 3]
         await cluster.put(number % 3, b"%d" % (number % 17), b"v%d" % number, level=level)
-    await cluster.leave_unsettled(2, b"5", b"unsettled")
+    await cluster.accept_on_one_replica(2, b"5", b"unsettled")
     await asyncio.sleep(30)
-    assert_sound(cluster)
+    assert_sums_match_rows(cluster)
     assert any(node.trees.root(partition) for node in cluster.nodes for partition in range(8))
 
 
-async def test_a_node_whose_trees_are_lost_sums_them_up_before_it_serves() -> None:
+async def test_node_rebuilds_corrupt_hash_trees_before_it_serves_requests() -> None:
     cluster = await form_cluster()
     for number in range(40):
         await cluster.put(0, b"%d" % number, b"v")
     await asyncio.sleep(5)
-    folder = await cluster.end(1)
-    folder.leaves = {3: 3}
-    folder.leaves_are_corrupt = True
-    await cluster.begin(1, folder)
-    assert not folder.leaves_are_corrupt, "on disk before it is asked anything"
+    directory = await cluster.kill(1)
+    directory.leaves = {3: 3}
+    directory.leaves_are_corrupt = True
+    await cluster.start_node(1, directory)
+    assert not directory.leaves_are_corrupt, "the sums must be on disk before the first request"
     await cluster.put(1, b"5", b"again")
     await asyncio.sleep(30)
-    assert_sound(cluster)
+    assert_sums_match_rows(cluster)

@@ -1,4 +1,4 @@
-"""The peer link over real sockets: strangers, frames that are too long, callbacks that fail."""
+"""Tests the peer link over real sockets: authentication, frame limits, failing callbacks and discovery."""
 
 from __future__ import annotations
 
@@ -65,8 +65,8 @@ from kvstore.storage.record import Record
 
 SECRET = b"a secret that both of them know"
 HOST = "127.0.0.1"
-PATIENCE_S = 10.0
-"""For what takes milliseconds."""
+TIMEOUT_S = 10.0
+"""A generous limit for events that normally take milliseconds."""
 TOPOLOGY = initial_topology("c", {"a": (HOST, 1), "b": (HOST, 2)}, {}, 2, 4)
 READ = ReadRecord(b"key", value=True)
 
@@ -76,30 +76,30 @@ def _identity(name: str) -> NodeIdentity:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110  # of an object that knows of no event
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition():  # noqa: ASYNC110  # The polled objects offer no event to wait for.
             await asyncio.sleep(0.005)
 
 
-class Ends:
-    """Node `a` listens, node `b` dials it."""
+class LinkedPair:
+    """The two ends of a link. Node `a` listens and node `b` dials it."""
 
     def __init__(self) -> None:
         self.tasks = Tasks()
         self.topology = TOPOLOGY
         self.requests: list[tuple[PeerRequest, Respond, int]] = []
         self.downs: list[int] = []
-        self.refused: dict[str, str] = {}
-        """Reasons to refuse a peer, by its name."""
-        self.mark = (7, 100)
-        """Boot and commit sequence of `a`."""
-        self.heard: list[object] = []
-        """The marks of the frames of replies that came, and between them what the test adds."""
+        self.rejections: dict[str, str] = {}
+        """The reason to reject a peer's writes, by peer name."""
+        self.commit_position = (7, 100)
+        """The boot id and commit sequence number of node `a`."""
+        self.events: list[object] = []
+        """The commit position of each reply frame that arrived, and anything that the test appends in between."""
         self.on_request: OnRequest = lambda request, _, respond, token: self.requests.append((request, respond, token))
-        self.listener = PeerListener(self._home("a", lambda: TOPOLOGY), lambda _, __, decided: decided(None))
+        self.listener = PeerListener(self._local_node("a", lambda: TOPOLOGY), lambda _, __, decided: decided(None))
         self._servers: list[asyncio.Server] = []
 
-    def _home(self, name: str, topology: Callable[[], Topology]) -> LocalNode:
+    def _local_node(self, name: str, topology: Callable[[], Topology]) -> LocalNode:
         return LocalNode(
             identity=lambda: _identity(name),
             secret=SECRET,
@@ -107,10 +107,10 @@ class Ends:
             random=Random(name),
             topology=topology,
             check_peer=lambda _, __: None,
-            on_request=lambda *asked: self.on_request(*asked),  # noqa: PLW0108 - tests put another one there
-            rejection_reason=self.refused.get,
-            commit_position=lambda: self.mark,
-            on_replies=lambda *told: self.heard.append(told),
+            on_request=lambda *args: self.on_request(*args),  # noqa: PLW0108 - Tests replace self.on_request.
+            rejection_reason=self.rejections.get,
+            commit_position=lambda: self.commit_position,
+            on_replies=lambda *position: self.events.append(position),
         )
 
     async def listen(self) -> int:
@@ -121,7 +121,7 @@ class Ends:
     def dial(self, port: int, host: str = HOST) -> PeerDialler:
         dialler = PeerDialler(
             Member("a", 0, host, port),
-            self._home("b", lambda: self.topology),
+            self._local_node("b", lambda: self.topology),
             on_heard=lambda _: None,
             on_up=lambda _, __: None,
             on_down=self.downs.append,
@@ -134,8 +134,10 @@ class Ends:
         await until(lambda: dialler.is_up)
         return dialler
 
-    async def stranger(self, serve: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]) -> int:
-        """Somebody else listens where node `a` is expected."""
+    async def start_fake_peer(
+        self, serve: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+    ) -> int:
+        """Start a server that stands in for node `a`, and return its port."""
         server = await asyncio.start_server(serve, HOST, 0)
         self._servers.append(server)
         return int(server.sockets[0].getsockname()[1])
@@ -148,52 +150,52 @@ class Ends:
 
 
 @pytest.fixture
-async def ends() -> AsyncIterator[Ends]:
-    both = Ends()
-    yield both
-    await both.close()
+async def pair() -> AsyncIterator[LinkedPair]:
+    pair = LinkedPair()
+    yield pair
+    await pair.close()
 
 
-async def test_a_listener_that_proves_nothing_is_not_believed(ends: Ends) -> None:
-    """Whoever held a peer's address could say Ready at once: it was sent records and its answers were counted."""
-    heard: list[bytes] = []
+async def test_listener_that_skips_authentication_is_not_trusted(pair: LinkedPair) -> None:
+    """A listener that only sends HandshakeReady must not receive records, and its replies must not count."""
+    received: list[bytes] = []
 
-    async def say_ready(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def send_ready(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readexactly(LENGTH_BYTES)
         _write_frame(writer, encode_handshake(HandshakeReady()))
         _write_frame(writer, encode(ReplyFrame(1, [(number, Accepted(True)) for number in range(9)])))
-        heard.append(await reader.read())
+        received.append(await reader.read())
         writer.close()
 
-    dialler = ends.dial(await ends.stranger(say_ready))
-    answers: list[PeerResult] = []
-    async with asyncio.timeout(PATIENCE_S):
-        while len(heard) < 2:
+    dialler = pair.dial(await pair.start_fake_peer(send_ready))
+    replies: list[PeerResult] = []
+    async with asyncio.timeout(TIMEOUT_S):
+        while len(received) < 2:
             assert not dialler.is_up
-            dialler.send(Accept(b"key", Record(5, 5, False, b"private"), 0), lambda _, answer: answers.append(answer))
+            dialler.send(Accept(b"key", Record(5, 5, False, b"private"), 0), lambda _, reply: replies.append(reply))
             await asyncio.sleep(0.005)
-    assert all(b"private" not in said for said in heard)
-    assert set(answers) == {NoReply(sent=False)}
+    assert all(b"private" not in data for data in received)
+    assert set(replies) == {NoReply(sent=False)}
 
 
-async def test_a_peer_that_is_refused_is_heard_and_may_read(ends: Ends) -> None:
-    """In one frame: what would change something is answered at once, the rest is handed on. Nothing is cut off."""
-    dialler = await ends.connect()
-    answers: list[PeerResult] = []
+async def test_rejected_peer_can_still_read_and_send_heartbeats(pair: LinkedPair) -> None:
+    """Requests that would change data are rejected at once. The rest of the frame is handled, and the link stays up."""
+    dialler = await pair.connect()
+    replies: list[PeerResult] = []
 
-    def on_answer(_: int, answer: PeerResult) -> None:
-        answers.append(answer)
+    def on_reply(_: int, reply: PeerResult) -> None:
+        replies.append(reply)
 
     accept = Accept(b"key", Record(5, 5, False, b"value"), 0)
-    ends.refused["b"] = "its clock is off"
+    pair.rejections["b"] = "its clock is off"
     for request in (accept, READ, Forward(b"key", PutChange(b"value", ""), 2, 1000), Heartbeat(1, 1)):
-        dialler.send(request, on_answer)
-    await until(lambda: len(answers) == 2)
-    assert answers == [Unhealthy("its clock is off")] * 2
-    assert [type(request) for request, _, _ in ends.requests] == [ReadRecord, Heartbeat]
-    ends.refused.clear()
-    dialler.send(accept, on_answer)
-    await until(lambda: len(ends.requests) == 3)
+        dialler.send(request, on_reply)
+    await until(lambda: len(replies) == 2)
+    assert replies == [Unhealthy("its clock is off")] * 2
+    assert [type(request) for request, _, _ in pair.requests] == [ReadRecord, Heartbeat]
+    pair.rejections.clear()
+    dialler.send(accept, on_reply)
+    await until(lambda: len(pair.requests) == 3)
     assert dialler.is_up
 
 
@@ -212,97 +214,94 @@ LARGE = Record(1, 1, True, bytes(5 << 20))
         pytest.param(Forward(b"key", PutChange(LARGE.value, ""), 2, 1000), id="put"),
     ],
 )
-async def test_large_requests_of_one_turn_are_cut_into_frames_a_peer_accepts(message: PeerRequest) -> None:
-    """The value of a merge was not counted: sixteen of them in one turn made a frame that ended the connection.
-
-    And made it again after every reconnection, for the merges came back together.
-    """
-    cut: list[list[tuple[int, PeerRequest]]] = []
-    outbox: Outbox[PeerRequest] = Outbox(cut.append)
+async def test_large_requests_of_one_tick_are_split_into_frames_within_the_limit(message: PeerRequest) -> None:
+    """An oversized frame would close the connection, again after every reconnect."""
+    batches: list[list[tuple[int, PeerRequest]]] = []
+    outbox: Outbox[PeerRequest] = Outbox(batches.append)
     for number in range(16):
         outbox.put(number, message, frames.estimate_size(message))
     await asyncio.sleep(0)
-    assert sum(map(len, cut)) == 16
-    for items in cut:
+    assert sum(map(len, batches)) == 16
+    for items in batches:
         assert len(encode(RequestFrame(1, 1, 1, items))) < FRAME_BYTES_MAX
 
 
 @pytest.mark.parametrize(
     "reply",
     [RecordReply(LARGE, False), Promised(LARGE), ForwardReply(ReadBackResult(LARGE, ()))],
-    ids=["held", "promised", "settled"],
+    ids=["record", "promise", "read-back"],
 )
-async def test_large_replies_of_one_turn_are_cut_into_frames_a_peer_accepts(reply: PeerReply) -> None:
-    """What a primary settled on carries a value too, and was counted as nothing."""
-    cut: list[list[tuple[int, PeerReply]]] = []
-    outbox: Outbox[PeerReply] = Outbox(cut.append)
+async def test_large_replies_of_one_tick_are_split_into_frames_within_the_limit(reply: PeerReply) -> None:
+    batches: list[list[tuple[int, PeerReply]]] = []
+    outbox: Outbox[PeerReply] = Outbox(batches.append)
     for number in range(16):
         outbox.put(number, reply, frames.estimate_size(reply))
     await asyncio.sleep(0)
-    assert max(len(items) for items in cut) * (5 << 20) <= FRAME_BYTES_SOFT + (5 << 20)
+    assert max(len(items) for items in batches) * (5 << 20) <= FRAME_BYTES_SOFT + (5 << 20)
 
 
-async def test_silent_strangers_keep_no_peer_out(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A limit on all connections let as many sockets that said nothing shut the real peers out."""
+async def test_silent_unauthenticated_connections_do_not_lock_out_a_peer(
+    pair: LinkedPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(incoming, "UNAUTHENTICATED_MAX", 8)
-    port = await ends.listen()
+    port = await pair.listen()
     is_over = asyncio.Event()
 
-    async def keep_coming() -> None:
+    async def connect_repeatedly() -> None:
         while not is_over.is_set():
             reader, writer = await asyncio.open_connection(HOST, port)
             await reader.read()
             writer.close()
 
-    strangers = [ends.tasks.spawn(keep_coming(), "stranger") for _ in range(16)]
-    dialler = ends.dial(port)
+    silent_tasks = [pair.tasks.spawn(connect_repeatedly(), "silent connection") for _ in range(16)]
+    dialler = pair.dial(port)
     await until(lambda: dialler.is_up)
     for _ in range(20):
         await asyncio.sleep(0.005)
-        assert dialler.is_up, "a peer was closed to make room"
-    assert len(ends.listener._unauthenticated) <= 8
-    assert len(strangers) == 16
+        assert dialler.is_up, "an authenticated peer was disconnected"
+    assert len(pair.listener._unauthenticated) <= 8
+    assert len(silent_tasks) == 16
     is_over.set()
 
 
-async def test_the_stranger_that_was_here_longest_makes_room(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A peer is the newest when it calls, and done within milliseconds."""
+async def test_oldest_unauthenticated_connection_is_closed_at_the_limit(
+    pair: LinkedPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A real peer is the newest connection, and finishes its handshake within milliseconds."""
     monkeypatch.setattr(incoming, "UNAUTHENTICATED_MAX", 2)
-    port = await ends.listen()
+    port = await pair.listen()
     oldest, *others = [await asyncio.open_connection(HOST, port) for _ in range(3)]
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert b"this was the oldest" in await oldest[0].read()
-    assert len(ends.listener._unauthenticated) == 2
+    assert len(pair.listener._unauthenticated) == 2
     for reader, writer in others:
         assert not reader.at_eof()
         writer.close()
     oldest[1].close()
 
 
-async def test_an_answer_that_its_asker_cannot_take_ends_nothing_else(ends: Ends) -> None:
-    """A merge's future had been cancelled; its late answer ended the connection with all that was in flight."""
-    dialler = await ends.connect()
-    answers: list[PeerResult] = []
+async def test_failing_reply_callback_does_not_close_the_connection(pair: LinkedPair) -> None:
+    dialler = await pair.connect()
+    replies: list[PeerResult] = []
     dialler.send(READ, _fail)
-    dialler.send(READ, lambda _, answer: answers.append(answer))
-    await until(lambda: len(ends.requests) == 2)
-    for _, respond, token in ends.requests:
+    dialler.send(READ, lambda _, reply: replies.append(reply))
+    await until(lambda: len(pair.requests) == 2)
+    for _, respond, token in pair.requests:
         respond(token, RecordReply(None, False))
-    await until(lambda: bool(answers))
-    assert answers == [RecordReply(None, False)]
+    await until(lambda: bool(replies))
+    assert replies == [RecordReply(None, False)]
     assert dialler.is_up
-    assert ends.downs == []
+    assert pair.downs == []
 
 
 def _fail(*_: object) -> None:
     raise RuntimeError("this callback fails")
 
 
-async def test_a_request_that_the_node_fails_on_ends_nothing_else(ends: Ends) -> None:
-    """The same on the listening side."""
-    dialler = await ends.connect()
+async def test_failing_request_handler_does_not_close_the_connection(pair: LinkedPair) -> None:
+    dialler = await pair.connect()
     seen = list[int]()
-    answers = list[PeerResult]()
+    replies = list[PeerResult]()
 
     def fail_once(_: PeerRequest, __: int, respond: Respond, token: int) -> None:
         seen.append(token)
@@ -310,140 +309,137 @@ async def test_a_request_that_the_node_fails_on_ends_nothing_else(ends: Ends) ->
             raise RuntimeError("this request fails")
         respond(token, RecordReply(None, False))
 
-    ends.on_request = fail_once
+    pair.on_request = fail_once
     for _ in range(2):
-        dialler.send(READ, lambda _, answer: answers.append(answer))
-    await until(lambda: bool(answers))
+        dialler.send(READ, lambda _, reply: replies.append(reply))
+    await until(lambda: bool(replies))
     assert len(seen) == 2
     assert dialler.is_up
 
 
-async def test_answers_find_their_requests_in_any_order(ends: Ends) -> None:
-    """By number, not by place in the line."""
-    dialler = await ends.connect()
-    answers: dict[int, PeerResult] = {}
+async def test_replies_are_matched_to_their_requests_in_any_order(pair: LinkedPair) -> None:
+    dialler = await pair.connect()
+    replies: dict[int, PeerResult] = {}
     for number in range(10):
-        dialler.send(ReadRecord(b"%d" % number, value=True), partial(_note, answers, number))
-    await until(lambda: len(ends.requests) == 10)
-    for request, respond, token in reversed(ends.requests):
+        dialler.send(ReadRecord(b"%d" % number, value=True), partial(_store_reply, replies, number))
+    await until(lambda: len(pair.requests) == 10)
+    for request, respond, token in reversed(pair.requests):
         assert isinstance(request, ReadRecord)
         ballot = int(request.key) + 1
         respond(token, RecordReply(Record(ballot, ballot, False, None), False))
-    await until(lambda: len(answers) == 10)
-    for number, answer in answers.items():
-        assert isinstance(answer, RecordReply)
-        assert answer.record is not None
-        assert answer.record.ballot == number + 1
+    await until(lambda: len(replies) == 10)
+    for number, reply in replies.items():
+        assert isinstance(reply, RecordReply)
+        assert reply.record is not None
+        assert reply.record.ballot == number + 1
 
 
-async def test_a_peer_whose_long_reply_is_on_its_way_is_heard(ends: Ends) -> None:
-    """Four megabytes take longer than three heartbeats on a slow network: the peer counted as silent."""
-    dialler = await ends.connect()
-    heard: list[int] = []
-    dialler._on_heard = heard.append
+async def test_peer_counts_as_alive_while_a_long_reply_is_arriving(pair: LinkedPair) -> None:
+    """On a slow network, four megabytes take longer than three heartbeats."""
+    dialler = await pair.connect()
+    received: list[int] = []
+    dialler._on_heard = received.append
     assert dialler._connection is not None
     dialler._connection.data_received((1 << 22).to_bytes(LENGTH_BYTES, "big") + b"its beginning")
-    assert heard == [dialler.peer.node_id]
+    assert received == [dialler.peer.node_id]
 
 
-def _note(answers: dict[int, PeerResult], number: int, _: int, answer: PeerResult) -> None:
-    answers[number] = answer
+def _store_reply(replies: dict[int, PeerResult], number: int, _: int, reply: PeerResult) -> None:
+    replies[number] = reply
 
 
-async def test_a_peer_with_large_values_on_their_way_is_asked_for_more(ends: Ends) -> None:
-    """It was taken for one that can't be reached as soon as a value was larger than the socket's buffer."""
-    dialler = await ends.connect()
-    answers: list[PeerResult] = []
+async def test_peer_stays_reachable_while_large_values_fill_the_socket_buffer(pair: LinkedPair) -> None:
+    dialler = await pair.connect()
+    replies: list[PeerResult] = []
     for number in range(1, 13):
         large = Accept(b"%d" % number, Record(number, number, False, bytes(1 << 20)), 0)
-        dialler.send(large, lambda _, answer: answers.append(answer))
-        await asyncio.sleep(0)  # each leaves in a turn of its own
-    await until(lambda: len(ends.requests) == 12)
-    assert answers == []
+        dialler.send(large, lambda _, reply: replies.append(reply))
+        await asyncio.sleep(0)  # Send each request in its own event loop iteration.
+    await until(lambda: len(pair.requests) == 12)
+    assert replies == []
 
 
-async def test_what_was_in_flight_is_told_lost_and_sent_and_the_next_unsent(ends: Ends) -> None:
-    """Nobody knows of the first; the second surely had no effect."""
-    dialler = await ends.connect()
-    answers: list[PeerResult] = []
-    dialler.send(READ, lambda _, answer: answers.append(answer))
-    await until(lambda: bool(ends.requests))
-    await ends.listener.stop()
-    await until(lambda: bool(answers))
-    await until(lambda: ends.downs == [0])
-    dialler.send(READ, lambda _, answer: answers.append(answer))
-    await until(lambda: len(answers) == 2)
-    assert answers == [NoReply(sent=True), NoReply(sent=False)]
+async def test_disconnect_reports_requests_in_flight_as_sent_and_later_requests_as_unsent(pair: LinkedPair) -> None:
+    """A sent request has an unknown outcome. An unsent request was certainly not applied."""
+    dialler = await pair.connect()
+    replies: list[PeerResult] = []
+    dialler.send(READ, lambda _, reply: replies.append(reply))
+    await until(lambda: bool(pair.requests))
+    await pair.listener.stop()
+    await until(lambda: bool(replies))
+    await until(lambda: pair.downs == [0])
+    dialler.send(READ, lambda _, reply: replies.append(reply))
+    await until(lambda: len(replies) == 2)
+    assert replies == [NoReply(sent=True), NoReply(sent=False)]
 
 
-async def test_a_request_under_another_topology_is_refused_and_changes_nothing(ends: Ends) -> None:
-    """Of another epoch, or of the same epoch with anything else different."""
-    dialler = await ends.connect()
-    answers: list[PeerResult] = []
+async def test_request_under_a_different_topology_is_rejected(pair: LinkedPair) -> None:
+    """The topology differs either in its epoch or in other content of the same epoch."""
+    dialler = await pair.connect()
+    replies: list[PeerResult] = []
     for other in (_other_epoch(), initial_topology("c", {"a": (HOST, 1), "b": (HOST, 2)}, {"a": "zone"}, 2, 4)):
-        ends.topology = other
-        dialler.send(READ, lambda _, answer: answers.append(answer))
-        await until(lambda: bool(answers))
-        assert isinstance(answers.pop(), WrongEpoch)
-    assert ends.requests == []
+        pair.topology = other
+        dialler.send(READ, lambda _, reply: replies.append(reply))
+        await until(lambda: bool(replies))
+        assert isinstance(replies.pop(), WrongEpoch)
+    assert pair.requests == []
 
 
 def _other_epoch() -> Topology:
     return msgspec.structs.replace(TOPOLOGY, epoch=2)
 
 
-async def test_a_peer_that_does_not_answer_the_handshake_is_dialled_again(
-    ends: Ends, monkeypatch: pytest.MonkeyPatch
+async def test_connection_is_closed_and_redialled_after_a_handshake_timeout(
+    pair: LinkedPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The connection that had timed out was left open: one more socket for each attempt, until there were none."""
+    """Otherwise each attempt would leak a socket."""
     monkeypatch.setattr(outgoing, "HANDSHAKE_TIMEOUT_S", 0.05)
-    calls = hang_ups = 0
+    connections = disconnects = 0
 
-    async def say_nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal calls, hang_ups
-        calls += 1
+    async def stay_silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal connections, disconnects
+        connections += 1
         try:
             while await reader.read(1000):
                 pass
         except ConnectionResetError:
             pass
-        hang_ups += 1
+        disconnects += 1
         writer.close()
 
-    ends.dial(await ends.stranger(say_nothing))
-    await until(lambda: hang_ups >= 3)
-    assert calls - hang_ups <= 1
+    pair.dial(await pair.start_fake_peer(stay_silent))
+    await until(lambda: disconnects >= 3)
+    assert connections - disconnects <= 1
 
 
-async def test_to_ask_who_answers_where_nobody_does_leaves_no_error_behind(ends: Ends) -> None:
-    """Each call of a copy whose original is down had asyncio log a traceback: `exception was never retrieved`."""
+async def test_identifying_an_unreachable_peer_leaves_no_unretrieved_exception(pair: LinkedPair) -> None:
     errors: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
-    assert "Check that the node is running" in str(await ends.dial(1).identify_peer())
-    await asyncio.sleep(0)  # the loop lets go of it
+    assert "Check that the node is running" in str(await pair.dial(1).identify_peer())
+    await asyncio.sleep(0)  # The event loop drops its reference to the future.
     gc.collect()
     assert errors == []
 
 
-async def test_a_node_that_stops_in_the_moment_in_which_it_hears_a_peer_ends(ends: Ends) -> None:
-    """Python 3.11 forgets to cancel who waits for something with a timeout, if that comes in the same turn."""
-    dialler = ends.dial(1)
+async def test_dialler_stops_when_cancelled_in_the_same_tick_as_a_wake_up(pair: LinkedPair) -> None:
+    """Python 3.11 drops the cancellation of a wait with a timeout if the awaited event occurs in the same iteration."""
+    dialler = pair.dial(1)
     await until(lambda: bool(dialler._logged_reason))
     dialler.dial_now()
-    async with asyncio.timeout(PATIENCE_S):
-        await ends.tasks.cancel_all()
+    async with asyncio.timeout(TIMEOUT_S):
+        await pair.tasks.cancel_all()
 
 
-async def test_a_host_name_that_cannot_be_one_does_not_end_the_dialling(ends: Ends) -> None:
-    """A label of 70 letters raises UnicodeError, no OSError: the task died and the peer was never dialled again."""
-    dialler = ends.dial(1, host="a" * 70 + ".example")
+async def test_invalid_host_name_does_not_stop_the_dialler(pair: LinkedPair) -> None:
+    """A label of 70 characters raises UnicodeError instead of OSError."""
+    dialler = pair.dial(1, host="a" * 70 + ".example")
     await until(lambda: bool(dialler._logged_reason))
-    assert not ends.dialling.done()
+    assert not pair.dialling.done()
     assert "Check that the node is running" in dialler._logged_reason
 
 
-class Heard(FramedConnection):
-    """Keeps the frames it is given, until it is closed."""
+class RecordingConnection(FramedConnection):
+    """A connection that records its frames, and closes after `closed_after` of them."""
 
     def __init__(self, closed_after: int) -> None:
         super().__init__()
@@ -459,11 +455,13 @@ class Heard(FramedConnection):
 
 
 @given(st.lists(st.binary(max_size=40), min_size=1), st.lists(st.integers(1, 60)), st.integers(1, 20))
-def test_frames_are_the_same_however_the_stream_is_cut(frames: list[bytes], cuts: list[int], closed_after: int) -> None:
+def test_frames_are_the_same_however_the_stream_is_split(
+    frames: list[bytes], cuts: list[int], closed_after: int
+) -> None:
     stream = b"".join(len(frame).to_bytes(4, "big") + frame for frame in frames)
-    connection = Heard(closed_after)
+    connection = RecordingConnection(closed_after)
     for cut in (*cuts, len(stream)):
-        if len(connection.frames) < closed_after:  # a closed socket brings no more
+        if len(connection.frames) < closed_after:  # A closed socket delivers no more data.
             connection.data_received(stream[:cut])
         stream = stream[cut:]
     assert connection.frames == frames[:closed_after]
@@ -473,23 +471,23 @@ def test_frames_are_the_same_however_the_stream_is_cut(frames: list[bytes], cuts
         assert "was announced" in connection.failure
 
 
-def test_the_limits_of_a_frame_leave_room_for_a_batch_and_its_last_message() -> None:
-    """A batch is cut after the message that made it too long."""
+def test_frame_limit_fits_a_full_batch_plus_one_maximum_message() -> None:
+    """A batch is closed only after the message that exceeds the soft limit."""
     assert frames.FRAME_BYTES_SOFT + (16 << 20) + (1 << 20) < frames.FRAME_BYTES_MAX
 
 
-async def test_each_frame_of_replies_says_how_far_its_sender_had_committed_before_they_count(ends: Ends) -> None:
-    """An acknowledgement that is counted is one that the peer is known to have committed."""
-    dialler = await ends.connect()
+async def test_commit_position_of_a_frame_is_recorded_before_its_replies_are_handled(pair: LinkedPair) -> None:
+    """An acknowledgement may count only when the peer is known to have committed that far."""
+    dialler = await pair.connect()
     for sequence in (100, 101):
-        dialler.send(READ, lambda _, answer: ends.heard.append(type(answer)))
-        await until(lambda: bool(ends.requests))
-        _, respond, token = ends.requests.pop()
-        ends.mark = (7, sequence)
+        dialler.send(READ, lambda _, reply: pair.events.append(type(reply)))
+        await until(lambda: bool(pair.requests))
+        _, respond, token = pair.requests.pop()
+        pair.commit_position = (7, sequence)
         respond(token, RecordReply(None, False))
-        await until(lambda: ends.heard[-1:] == [RecordReply])
-        assert ends.heard == [(0, 7, sequence), RecordReply]
-        ends.heard.clear()
+        await until(lambda: pair.events[-1:] == [RecordReply])
+        assert pair.events == [(0, 7, sequence), RecordReply]
+        pair.events.clear()
 
 
 LEGACY_OTHER_CLUSTER = "it belongs to another cluster"
@@ -506,23 +504,23 @@ LEGACY_OTHER_CLUSTER = "it belongs to another cluster"
     ],
 )
 async def test_discovery_recognizes_another_cluster_by_its_code_or_by_the_text_of_older_releases(
-    ends: Ends, rejection: HandshakeRejected, is_other_cluster: bool
+    pair: LinkedPair, rejection: HandshakeRejected, is_other_cluster: bool
 ) -> None:
-    local = dataclasses.replace(ends._home("a", lambda: TOPOLOGY), on_discovery=lambda *_: rejection)
-    ends.listener = PeerListener(local, lambda _, __, decided: decided(None))
-    failure = await fetch_topology(HOST, await ends.listen(), _identity("new"), SECRET)
+    local = dataclasses.replace(pair._local_node("a", lambda: TOPOLOGY), on_discovery=lambda *_: rejection)
+    pair.listener = PeerListener(local, lambda _, __, decided: decided(None))
+    failure = await fetch_topology(HOST, await pair.listen(), _identity("new"), SECRET)
     assert failure == DiscoveryFailure(f"Rejected by the peer: {rejection.reason}", is_other_cluster)
 
 
-async def test_discovery_reports_a_release_that_has_no_membership_changes(ends: Ends) -> None:
-    """Such a release answers Hello with a rejection that has only a reason."""
+async def test_discovery_reports_a_release_that_has_no_membership_changes(pair: LinkedPair) -> None:
+    """Such a release replies to Hello with a rejection that has only a reason."""
 
     async def reject(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(4096)
         _write_frame(writer, encode([5, f"{LEGACY_OTHER_CLUSTER}; compare --cluster-name"]))
         writer.close()
 
-    failure = await fetch_topology(HOST, await ends.stranger(reject), _identity("new"), SECRET)
+    failure = await fetch_topology(HOST, await pair.start_fake_peer(reject), _identity("new"), SECRET)
     assert isinstance(failure, DiscoveryFailure)
     assert failure.message.startswith("Version too old")
     assert not failure.is_other_cluster

@@ -1,4 +1,4 @@
-"""Locks on real nodes in virtual time: keepers that die, pause or are mistaken, desks that do, and late messages."""
+"""Tests locks on the in-process cluster, with lock managers and proxies that die or pause and with late messages."""
 
 from __future__ import annotations
 
@@ -25,125 +25,124 @@ from kvstore.cluster.model.locks.state import (
 from kvstore.cluster.model.locks.vote import Proposal, VoteOutcome
 from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown
 from kvstore.cluster.protocol.lock_messages import LockAcquire, LockConfirm, LockOffer, LockStep, RegisterWaiters
-from tests.integration.cluster.lock_clients import Connection, Locker, lock_led_by
+from tests.integration.cluster.lock_clients import Connection, LockClient, lock_managed_by
 from tests.integration.cluster.lock_schedules import Violation, run_schedule
-from tests.support.in_process_cluster import TURN_S, Cluster, Fate, form_cluster, until
+from tests.support.in_process_cluster import ROUND_TRIP_S, Cluster, Delivery, form_cluster, until
 from tests.support.memory_engine import MemoryDirectory
 
-LEASES_S = 60.0
+LONG_TTL_S = 60.0
 SEEDS = 4
 MUTANT_SEEDS = 60
 
 
-async def held_by(cluster: Cluster, lock: str, at: int = 1) -> list[str]:
-    shown = await cluster.nodes[at].locks.show(lock, 5.0)
+async def holders_of(cluster: Cluster, lock: str, via: int = 1) -> list[str]:
+    shown = await cluster.nodes[via].locks.show(lock, 5.0)
     assert isinstance(shown, LockStatus)
     return [holder.owner for holder in shown.holders]
 
 
-async def test_a_lock_goes_from_hand_to_hand_through_any_node() -> None:
+async def test_lock_is_acquired_and_released_through_any_node() -> None:
     cluster = await form_cluster()
     fences = []
-    for at in (0, 1, 2, 0):
-        locker = Locker(cluster, f"at {at}")
-        outcome = await locker.acquire(at, "lock")
+    for via in (0, 1, 2, 0):
+        lock_client = LockClient(cluster, f"at {via}")
+        outcome = await lock_client.acquire(via, "lock")
         assert isinstance(outcome, LockGranted)
         fences.append(outcome.fence)
-        other = await Locker(cluster, "other").acquire((at + 1) % 3, "lock")
+        other = await LockClient(cluster, "other").acquire((via + 1) % 3, "lock")
         assert isinstance(other, LockBusy)
-        assert other.owner == f"at {at}"
-        released = await cluster.nodes[(at + 2) % 3].locks.release("lock", locker.token, 5.0)
+        assert other.owner == f"at {via}"
+        released = await cluster.nodes[(via + 2) % 3].locks.release("lock", lock_client.token, 5.0)
         assert released == LockReleased(outcome.fence)
-        assert isinstance(await cluster.nodes[at].locks.release("lock", locker.token, 5.0), LockNotHeld)
+        assert isinstance(await cluster.nodes[via].locks.release("lock", lock_client.token, 5.0), LockNotHeld)
     assert fences == sorted(set(fences))
 
 
-async def test_a_keeper_that_dies_while_its_line_is_long_leaves_it_in_order() -> None:
+async def test_waiters_keep_their_order_when_the_lock_manager_dies() -> None:
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    first = Locker(cluster, "first")
+    lock = lock_managed_by(cluster, 0)
+    first = LockClient(cluster, "first")
     await first.acquire(1, lock)
     order: list[str] = []
 
-    async def turn(name: str, at: int) -> None:
-        locker = Locker(cluster, name)
-        assert isinstance(await locker.acquire(at, lock, wait_s=300), LockGranted)
+    async def acquire_and_release(name: str, via: int) -> None:
+        lock_client = LockClient(cluster, name)
+        assert isinstance(await lock_client.acquire(via, lock, wait_s=300), LockGranted)
         order.append(name)
-        await cluster.nodes[at].locks.release(lock, locker.token, 5.0)
+        await cluster.nodes[via].locks.release(lock, lock_client.token, 5.0)
 
-    turns = []
+    waiting_tasks = []
     for number in range(12):
-        turns.append(asyncio.ensure_future(turn(f"w{number}", 1 + number % 2)))
-        await asyncio.sleep(TURN_S)
+        waiting_tasks.append(asyncio.ensure_future(acquire_and_release(f"w{number}", 1 + number % 2)))
+        await asyncio.sleep(ROUND_TRIP_S)
     cluster.network.cut_off(0)
     assert isinstance(await cluster.nodes[2].locks.release(lock, first.token, 5.0), LockReleased)
-    await asyncio.gather(*turns)
+    await asyncio.gather(*waiting_tasks)
     assert order == [f"w{number}" for number in range(12)]
 
 
-async def test_a_new_keeper_asks_who_waits_before_it_grants_anything() -> None:
-    """Node 1 becomes the keeper and is asked by its own client first; the one that waits at node 2 came before."""
+async def test_new_lock_manager_collects_the_waiters_before_it_grants() -> None:
+    """A local client reaches the new lock manager first, but a client on another node has waited longer."""
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    keepers = cluster.topology.replicas_of(lock_key(lock))
-    holder, early, late = (Locker(cluster, name) for name in ("holder", "early", "late"))
-    await holder.acquire(keepers[1], lock)
-    waiting = asyncio.ensure_future(early.acquire(keepers[2], lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    cluster.network.treat(Fate.SILENT, RegisterWaiters)  # no desk speaks unasked
+    lock = lock_managed_by(cluster, 0)
+    managers = cluster.topology.replicas_of(lock_key(lock))
+    holder, early, late = (LockClient(cluster, name) for name in ("holder", "early", "late"))
+    await holder.acquire(managers[1], lock)
+    waiting = asyncio.ensure_future(early.acquire(managers[2], lock, wait_s=100))
+    await asyncio.sleep(ROUND_TRIP_S)
+    cluster.network.add_rule(Delivery.SILENT, RegisterWaiters)  # No proxy can register its waiters.
     cluster.network.cut_off(0)
-    await cluster.nodes[keepers[1]].locks.release(lock, holder.token, 5.0)
-    outcome = await late.acquire(keepers[1], lock)
+    await cluster.nodes[managers[1]].locks.release(lock, holder.token, 5.0)
+    outcome = await late.acquire(managers[1], lock)
     assert isinstance(outcome, LockBusy)
     assert outcome.owner == "early"
     assert isinstance(await waiting, LockGranted)
 
 
-async def test_a_lease_is_counted_anew_by_a_new_keeper_and_never_shorter() -> None:
+async def test_lease_is_never_shortened_by_a_change_of_lock_manager() -> None:
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
+    lock = lock_managed_by(cluster, 0)
     loop = asyncio.get_running_loop()
-    holder = Locker(cluster, "holder", ttl_s=10)
+    holder = LockClient(cluster, "holder", ttl_s=10)
     await holder.acquire(1, lock)
     began_s = loop.time()
     await asyncio.sleep(6)
     cluster.network.cut_off(0)
-    contender = Locker(cluster, "contender")
+    contender = LockClient(cluster, "contender")
     outcome = await contender.acquire(2, lock, wait_s=60)
     assert isinstance(outcome, LockGranted)
     assert loop.time() - began_s >= 10
     assert isinstance(await cluster.nodes[1].locks.renew(lock, holder.token, 5.0), LockNotHeld)
 
 
-async def test_a_renewal_through_a_keeper_that_others_take_for_dead_keeps_the_lease() -> None:
-    """Two nodes keep the lock. The one that watches sees the renewal in the register, for it takes over by a change
-    of exactly the grant that it has watched."""
+async def test_renewal_through_one_of_two_lock_managers_keeps_the_lease() -> None:
+    """The other lock manager cannot take over, because a takeover names the exact grant that it saw expire."""
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    keepers = cluster.topology.replicas_of(lock_key(lock))
-    holder = Locker(cluster, "holder", ttl_s=10)
+    lock = lock_managed_by(cluster, 0)
+    managers = cluster.topology.replicas_of(lock_key(lock))
+    holder = LockClient(cluster, "holder", ttl_s=10)
     await holder.acquire(0, lock)
-    contender = asyncio.ensure_future(Locker(cluster, "contender").acquire(keepers[1], lock, wait_s=50))
-    await asyncio.sleep(TURN_S)
-    cluster.network.treat(Fate.UNSENT, LockAcquire, RegisterWaiters, LockStep, source=keepers[1], target=0)
+    contender = asyncio.ensure_future(LockClient(cluster, "contender").acquire(managers[1], lock, wait_s=50))
+    await asyncio.sleep(ROUND_TRIP_S)
+    cluster.network.add_rule(Delivery.UNSENT, LockAcquire, RegisterWaiters, LockStep, source=managers[1], target=0)
     for _ in range(8):
         await asyncio.sleep(4)
         assert isinstance(await cluster.nodes[0].locks.renew(lock, holder.token, 5.0), LockGranted)
         assert not contender.done()
-        assert await held_by(cluster, lock) == ["holder"]
+        assert await holders_of(cluster, lock) == ["holder"]
     contender.cancel()
 
 
-async def test_a_grant_whose_desk_can_not_be_reached_is_given_back_and_the_next_has_it() -> None:
+async def test_waiter_with_an_unreachable_proxy_is_skipped() -> None:
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    holder = Locker(cluster, "holder")
+    lock = lock_managed_by(cluster, 0)
+    holder = LockClient(cluster, "holder")
     await holder.acquire(0, lock)
-    lost = asyncio.ensure_future(Locker(cluster, "lost", ttl_s=LEASES_S).acquire(1, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    following = asyncio.ensure_future(Locker(cluster, "following").acquire(2, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    cluster.network.treat(Fate.UNSENT, LockOffer, LockConfirm, target=1, then=None)
+    lost = asyncio.ensure_future(LockClient(cluster, "lost", ttl_s=LONG_TTL_S).acquire(1, lock, wait_s=100))
+    await asyncio.sleep(ROUND_TRIP_S)
+    following = asyncio.ensure_future(LockClient(cluster, "following").acquire(2, lock, wait_s=100))
+    await asyncio.sleep(ROUND_TRIP_S)
+    cluster.network.add_rule(Delivery.UNSENT, LockOffer, LockConfirm, target=1)
     began_s = asyncio.get_running_loop().time()
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
     assert isinstance(await following, LockGranted)
@@ -151,137 +150,142 @@ async def test_a_grant_whose_desk_can_not_be_reached_is_given_back_and_the_next_
     lost.cancel()
 
 
-async def test_an_offer_that_is_lost_is_made_again_and_is_the_same_grant() -> None:
+async def test_lost_offer_is_repeated_with_the_same_grant() -> None:
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    holder = Locker(cluster, "holder")
-    waiter = Locker(cluster, "waiter", ttl_s=LEASES_S)
+    lock = lock_managed_by(cluster, 0)
+    holder = LockClient(cluster, "holder")
+    waiter = LockClient(cluster, "waiter", ttl_s=LONG_TTL_S)
     await holder.acquire(0, lock)
     waiting = asyncio.ensure_future(waiter.acquire(1, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    cluster.network.treat(Fate.LOST, LockOffer)
+    await asyncio.sleep(ROUND_TRIP_S)
+    cluster.network.add_rule(Delivery.LOST, LockOffer)
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
-    await asyncio.sleep(TURN_S)
+    await asyncio.sleep(ROUND_TRIP_S)
     cluster.network.heal()
     outcome = await waiting
     assert isinstance(outcome, LockGranted)
-    assert await held_by(cluster, lock) == ["waiter"]
+    assert await holders_of(cluster, lock) == ["waiter"]
 
 
-async def test_who_waits_is_not_taken_for_one_who_waited_before_its_node_died() -> None:
-    """The keeper has not yet forgotten that one, and must not offer its grant to the first who asks the new process."""
+async def test_new_waiter_is_not_confused_with_a_waiter_from_before_a_restart() -> None:
+    """The lock manager still queues the old waiter, and must not offer that waiter's grant to the new waiter."""
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    holder, lost, waiter = (Locker(cluster, name, ttl_s=LEASES_S) for name in ("holder", "lost", "waiter"))
+    lock = lock_managed_by(cluster, 0)
+    holder, lost, waiter = (LockClient(cluster, name, ttl_s=LONG_TTL_S) for name in ("holder", "lost", "waiter"))
     await holder.acquire(0, lock)
     died = asyncio.ensure_future(lost.acquire(1, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    node = await cluster.begin(1, await cluster.end(1))
+    await asyncio.sleep(ROUND_TRIP_S)
+    node = await cluster.start_node(1, await cluster.kill(1))
     await until(lambda: node.locks.proxy._context.peer_health.writable((0, 1, 2)) == [0, 1, 2])
     waiting = asyncio.ensure_future(waiter.acquire(1, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
+    await asyncio.sleep(ROUND_TRIP_S)
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
     granted = await waiting
     assert isinstance(granted, LockGranted)
-    assert await held_by(cluster, lock) == ["waiter"]
+    assert await holders_of(cluster, lock) == ["waiter"]
     assert await cluster.nodes[1].locks.renew(lock, waiter.token, 5.0) == granted
     died.cancel()
 
 
-async def test_a_told_grant_is_not_given_back_when_a_second_keeper_offers_it_too() -> None:
-    """The answer to the offer is lost; the waiter stands in another keeper's line, too."""
+async def test_delivered_grant_is_not_released_when_a_second_manager_offers_it() -> None:
+    """The waiter is in the queues of two lock managers."""
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    keepers = cluster.topology.replicas_of(lock_key(lock))
-    holder = Locker(cluster, "holder")
-    waiter = Locker(cluster, "waiter", ttl_s=LEASES_S)
+    lock = lock_managed_by(cluster, 0)
+    managers = cluster.topology.replicas_of(lock_key(lock))
+    holder = LockClient(cluster, "holder")
+    waiter = LockClient(cluster, "waiter", ttl_s=LONG_TTL_S)
     await holder.acquire(0, lock)
-    waiting = asyncio.ensure_future(waiter.acquire(keepers[2], lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    line = cluster.nodes[keepers[2]].locks.proxy._waiters_in_partition(cluster_partition(cluster, lock))
-    second = cluster.nodes[keepers[1]].locks.manager
+    waiting = asyncio.ensure_future(waiter.acquire(managers[2], lock, wait_s=100))
+    await asyncio.sleep(ROUND_TRIP_S)
+    queue = cluster.nodes[managers[2]].locks.proxy._waiters_in_partition(partition_of_lock(cluster, lock))
+    second = cluster.nodes[managers[1]].locks.manager
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
     granted = await waiting
     assert isinstance(granted, LockGranted)
     (grant,) = state_of(cluster, lock).grants
-    second.offer(line[0], grant)  # it had confirmed before the first one's offer came
+    second.offer(queue[0], grant)  # This manager confirmed the waiter before the first manager's offer.
     await asyncio.sleep(1)
-    assert await held_by(cluster, lock) == ["waiter"]
+    assert await holders_of(cluster, lock) == ["waiter"]
 
 
 @pytest.mark.parametrize("is_up_again", [False, True])
-async def test_a_told_grant_stands_when_its_desk_dies_and_a_second_keeper_finds_it(is_up_again: bool) -> None:
-    """The second one had asked the desk before the first one's grant. Its offer meets nobody, or a desk that knows of
-    nothing; and the holder has come to another node."""
+async def test_delivered_grant_survives_when_its_proxy_dies_and_a_second_manager_finds_it(is_up_again: bool) -> None:
+    """The second lock manager contacted the proxy before the first manager's grant. Its offer then reaches a dead node,
+    or a restarted proxy that does not know the waiter. The holder renews through another node.
+    """
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    _, second, desk = cluster.topology.replicas_of(lock_key(lock))
-    holder = Locker(cluster, "holder")
-    waiter = Locker(cluster, "waiter", ttl_s=LEASES_S)
+    lock = lock_managed_by(cluster, 0)
+    _, second, proxy = cluster.topology.replicas_of(lock_key(lock))
+    holder = LockClient(cluster, "holder")
+    waiter = LockClient(cluster, "waiter", ttl_s=LONG_TTL_S)
     await holder.acquire(0, lock)
-    waiting = asyncio.ensure_future(waiter.acquire(desk, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    (in_line,) = cluster.nodes[desk].locks.proxy._waiters_in_partition(cluster_partition(cluster, lock))
-    cluster.network.treat(Fate.DELIVERED, LockConfirm, source=second, answer_after_s=CONFIRM_TIMEOUT_S / 2)
-    cluster.nodes[second].locks.manager._managed_lock(lock_key(lock)).add(in_line)
-    await asyncio.sleep(TURN_S)
+    waiting = asyncio.ensure_future(waiter.acquire(proxy, lock, wait_s=100))
+    await asyncio.sleep(ROUND_TRIP_S)
+    (entry,) = cluster.nodes[proxy].locks.proxy._waiters_in_partition(partition_of_lock(cluster, lock))
+    cluster.network.add_rule(Delivery.DELIVERED, LockConfirm, source=second, reply_delay_s=CONFIRM_TIMEOUT_S / 2)
+    cluster.nodes[second].locks.manager._managed_lock(lock_key(lock)).add(entry)
+    await asyncio.sleep(ROUND_TRIP_S)
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
     granted = await waiting
     assert isinstance(granted, LockGranted)
-    (told,) = state_of(cluster, lock).grants
-    folder = await cluster.end(desk)
+    (delivered,) = state_of(cluster, lock).grants
+    directory = await cluster.kill(proxy)
     if is_up_again:
-        await cluster.begin(desk, folder)
-    await until(lambda: state_of(cluster, lock).grants != (told,))
+        await cluster.start_node(proxy, directory)
+    await until(lambda: state_of(cluster, lock).grants != (delivered,))
     await asyncio.sleep(1)
     (found,) = state_of(cluster, lock).grants
-    assert (found.fence, found.renewals) == (told.fence, told.renewals + 1)
+    assert (found.fence, found.renewals) == (delivered.fence, delivered.renewals + 1)
     assert await cluster.nodes[second].locks.renew(lock, waiter.token, 5.0) == granted
 
 
-async def test_a_grant_that_a_second_keeper_has_told_meanwhile_is_not_given_back_by_who_made_it() -> None:
-    """The first one's offer can't be sent. Until it has asked who is next, the second one's is."""
+async def test_first_manager_does_not_release_a_grant_that_a_second_manager_has_delivered() -> None:
+    """The first lock manager cannot send its offer. While it confirms the next waiter, the second manager's offer
+    arrives.
+    """
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    _, second, desk = cluster.topology.replicas_of(lock_key(lock))
-    holder, waiter, following = (Locker(cluster, name, ttl_s=LEASES_S) for name in ("holder", "waiter", "following"))
+    lock = lock_managed_by(cluster, 0)
+    _, second, proxy = cluster.topology.replicas_of(lock_key(lock))
+    holder, waiter, following = (
+        LockClient(cluster, name, ttl_s=LONG_TTL_S) for name in ("holder", "waiter", "following")
+    )
     await holder.acquire(0, lock)
-    waiting = asyncio.ensure_future(waiter.acquire(desk, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    (in_line,) = cluster.nodes[desk].locks.proxy._waiters_in_partition(cluster_partition(cluster, lock))
-    stays = asyncio.ensure_future(following.acquire(desk, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    kept = cluster.nodes[second].locks.manager._managed_lock(lock_key(lock))
-    cluster.network.treat(Fate.DELIVERED, LockConfirm, source=0, answer_after_s=CONFIRM_TIMEOUT_S / 2)
-    cluster.network.treat(Fate.UNSENT, LockOffer, source=0, then=lambda: kept.add(in_line))
+    waiting = asyncio.ensure_future(waiter.acquire(proxy, lock, wait_s=100))
+    await asyncio.sleep(ROUND_TRIP_S)
+    (entry,) = cluster.nodes[proxy].locks.proxy._waiters_in_partition(partition_of_lock(cluster, lock))
+    still_waiting = asyncio.ensure_future(following.acquire(proxy, lock, wait_s=100))
+    await asyncio.sleep(ROUND_TRIP_S)
+    managed_lock = cluster.nodes[second].locks.manager._managed_lock(lock_key(lock))
+    cluster.network.add_rule(Delivery.DELIVERED, LockConfirm, source=0, reply_delay_s=CONFIRM_TIMEOUT_S / 2)
+    cluster.network.add_rule(Delivery.UNSENT, LockOffer, source=0, on_match=lambda: managed_lock.add(entry))
     released = asyncio.ensure_future(cluster.nodes[0].locks.release(lock, holder.token, 5.0))
     granted = await waiting
     assert isinstance(granted, LockGranted)
     await asyncio.sleep(1)
     assert isinstance(released.result(), LockReleased)
-    assert await held_by(cluster, lock) == ["waiter"]
-    assert not stays.done()
-    stays.cancel()
+    assert await holders_of(cluster, lock) == ["waiter"]
+    assert not still_waiting.done()
+    still_waiting.cancel()
 
 
-@pytest.mark.parametrize("fate", [Fate.UNSENT, Fate.DELIVERED])
-async def test_a_grant_that_its_client_can_not_be_told_of_is_given_back_at_once(fate: Fate) -> None:
-    """Its desk can't be reached, or its client has gone meanwhile."""
+@pytest.mark.parametrize("delivery", [Delivery.UNSENT, Delivery.DELIVERED])
+async def test_undeliverable_grant_is_released_at_once(delivery: Delivery) -> None:
+    """Either the proxy is unreachable or the client has disconnected."""
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    holder, lost = (Locker(cluster, name, ttl_s=LEASES_S) for name in ("holder", "lost"))
+    lock = lock_managed_by(cluster, 0)
+    holder, lost = (LockClient(cluster, name, ttl_s=LONG_TTL_S) for name in ("holder", "lost"))
     await holder.acquire(0, lock)
     waiting = asyncio.ensure_future(lost.acquire(1, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    following = asyncio.ensure_future(Locker(cluster, "following").acquire(2, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
+    await asyncio.sleep(ROUND_TRIP_S)
+    following = asyncio.ensure_future(LockClient(cluster, "following").acquire(2, lock, wait_s=100))
+    await asyncio.sleep(ROUND_TRIP_S)
     offers: list[str] = []
 
     def offered() -> None:
         offers.extend(grant.owner for grant in state_of(cluster, lock).grants)
-        lost.connection.end()
+        lost.connection.close()
 
-    cluster.network.treat(fate, LockOffer, target=1, then=offered)
+    cluster.network.add_rule(delivery, LockOffer, target=1, on_match=offered)
     began_s = asyncio.get_running_loop().time()
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
     assert isinstance(await following, LockGranted)
@@ -290,150 +294,150 @@ async def test_a_grant_that_its_client_can_not_be_told_of_is_given_back_at_once(
     assert await waiting is None or isinstance(waiting.result(), LockBusy)
 
 
-async def test_a_found_grant_whose_client_has_gone_is_given_back_for_its_desk_knows_that_nobody_was_told() -> None:
-    """A keeper made it and died; the next one has found it, and its client goes while it is offered."""
+async def test_inherited_grant_is_released_when_the_proxy_knows_that_it_was_never_delivered() -> None:
+    """A lock manager makes the grant and dies. The next manager offers the grant just as the client disconnects."""
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    holder, gone = (Locker(cluster, name, ttl_s=LEASES_S) for name in ("holder", "gone"))
+    lock = lock_managed_by(cluster, 0)
+    holder, gone = (LockClient(cluster, name, ttl_s=LONG_TTL_S) for name in ("holder", "gone"))
     await holder.acquire(0, lock)
-    desk = cluster.topology.replicas_of(lock_key(lock))[2]
-    waiting = asyncio.ensure_future(gone.acquire(desk, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    cluster.network.treat(Fate.LOST, LockOffer, then=lambda: cluster.network.cut_off(0))
+    proxy = cluster.topology.replicas_of(lock_key(lock))[2]
+    waiting = asyncio.ensure_future(gone.acquire(proxy, lock, wait_s=100))
+    await asyncio.sleep(ROUND_TRIP_S)
+    cluster.network.add_rule(Delivery.LOST, LockOffer, on_match=lambda: cluster.network.cut_off(0))
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
     (made,) = state_of(cluster, lock).grants
     assert (made.owner, made.renewals) == ("gone", 0)
     cluster.network.rules[:1] = []
-    cluster.network.treat(Fate.DELIVERED, LockOffer, then=gone.connection.end)
+    cluster.network.add_rule(Delivery.DELIVERED, LockOffer, on_match=gone.connection.close)
     assert not isinstance(await waiting, LockGranted)
     assert state_of(cluster, lock).grants
-    await until(lambda: not state_of(cluster, lock).grants, timeout_s=LEASES_S / 2)
+    await until(lambda: not state_of(cluster, lock).grants, timeout_s=LONG_TTL_S / 2)
 
 
-async def test_who_has_gone_before_the_grant_is_passed_over_and_after_it_holds_nothing() -> None:
+async def test_disconnected_client_is_skipped_and_holds_no_lock() -> None:
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    holder = Locker(cluster, "holder")
-    gone = Locker(cluster, "gone", ttl_s=LEASES_S)
+    lock = lock_managed_by(cluster, 0)
+    holder = LockClient(cluster, "holder")
+    gone = LockClient(cluster, "gone", ttl_s=LONG_TTL_S)
     await holder.acquire(0, lock)
     left = asyncio.ensure_future(gone.acquire(1, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    stays = asyncio.ensure_future(Locker(cluster, "stays").acquire(2, lock, wait_s=100))
-    await asyncio.sleep(TURN_S)
-    gone.connection.end()
+    await asyncio.sleep(ROUND_TRIP_S)
+    still_waiting = asyncio.ensure_future(LockClient(cluster, "stays").acquire(2, lock, wait_s=100))
+    await asyncio.sleep(ROUND_TRIP_S)
+    gone.connection.close()
     await left
     await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
-    assert isinstance(await stays, LockGranted)
+    assert isinstance(await still_waiting, LockGranted)
 
-    free = lock_led_by(cluster, 1)
+    free = lock_managed_by(cluster, 1)
     absent = Connection()
-    absent.end()
-    await Locker(cluster, "absent", ttl_s=LEASES_S, connection=absent).acquire(2, free)
+    absent.close()
+    await LockClient(cluster, "absent", ttl_s=LONG_TTL_S, connection=absent).acquire(2, free)
     await asyncio.sleep(1)
-    assert await held_by(cluster, free) == []
+    assert await holders_of(cluster, free) == []
 
 
-async def test_a_grant_that_took_long_is_renewed_before_it_is_told() -> None:
-    """The answer is on its way for most of the lease. The client hears of it only once the lease has begun anew."""
+async def test_slow_grant_is_renewed_before_it_is_delivered() -> None:
+    """The reply takes most of the lease, so the client must get a fresh lease."""
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
+    lock = lock_managed_by(cluster, 0)
     slow_s = 10 * LEASE_USED_SHARE_MAX + 1
-    cluster.network.treat(Fate.DELIVERED, LockAcquire, answer_after_s=slow_s)
-    locker = Locker(cluster, "slow", ttl_s=10)
-    outcome = await locker.acquire(1, lock, timeout_s=8)
+    cluster.network.add_rule(Delivery.DELIVERED, LockAcquire, reply_delay_s=slow_s)
+    lock_client = LockClient(cluster, "slow", ttl_s=10)
+    outcome = await lock_client.acquire(1, lock, timeout_s=8)
     assert isinstance(outcome, LockGranted)
-    told_s = asyncio.get_running_loop().time()
+    delivered_s = asyncio.get_running_loop().time()
     cluster.network.heal()
-    contender = await Locker(cluster, "contender").acquire(2, lock, wait_s=60)
+    contender = await LockClient(cluster, "contender").acquire(2, lock, wait_s=60)
     assert isinstance(contender, LockGranted)
-    assert asyncio.get_running_loop().time() - told_s >= 10 - 2 * TURN_S
+    assert asyncio.get_running_loop().time() - delivered_s >= 10 - 2 * ROUND_TRIP_S
 
 
-async def test_a_grant_that_is_over_before_it_can_be_told_is_not_told() -> None:
+async def test_grant_that_expires_in_transit_is_not_delivered() -> None:
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    await Locker(cluster, "nobody").acquire(0, lock_led_by(cluster, 0), timeout_s=1)
-    await asyncio.sleep(11)  # the keeper knows by now who waits, and asks no desk
-    cluster.network.treat(Fate.DELIVERED, LockAcquire, source=1, answer_after_s=12)
-    late = asyncio.ensure_future(Locker(cluster, "late", ttl_s=10).acquire(1, lock, wait_s=100))
+    lock = lock_managed_by(cluster, 0)
+    await LockClient(cluster, "nobody").acquire(0, lock_managed_by(cluster, 0), timeout_s=1)
+    await asyncio.sleep(11)  # By now the lock manager has collected the waiters from all proxies.
+    cluster.network.add_rule(Delivery.DELIVERED, LockAcquire, source=1, reply_delay_s=12)
+    late = asyncio.ensure_future(LockClient(cluster, "late", ttl_s=10).acquire(1, lock, wait_s=100))
     await asyncio.sleep(1)
-    other = Locker(cluster, "other", ttl_s=LEASES_S)
+    other = LockClient(cluster, "other", ttl_s=LONG_TTL_S)
     assert isinstance(await other.acquire(2, lock, wait_s=100), LockGranted)
     await asyncio.sleep(5)
     assert not late.done()
-    assert await held_by(cluster, lock) == ["other"]
+    assert await holders_of(cluster, lock) == ["other"]
     cluster.network.heal()
     await cluster.nodes[2].locks.release(lock, other.token, 5.0)
     assert isinstance(await late, LockGranted)
 
 
-async def test_nobody_is_left_holding_what_a_client_was_told_is_unknown() -> None:
+async def test_acquire_with_an_unknown_outcome_leaves_the_lock_free() -> None:
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    cluster.network.treat(Fate.ANSWER_LOST, LockAcquire)
-    outcome = await Locker(cluster, "unlucky", ttl_s=LEASES_S).acquire(1, lock)
+    lock = lock_managed_by(cluster, 0)
+    cluster.network.add_rule(Delivery.REPLY_LOST, LockAcquire)
+    outcome = await LockClient(cluster, "unlucky", ttl_s=LONG_TTL_S).acquire(1, lock)
     assert isinstance(outcome, Unknown)
     cluster.network.heal()
     await asyncio.sleep(1)
-    assert await held_by(cluster, lock) == []
+    assert await holders_of(cluster, lock) == []
 
 
-async def test_a_keeper_that_falls_silent_is_not_waited_for() -> None:
-    """It is paused in the midst of a step. Once it seems dead the next one is asked: no step is harmful twice."""
+async def test_request_moves_to_the_next_manager_when_the_first_falls_silent() -> None:
+    """Every lock operation is idempotent, so the request is repeated as soon as the paused manager seems dead."""
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
+    lock = lock_managed_by(cluster, 0)
     loop = asyncio.get_running_loop()
     for step in ("acquire", "renew", "release"):
-        locker = Locker(cluster, step)
+        lock_client = LockClient(cluster, step)
         if step != "acquire":
-            assert isinstance(await locker.acquire(1, lock), LockGranted)
-        cluster.network.treat(Fate.SILENT, target=0)
+            assert isinstance(await lock_client.acquire(1, lock), LockGranted)
+        cluster.network.add_rule(Delivery.SILENT, target=0)
         loop.call_later(1.0, cluster.network.down.add, 0)
         began_s = loop.time()
         if step == "acquire":
-            assert isinstance(await locker.acquire(1, lock), LockGranted)
+            assert isinstance(await lock_client.acquire(1, lock), LockGranted)
         elif step == "renew":
-            assert isinstance(await cluster.nodes[1].locks.renew(lock, locker.token, 5.0), LockGranted)
+            assert isinstance(await cluster.nodes[1].locks.renew(lock, lock_client.token, 5.0), LockGranted)
         else:
-            assert isinstance(await cluster.nodes[1].locks.release(lock, locker.token, 5.0), LockReleased)
+            assert isinstance(await cluster.nodes[1].locks.release(lock, lock_client.token, 5.0), LockReleased)
         assert loop.time() - began_s < 3
         cluster.network.heal()
-        await cluster.nodes[1].locks.release(lock, locker.token, 5.0)
+        await cluster.nodes[1].locks.release(lock, lock_client.token, 5.0)
 
 
-async def test_a_second_grant_by_a_keeper_that_wakes_up_is_given_back() -> None:
+async def test_duplicate_grant_by_a_resumed_manager_is_released() -> None:
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
+    lock = lock_managed_by(cluster, 0)
     loop = asyncio.get_running_loop()
-    locker = Locker(cluster, "locker", ttl_s=LEASES_S)
-    asked: list[LockAcquire] = []
-    keeper = cluster.nodes[0].locks.manager
-    handle = keeper.handle
+    lock_client = LockClient(cluster, "locker", ttl_s=LONG_TTL_S)
+    delayed: list[LockAcquire] = []
+    manager = cluster.nodes[0].locks.manager
+    handle = manager.handle
 
-    def asleep(request: object, age_ms: int, respond: object, token: int) -> None:
-        asked.append(request)  # type: ignore[arg-type]
+    def handle_late(request: object, age_ms: int, respond: object, token: int) -> None:
+        delayed.append(request)  # type: ignore[arg-type]
         loop.call_later(3.0, handle, request, age_ms, respond, token)
 
-    keeper.handle = asleep  # type: ignore[method-assign, assignment]
+    manager.handle = handle_late  # type: ignore[method-assign, assignment]
     loop.call_later(1.0, cluster.network.down.add, 0)
-    assert isinstance(await locker.acquire(1, lock), LockGranted)
-    assert isinstance(await cluster.nodes[1].locks.release(lock, locker.token, 5.0), LockReleased)
-    keeper.handle = handle  # type: ignore[method-assign]
+    assert isinstance(await lock_client.acquire(1, lock), LockGranted)
+    assert isinstance(await cluster.nodes[1].locks.release(lock, lock_client.token, 5.0), LockReleased)
+    manager.handle = handle  # type: ignore[method-assign]
     cluster.network.heal()
     await asyncio.sleep(4)
-    assert asked
-    assert await held_by(cluster, lock) == []
+    assert delayed
+    assert await holders_of(cluster, lock) == []
 
 
-async def test_a_lost_majority_is_told_as_such() -> None:
+async def test_lock_operations_fail_without_quorum() -> None:
     cluster = await form_cluster()
-    lock = lock_led_by(cluster, 0)
-    holder = Locker(cluster, "holder")
+    lock = lock_managed_by(cluster, 0)
+    holder = LockClient(cluster, "holder")
     await holder.acquire(0, lock)
     cluster.network.cut_off(1)
     cluster.network.cut_off(2)
     for outcome in (
-        await Locker(cluster, "other").acquire(0, lock),
+        await LockClient(cluster, "other").acquire(0, lock),
         await cluster.nodes[0].locks.renew(lock, holder.token, 5.0),
         await cluster.nodes[0].locks.release(lock, holder.token, 5.0),
         await cluster.nodes[0].locks.propose("vote", Proposal("c", b"1"), 5.0),
@@ -442,113 +446,112 @@ async def test_a_lost_majority_is_told_as_such() -> None:
         assert (outcome.needed, outcome.got) == (2, 1)
 
 
-async def test_a_node_that_stops_ends_its_waits() -> None:
+async def test_stopping_node_fails_its_waiting_acquires() -> None:
     cluster = await form_cluster()
-    await Locker(cluster, "holder").acquire(0, "lock")
-    waiting = asyncio.ensure_future(Locker(cluster, "waiter").acquire(1, "lock", wait_s=100))
-    await asyncio.sleep(TURN_S)
+    await LockClient(cluster, "holder").acquire(0, "lock")
+    waiting = asyncio.ensure_future(LockClient(cluster, "waiter").acquire(1, "lock", wait_s=100))
+    await asyncio.sleep(ROUND_TRIP_S)
     cluster.nodes[1].locks.stop_waiting()
     outcome = await waiting
     assert isinstance(outcome, ReplicasUnavailable)
     assert "stopping" in outcome.reason
 
 
-async def test_a_vote_proposed_everywhere_at_once_has_one_winner() -> None:
+async def test_concurrent_vote_on_all_nodes_has_one_winner() -> None:
     cluster = await form_cluster()
     for number in range(50):
-        told = await asyncio.gather(
+        outcomes = await asyncio.gather(
             *(
                 node.locks.propose(f"v{number}", Proposal(f"c{node_id}", b"1"), 5.0)
                 for node_id, node in enumerate(cluster.nodes)
             )
         )
-        voted = [outcome for outcome in told if isinstance(outcome, VoteOutcome)]
+        voted = [outcome for outcome in outcomes if isinstance(outcome, VoteOutcome)]
         assert len(voted) == 3
         assert len({outcome.decision.winner.candidate for outcome in voted}) == 1
         assert sum(outcome.is_new for outcome in voted) == 1
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-async def test_at_most_one_holds_a_lock_whatever_the_network_does(seed: int) -> None:
+async def test_lock_has_at_most_one_holder_under_random_network_faults(seed: int) -> None:
     await run_schedule(seed)
 
 
-def lease_is_broken_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A contender waits for half of the lease."""
+def expire_leases_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a contender wait for only half of the lease."""
     monkeypatch.setattr(lease_tracker, "RATE_MARGIN", 0.5)
 
 
-def renewal_is_not_seen(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A contender that has watched a grant for a lease takes it over, whether it was renewed meanwhile or not."""
+def ignore_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a contender take over a grant one lease after first seeing it, even if the grant was renewed."""
     monkeypatch.setattr(LockGrant, "identity", property(lambda grant: (grant.fence, 0)))
 
 
-def takeover_is_of_any_grant(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A contender whose watch is over takes the lock from whoever holds it by then."""
+def take_over_any_grant(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a contender that saw one grant expire take the lock from whoever holds it by then."""
 
-    def acquired_over_all(
-        state: LockState, wish: LockRequest, over: Collection[GrantId], now_ms: int
+    def acquire_over_all_grants(
+        state: LockState, request: LockRequest, expired: Collection[GrantId], now_ms: int
     ) -> LockState | None:
-        return after_acquire(state, wish, [grant.identity for grant in state.grants] if over else (), now_ms)
+        return after_acquire(state, request, [grant.identity for grant in state.grants] if expired else (), now_ms)
 
-    monkeypatch.setattr(lock_module, "after_acquire", acquired_over_all)
+    monkeypatch.setattr(lock_module, "after_acquire", acquire_over_all_grants)
 
 
-def fence_is_reset_on_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A lock that nobody holds is forgotten, and its next fence counts from nothing."""
+def reset_fence_on_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a released lock restart its fencing tokens from zero."""
 
-    def released_and_forgotten(state: LockState, token: bytes, only: GrantId | None) -> LockState | None:
+    def release_and_reset(state: LockState, token: bytes, only: GrantId | None) -> LockState | None:
         left = after_release(state, token, only)
         return LockState(0, 1, left.grants) if left is not None else None
 
-    def acquired_without_time(
-        state: LockState, wish: LockRequest, over: Collection[GrantId], now_ms: int
+    def acquire_without_time(
+        state: LockState, request: LockRequest, expired: Collection[GrantId], now_ms: int
     ) -> LockState | None:
-        return after_acquire(state, wish, over, 0)
+        return after_acquire(state, request, expired, 0)
 
-    monkeypatch.setattr(lock_module, "after_release", released_and_forgotten)
-    monkeypatch.setattr(lock_module, "after_acquire", acquired_without_time)
+    monkeypatch.setattr(lock_module, "after_release", release_and_reset)
+    monkeypatch.setattr(lock_module, "after_acquire", acquire_without_time)
 
 
-def told_grant_is_given_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A desk that is offered a grant which it has told already says that nobody is there."""
-    monkeypatch.setattr(LockProxy, "_on_offer", lambda desk, number, granted: (
-        number in desk._waiters and desk._deliver(desk._waiters[number], granted)
+def release_delivered_grants(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a lock proxy report the waiter as gone when it is offered a grant that it has already delivered."""
+    monkeypatch.setattr(LockProxy, "_on_offer", lambda proxy, number, granted: (
+        number in proxy._waiters and proxy._deliver(proxy._waiters[number], granted)
     ))  # fmt: skip
-    monkeypatch.setattr(LockProxy, "_confirm", lambda desk, number: True)
+    monkeypatch.setattr(LockProxy, "_confirm", lambda proxy, number: True)
 
 
 @pytest.mark.parametrize(
-    "break_it",
+    "mutate",
     [
-        lease_is_broken_early,
-        renewal_is_not_seen,
-        takeover_is_of_any_grant,
-        fence_is_reset_on_release,
-        told_grant_is_given_back,
+        expire_leases_early,
+        ignore_renewals,
+        take_over_any_grant,
+        reset_fence_on_release,
+        release_delivered_grants,
     ],
 )
-async def test_a_rule_that_is_left_out_is_missed(
-    break_it: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+async def test_random_schedules_detect_each_broken_lock_rule(
+    mutate: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A test that can't fail proves nothing."""
-    break_it(monkeypatch)
+    mutate(monkeypatch)
     for seed in range(MUTANT_SEEDS):
         try:
             await run_schedule(seed)
         except Violation as violation:
             print(f"seed {seed}: {violation}")
             return
-    pytest.fail(f"{MUTANT_SEEDS} schedules saw nothing wrong")
+    pytest.fail(f"{MUTANT_SEEDS} schedules found no violation")
 
 
 def state_of(cluster: Cluster, lock: str) -> LockState:
-    """What the newest replica has on disk."""
-    folders: list[MemoryDirectory] = [node.engine.directory for node in cluster.nodes]
-    states = [folder.states[lock_key(lock)] for folder in folders if lock_key(lock) in folder.states]
+    """Return the newest state of the lock that any replica has on disk."""
+    directories: list[MemoryDirectory] = [node.engine.directory for node in cluster.nodes]
+    states = [directory.states[lock_key(lock)] for directory in directories if lock_key(lock) in directory.states]
     records = [state.record for state in states if state.record is not None]
     return decode(max(records, key=lambda record: record.version).value) if records else LockState()
 
 
-def cluster_partition(cluster: Cluster, lock: str) -> int:
+def partition_of_lock(cluster: Cluster, lock: str) -> int:
     return cluster.nodes[0].trees.partition_of(lock_key(lock))

@@ -1,4 +1,4 @@
-"""Drive and Sweeper: deadlines are kept, and nobody's callback harms anybody else."""
+"""Tests that ProtocolDriver and DeadlineTimer keep deadlines, and isolate callbacks that raise exceptions."""
 
 from __future__ import annotations
 
@@ -17,118 +17,121 @@ from kvstore.cluster.coordination.driver import (
 )
 from kvstore.cluster.protocol.messages import Prepare, ReadRecord, RecordReply
 from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest, Step
-from tests.support.in_process_cluster import GRACE_S, Cluster, Fate, form_cluster
+from tests.support.in_process_cluster import DEADLINE_SLACK_S, Cluster, Delivery, form_cluster
 from tests.support.virtual_time import VirtualClock
 
 ALL = (0, 1, 2)
 Steps = Generator[Step, Replies, Any]
 
 
-class Item(HasDeadline):
-    """Something watched that notes when it is called."""
+class TrackedItem(HasDeadline):
+    """An item with a deadline that records when its callbacks run."""
 
-    def __init__(self, deadline_s: float, patience_s: float = float("inf"), fails: bool = False) -> None:
+    def __init__(self, deadline_s: float, slow_after_s: float = float("inf"), fails: bool = False) -> None:
         self.deadline_s = deadline_s
-        self.slow_after_s = patience_s
+        self.slow_after_s = slow_after_s
         self.fails = fails
         self.expired_s: list[float] = []
-        self.hurried_s: list[float] = []
+        self.slow_s: list[float] = []
 
     def expire(self, now_s: float) -> None:
         self.expired_s.append(_now_s())
         if self.fails:
-            raise RuntimeError("this one fails")
+            raise RuntimeError("this callback fails")
 
     def on_slow_replicas(self) -> None:
-        self.hurried_s.append(_now_s())
+        self.slow_s.append(_now_s())
         self.slow_after_s = float("inf")
         if self.fails:
-            raise RuntimeError("this one fails")
+            raise RuntimeError("this callback fails")
 
 
 def _now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-class Talk:
-    """A conversation on node 0, and how it ended."""
+class ProtocolRun:
+    """A protocol run on node 0. `ended` resolves to ("ended", result) or ("expired", None)."""
 
     def __init__(self, cluster: Cluster, steps: Steps, timeout_s: float = 5.0) -> None:
         self.ended: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         context = cluster.nodes[0].context
         ProtocolDriver(
-            context, b"key", steps, ALL, _now_s() + timeout_s, self._said("ended"), lambda: self._said("expired")(None)
+            context,
+            b"key",
+            steps,
+            ALL,
+            _now_s() + timeout_s,
+            self._finish("ended"),
+            lambda: self._finish("expired")(None),
         ).start()
 
-    def _said(self, how: str) -> Callable[[Any], None]:
-        return lambda end: self.ended.set_result((how, end))  # a second call would raise
+    def _finish(self, status: str) -> Callable[[Any], None]:
+        return lambda result: self.ended.set_result((status, result))  # A second call would raise.
 
 
 def _read(needed: int, *, hedge: bool = False, linger: bool = False) -> SendRequest:
     return SendRequest(ReadRecord(b"key", value=True), needed, hedge=hedge, linger=linger)
 
 
-def _once(ask: SendRequest) -> Steps:
-    return (yield ask)
+def _single_step(step: SendRequest) -> Steps:
+    return (yield step)
 
 
-async def test_a_deadline_is_kept_to_a_sweep() -> None:
-    """Neither before it nor more than a sweep later, and once."""
-    sweeper = DeadlineTimer(VirtualClock())
-    items = [Item(deadline_s=0.1 + 0.013 * number) for number in range(50)]
+async def test_deadline_fires_once_and_at_most_one_check_interval_late() -> None:
+    timer = DeadlineTimer(VirtualClock())
+    items = [TrackedItem(deadline_s=0.1 + 0.013 * number) for number in range(50)]
     for item in items:
-        sweeper.add(item)
+        timer.add(item)
     await asyncio.sleep(2)
     for item in items:
         (expired_s,) = item.expired_s
         assert item.deadline_s <= expired_s <= item.deadline_s + DEADLINE_CHECK_S + 1e-6
-    assert len(sweeper) == 0
+    assert len(timer) == 0
 
 
-async def test_a_failing_callback_harms_no_other_deadline() -> None:
-    """One exception ended the sweep for good: nothing on the node timed out after it."""
-    sweeper = DeadlineTimer(VirtualClock())
-    for patience_s in (0.05, float("inf")):
-        sweeper.add(Item(deadline_s=0.1, patience_s=patience_s, fails=True))
-    neighbour = Item(deadline_s=0.1, patience_s=0.05)
-    later = Item(deadline_s=0.5)
-    sweeper.add(neighbour)
-    sweeper.add(later)
+async def test_failing_callback_does_not_affect_other_deadlines() -> None:
+    timer = DeadlineTimer(VirtualClock())
+    for slow_after_s in (0.05, float("inf")):
+        timer.add(TrackedItem(deadline_s=0.1, slow_after_s=slow_after_s, fails=True))
+    neighbour = TrackedItem(deadline_s=0.1, slow_after_s=0.05)
+    later = TrackedItem(deadline_s=0.5)
+    timer.add(neighbour)
+    timer.add(later)
     await asyncio.sleep(1)
-    assert len(neighbour.hurried_s) == len(neighbour.expired_s) == len(later.expired_s) == 1
+    assert len(neighbour.slow_s) == len(neighbour.expired_s) == len(later.expired_s) == 1
 
 
-async def test_what_is_over_is_not_called() -> None:
-    """A conversation that ended in time does not expire."""
-    sweeper = DeadlineTimer(VirtualClock())
-    item = Item(deadline_s=0.1)
-    sweeper.add(item)
-    sweeper.discard(item)
+async def test_discarded_item_does_not_expire() -> None:
+    timer = DeadlineTimer(VirtualClock())
+    item = TrackedItem(deadline_s=0.1)
+    timer.add(item)
+    timer.discard(item)
     await asyncio.sleep(0.2)
     assert item.expired_s == []
 
 
-async def test_what_another_one_ended_in_the_same_sweep_is_not_called() -> None:
-    sweeper = DeadlineTimer(VirtualClock())
+async def test_item_discarded_by_another_item_in_the_same_check_does_not_expire() -> None:
+    timer = DeadlineTimer(VirtualClock())
 
-    class Ending(Item):
+    class DiscardingItem(TrackedItem):
         def expire(self, now_s: float) -> None:
             super().expire(now_s)
-            sweeper.discard(other)
+            timer.discard(other)
 
-    one = Ending(deadline_s=_now_s() + 0.1)
-    other = Item(deadline_s=_now_s() + 0.1, patience_s=_now_s())
-    sweeper.add(one)
-    sweeper.add(other)
+    first = DiscardingItem(deadline_s=_now_s() + 0.1)
+    other = TrackedItem(deadline_s=_now_s() + 0.1, slow_after_s=_now_s())
+    timer.add(first)
+    timer.add(other)
     await asyncio.sleep(1)
-    assert one.expired_s
+    assert first.expired_s
     assert other.expired_s == []
 
 
-async def test_a_silent_majority_expires_a_conversation() -> None:
-    """The generator is closed, and an answer that comes after that is ignored."""
+async def test_run_expires_when_a_majority_replies_too_late() -> None:
+    """The generator is closed, and later replies are ignored."""
     cluster = await form_cluster()
-    cluster.network.treat(Fate.DELIVERED, answer_after_s=1.2)
+    cluster.network.add_rule(Delivery.DELIVERED, reply_delay_s=1.2)
     closed = []
 
     def steps() -> Steps:
@@ -137,88 +140,87 @@ async def test_a_silent_majority_expires_a_conversation() -> None:
         finally:
             closed.append(_now_s())
 
-    talk = Talk(cluster, steps(), timeout_s=1)
-    assert await talk.ended == ("expired", None)
-    assert 1 <= closed[0] <= 1 + GRACE_S
+    run = ProtocolRun(cluster, steps(), timeout_s=1)
+    assert await run.ended == ("expired", None)
+    assert 1 <= closed[0] <= 1 + DEADLINE_SLACK_S
     await asyncio.sleep(1)
 
 
-async def test_a_vote_that_cannot_be_won_is_over_at_once() -> None:
-    """Two of three are gone: no need to wait for the deadline to know."""
+async def test_round_ends_at_once_when_a_quorum_is_impossible() -> None:
     cluster = await form_cluster()
     for node_id in (1, 2):
-        cluster.network.treat(Fate.LOST, target=node_id)
+        cluster.network.add_rule(Delivery.LOST, target=node_id)
     began_s = _now_s()
-    how, answers = await Talk(cluster, _once(_read(2))).ended
-    assert how == "ended"
-    assert {node_id for node_id, answer in answers if isinstance(answer, RecordReply)} <= {0}
+    status, replies = await ProtocolRun(cluster, _single_step(_read(2))).ended
+    assert status == "ended"
+    assert {node_id for node_id, reply in replies if isinstance(reply, RecordReply)} <= {0}
     assert _now_s() - began_s < DEADLINE_CHECK_S
 
 
 @pytest.mark.parametrize(
-    ("ask", "silent", "waits_s", "heard"),
+    ("step", "silent", "waits_s", "reply_count"),
     [
-        pytest.param(_read(2), (2,), 0.0, 2, id="enough is enough"),
-        pytest.param(_read(2, linger=True), (2,), SLOW_REPLICA_S, 2, id="lingering waits a moment for the rest"),
-        pytest.param(_read(2, linger=True), (), 0.0, 3, id="lingering with all of them waits for nobody"),
-        pytest.param(_read(2, hedge=True), (1, 2), SLOW_REPLICA_S, 1, id="hedging goes on without enough"),
-        pytest.param(_read(2), (1, 2), 5.0, 0, id="anything else waits for its deadline"),
-        pytest.param(_read(2, linger=True), (1, 2), 5.0, 0, id="lingering without enough does too"),
+        pytest.param(_read(2), (2,), 0.0, 2, id="a quorum ends the round"),
+        pytest.param(_read(2, linger=True), (2,), SLOW_REPLICA_S, 2, id="linger waits briefly for the rest"),
+        pytest.param(_read(2, linger=True), (), 0.0, 3, id="linger ends when all have replied"),
+        pytest.param(_read(2, hedge=True), (1, 2), SLOW_REPLICA_S, 1, id="hedge continues without a quorum"),
+        pytest.param(_read(2), (1, 2), 5.0, 0, id="no quorum waits until the deadline"),
+        pytest.param(_read(2, linger=True), (1, 2), 5.0, 0, id="linger without a quorum waits too"),
     ],
 )
-async def test_how_long_a_round_waits(ask: SendRequest, silent: tuple[int, ...], waits_s: float, heard: int) -> None:
-    """Patience is measured from the round's own beginning."""
+async def test_round_waits_according_to_its_hedge_and_linger_options(
+    step: SendRequest, silent: tuple[int, ...], waits_s: float, reply_count: int
+) -> None:
     cluster = await form_cluster()
     for node_id in silent:
-        cluster.network.treat(Fate.SILENT, target=node_id)
+        cluster.network.add_rule(Delivery.SILENT, target=node_id)
     began_s = _now_s()
-    how, answers = await Talk(cluster, _once(ask)).ended
-    assert waits_s <= _now_s() - began_s <= waits_s + GRACE_S
-    assert how == ("ended" if heard else "expired")
-    assert len(answers or ()) == heard
+    status, replies = await ProtocolRun(cluster, _single_step(step)).ended
+    assert waits_s <= _now_s() - began_s <= waits_s + DEADLINE_SLACK_S
+    assert status == ("ended" if reply_count else "expired")
+    assert len(replies or ()) == reply_count
 
 
-async def test_an_answer_to_an_earlier_round_is_no_vote_in_the_next() -> None:
-    """Two answers of one replica are one replica."""
+async def test_reply_to_an_earlier_round_does_not_count_in_the_next() -> None:
+    """Otherwise one replica could count twice."""
     cluster = await form_cluster()
-    cluster.network.treat(Fate.SILENT, target=2)
-    cluster.network.treat(Fate.DELIVERED, target=1, answer_after_s=SLOW_REPLICA_S + 2 * DEADLINE_CHECK_S)
+    cluster.network.add_rule(Delivery.SILENT, target=2)
+    cluster.network.add_rule(Delivery.DELIVERED, target=1, reply_delay_s=SLOW_REPLICA_S + 2 * DEADLINE_CHECK_S)
 
     def steps() -> Steps:
         yield _read(2, hedge=True)
         return (yield _read(3))
 
-    assert await Talk(cluster, steps(), timeout_s=1).ended == ("expired", None)
+    assert await ProtocolRun(cluster, steps(), timeout_s=1).ended == ("expired", None)
 
 
-async def test_nothing_is_sent_before_the_clocks_ceiling_is_on_disk_nor_after_the_deadline() -> None:
-    """A ballot that was sent and lies above the ceiling could be given out again after a crash."""
+async def test_ballot_is_sent_only_after_the_clock_ceiling_is_on_disk_and_before_the_deadline() -> None:
+    """A ballot above the ceiling on disk could be issued again after a crash."""
     cluster = await form_cluster()
     node = cluster.nodes[0]
-    asked = []
-    node.disk.clear()
-    promise = SendRequest(Prepare(b"key", node.ballots.next_ballot()), 2)
-    cluster.network.treat(Fate.SILENT, Prepare, then=lambda: asked.append(_now_s()))
-    in_time = Talk(cluster, _once(promise), timeout_s=2)
-    too_late = Talk(cluster, _once(promise), timeout_s=0.5)
+    sent_s = []
+    node.disk_ready.clear()
+    prepare = SendRequest(Prepare(b"key", node.ballots.next_ballot()), 2)
+    cluster.network.add_rule(Delivery.SILENT, Prepare, on_match=lambda: sent_s.append(_now_s()))
+    in_time = ProtocolRun(cluster, _single_step(prepare), timeout_s=2)
+    too_late = ProtocolRun(cluster, _single_step(prepare), timeout_s=0.5)
     assert await too_late.ended == ("expired", None)
-    assert asked == []
-    node.disk.set()
+    assert sent_s == []
+    node.disk_ready.set()
     await in_time.ended
-    assert len(asked) == 2, "the conversation that was over asked too"
+    assert len(sent_s) == 2, "the expired run must not send its prepare"
 
 
-async def test_a_read_waits_for_no_ceiling() -> None:
-    """It bears no ballot, and the disk may be full for ever."""
+async def test_read_does_not_wait_for_the_clock_ceiling() -> None:
+    """A read carries no ballot, and must work while the disk is full."""
     cluster = await form_cluster()
-    cluster.nodes[0].disk.clear()
+    cluster.nodes[0].disk_ready.clear()
     cluster.nodes[0].ballots.next_ballot()
-    how, _ = await Talk(cluster, _once(_read(3)), timeout_s=2).ended
-    assert how == "ended"
+    status, _ = await ProtocolRun(cluster, _single_step(_read(3)), timeout_s=2).ended
+    assert status == "ended"
 
 
-async def test_pauses_grow_and_end_with_the_conversation() -> None:
-    """A conversation that expires while it pauses is not resumed."""
+async def test_backoff_grows_and_stops_when_the_run_expires() -> None:
     cluster = await form_cluster()
     resumed_s: list[float] = []
 
@@ -229,7 +231,7 @@ async def test_pauses_grow_and_end_with_the_conversation() -> None:
             yield Backoff(attempt)
             resumed_s.append(_now_s())
 
-    assert await Talk(cluster, steps(), timeout_s=3).ended == ("expired", None)
+    assert await ProtocolRun(cluster, steps(), timeout_s=3).ended == ("expired", None)
     count = len(resumed_s)
     assert 10 < count < 40
     assert resumed_s[1] - resumed_s[0] < 0.05 < resumed_s[-1] - resumed_s[-2]

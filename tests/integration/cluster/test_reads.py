@@ -1,50 +1,44 @@
-"""Strong reads and strong listings while proposals lie unsettled."""
+"""Tests strong reads and strong listings while a proposal is accepted by only one replica."""
 
 from __future__ import annotations
 
 from kvstore.cluster.model.requests import ListOk, ReadOk, TimedOut, WriteOk
 from kvstore.cluster.protocol.messages import Accept, Forward, Prepare, ReadRecord
-from tests.support.in_process_cluster import Fate, form_cluster
+from tests.support.in_process_cluster import Delivery, form_cluster
 
 KEY = b"key"
 
 
-async def test_a_read_that_needs_settling_ends_at_its_deadline() -> None:
-    """A read whose write-back met promises handed the settling to the primary, and nothing watched it any more.
-
-    While the primary was paused the read hung for ever.
-    """
+async def test_read_times_out_when_its_forwarded_read_back_gets_no_reply() -> None:
+    """Promises block the read's write-back, so the read is forwarded to the primary, which is paused."""
     cluster = await form_cluster()
-    key = cluster.key_led_by(0)
-    await cluster.put(0, key, b"settled")
-    unsettled = await cluster.leave_unsettled(2, key, b"unsettled")
+    key = cluster.key_with_primary(0)
+    await cluster.put(0, key, b"committed")
+    uncommitted = await cluster.accept_on_one_replica(2, key, b"uncommitted")
     for node_id in (0, 1):
-        await cluster.ask(node_id, Prepare(key, cluster.nodes[node_id].ballots.next_ballot(unsettled.ballot + 5000)))
-    cluster.network.treat(Fate.SILENT, Forward)
-    cluster.network.treat(Fate.UNSENT, Accept, ReadRecord, source=1, target=0)
+        await cluster.send(node_id, Prepare(key, cluster.nodes[node_id].ballots.next_ballot(uncommitted.ballot + 5000)))
+    cluster.network.add_rule(Delivery.SILENT, Forward)
+    cluster.network.add_rule(Delivery.UNSENT, Accept, ReadRecord, source=1, target=0)
     outcome = await cluster.get(1, key, timeout_s=1)
     assert isinstance(outcome, TimedOut)
 
 
-async def test_a_read_that_ends_at_its_deadline_names_those_who_answered() -> None:
+async def test_timed_out_read_names_the_replicas_that_replied() -> None:
     cluster = await form_cluster()
     await cluster.put(0, KEY, b"value")
-    cluster.network.treat(Fate.SILENT, ReadRecord)
+    cluster.network.add_rule(Delivery.SILENT, ReadRecord)
     outcome = await cluster.get(0, KEY, timeout_s=1)
     assert outcome == TimedOut(2, 1, ("n0",))
 
 
-async def test_a_strong_listing_shows_what_a_majority_holds() -> None:
-    """A proposal that only one replica had accepted was the newest heard, so a strong listing showed it.
-
-    The next strong read showed the old value, and a compare-and-set over the old value went through.
-    """
+async def test_strong_listing_returns_only_values_that_a_majority_holds() -> None:
+    """Otherwise a later strong read could return an older value than the listing did."""
     cluster = await form_cluster()
-    written = await cluster.put(0, KEY, b"settled")
+    written = await cluster.put(0, KEY, b"committed")
     assert isinstance(written, WriteOk)
-    await cluster.leave_unsettled(2, KEY, b"unsettled")
+    await cluster.accept_on_one_replica(2, KEY, b"uncommitted")
     listed = await cluster.page(0, b"")
-    cluster.network.cut_off(2)  # with it goes what was not settled, unless the listing settled it
+    cluster.network.cut_off(2)  # The proposal is lost now, unless the listing committed it.
     read = await cluster.get(0, KEY)
     assert isinstance(listed, ListOk)
     assert isinstance(read, ReadOk)

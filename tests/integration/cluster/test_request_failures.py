@@ -1,7 +1,7 @@
-"""What goes wrong on the way, for each way that requests go.
+"""Tests the same failures on every path on which requests share messages.
 
-Requests of one turn share their messages, on five ways that have code of their own; what troubles one troubles all. A
-test here holds for each way that it names; what only one of them knows stands in that one's file.
+The paths have separate code, but must handle these failures alike. A test that applies to only one path belongs in the
+test file of that path.
 """
 
 from __future__ import annotations
@@ -28,43 +28,50 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, Prepare, PrepareMany
 from kvstore.storage.ballot import NONE, ballot_of
-from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, Told, form_cluster, until
-from tests.support.message_recorder import accepts, watch
+from tests.integration.cluster.request_helpers import keys_with_same_replicas
+from tests.support.in_process_cluster import (
+    ROUND_TRIP_S,
+    BatchOutcomes,
+    Cluster,
+    Delivery,
+    form_cluster,
+    until,
+)
+from tests.support.message_recorder import batched_accepts, record_requests
 
 COUNT = 12
-FATES = [Fate.UNSENT, Fate.LOST, Fate.SILENT, Fate.ANSWER_LOST]
-AT_ONCE_S = 0.5
-"""Nobody who is silent was waited for."""
+FAULTS = [Delivery.UNSENT, Delivery.LOST, Delivery.SILENT, Delivery.REPLY_LOST]
+FAST_S = 0.5
+"""A request that finishes within this time did not wait for a silent replica."""
 
 
 @dataclass(frozen=True)
-class Way:
-    """How requests go."""
+class RequestPath:
+    """A kind of request that has its own code for sharing messages."""
 
     name: str
     is_new: bool = False
-    """Nobody has heard of the keys: promises are asked for first."""
+    """True if the keys were never written, so that a prepare round comes first."""
     is_batch: bool = False
     is_read: bool = False
     level: Level = Level.STRONG
 
     @property
-    def first(self) -> type:
-        """The message that goes first."""
+    def first_request_type(self) -> type:
+        """Return the type of the first peer request on this path."""
         return DigestRead if self.is_read else PrepareMany if self.is_new else AcceptMany
 
-    async def ready(self) -> tuple[Cluster, list[bytes]]:
-        """Three nodes, and keys that node 0 leads, all with the same replicas."""
+    async def set_up(self) -> tuple[Cluster, list[bytes]]:
+        """Return a cluster and keys that have the same replicas and node 0 as their primary."""
         cluster = await form_cluster()
-        node_ids = cluster.topology.replicas_of(cluster.key_led_by(0))
-        keys = [key for key in MANY_KEYS if cluster.topology.replicas_of(key) == node_ids][:COUNT]
+        keys = keys_with_same_replicas(cluster, COUNT)
         if not self.is_new:
             before = (cluster.put(0, key, b"before", needed=3, level=self.level) for key in keys)
             assert all(isinstance(outcome, WriteOk) for outcome in await asyncio.gather(*before))
-            await asyncio.sleep(TURN_S)
+            await asyncio.sleep(ROUND_TRIP_S)
         return cluster, keys
 
-    async def ask(
+    async def execute(
         self,
         cluster: Cluster,
         keys: list[bytes],
@@ -72,142 +79,144 @@ class Way:
         timeout_s: float = 5.0,
         condition: Condition = ALWAYS,
     ) -> list[object]:
-        """Asks for all of them in one turn of the loop; what came of each."""
+        """Send a request for each key in the same event loop iteration, and return the outcomes."""
         if self.is_read:
             return list(await asyncio.gather(*(cluster.get(0, key, timeout_s=timeout_s) for key in keys)))
         if not self.is_batch:
-            how = {"level": self.level, "needed": 2, "timeout_s": timeout_s, "condition": condition}
-            return list(await asyncio.gather(*(cluster.put(0, key, value, **how) for key in keys)))  # type: ignore[arg-type]
-        told = Told()
+            options = {"level": self.level, "needed": 2, "timeout_s": timeout_s, "condition": condition}
+            return list(await asyncio.gather(*(cluster.put(0, key, value, **options) for key in keys)))  # type: ignore[arg-type]
+        reported = BatchOutcomes()
         requests = [WriteRequest(key, value, "", self.level, 2, timeout_s, condition) for key in keys]
-        cluster.nodes[0].begin_writes(requests, timeout_s, told)
-        await until(lambda: len(told) == len(keys), timeout_s + 0.5)
-        return [told[place] for place in range(len(keys))]
+        cluster.nodes[0].begin_writes(requests, timeout_s, reported)
+        await until(lambda: len(reported) == len(keys), timeout_s + 0.5)
+        return [reported[index] for index in range(len(keys))]
 
 
-KNOWN = Way("known keys")
-NEW = Way("new keys", is_new=True)
-BATCH = Way("a batch", is_batch=True)
-NEW_BATCH = Way("a batch of new keys", is_new=True, is_batch=True)
-WEAK = Way("weak writes", level=Level.WEAK)
-READS = Way("reads", is_read=True)
+KNOWN = RequestPath("known keys")
+NEW = RequestPath("new keys", is_new=True)
+BATCH = RequestPath("a batch", is_batch=True)
+NEW_BATCH = RequestPath("a batch of new keys", is_new=True, is_batch=True)
+WEAK = RequestPath("weak writes", level=Level.WEAK)
+READS = RequestPath("reads", is_read=True)
 WRITES = [KNOWN, NEW, BATCH, NEW_BATCH, WEAK]
 STRONG_WRITES = [KNOWN, NEW, BATCH, NEW_BATCH]
 
 
-def for_each(*ways: Way) -> pytest.MarkDecorator:
-    """Runs the test once for each way."""
-    return pytest.mark.parametrize("way", ways, ids=lambda way: way.name)
+def for_each(*paths: RequestPath) -> pytest.MarkDecorator:
+    """Run the decorated test once for each of the paths."""
+    return pytest.mark.parametrize("path", paths, ids=lambda path: path.name)
 
 
-def are_done(outcomes: list[object]) -> bool:
+def all_succeeded(outcomes: list[object]) -> bool:
     return all(isinstance(outcome, WriteOk | ReadOk) for outcome in outcomes)
 
 
 @for_each(*WRITES, READS)
-@pytest.mark.parametrize("fate", FATES)
-async def test_one_replica_of_three_is_not_needed(way: Way, fate: Fate) -> None:
-    cluster, keys = await way.ready()
-    cluster.network.treat(fate, target=1)
+@pytest.mark.parametrize("delivery", FAULTS)
+async def test_request_succeeds_quickly_with_one_of_three_replicas_failing(
+    path: RequestPath, delivery: Delivery
+) -> None:
+    cluster, keys = await path.set_up()
+    cluster.network.add_rule(delivery, target=1)
     began_s = asyncio.get_running_loop().time()
-    assert are_done(await way.ask(cluster, keys))
-    assert asyncio.get_running_loop().time() - began_s < AT_ONCE_S
+    assert all_succeeded(await path.execute(cluster, keys))
+    assert asyncio.get_running_loop().time() - began_s < FAST_S
 
 
 @for_each(*WRITES, READS)
-@pytest.mark.parametrize("fate", [Fate.UNSENT, Fate.LOST, Fate.ANSWER_LOST])
-async def test_what_all_replicas_have_lost_is_asked_for_again(way: Way, fate: Fate) -> None:
-    """A write under its first origin: whoever has it already does not apply it twice."""
-    cluster, keys = await way.ready()
-    cluster.network.treat(fate, way.first)
-    said = watch(cluster)
-    assert are_done(await way.ask(cluster, keys))
-    again = [request for _, request in said if isinstance(request, Accept)]
+@pytest.mark.parametrize("delivery", [Delivery.UNSENT, Delivery.LOST, Delivery.REPLY_LOST])
+async def test_request_lost_to_all_replicas_is_retried(path: RequestPath, delivery: Delivery) -> None:
+    """A retried write keeps its version, so a replica that already has the write does not apply it twice."""
+    cluster, keys = await path.set_up()
+    cluster.network.add_rule(delivery, path.first_request_type)
+    recorded = record_requests(cluster)
+    assert all_succeeded(await path.execute(cluster, keys))
+    retries = [request for _, request in recorded if isinstance(request, Accept)]
     for key in keys:
-        assert len({accept.record.version for accept in (*accepts(said), *again) if accept.key == key}) == (
-            0 if way.is_read else 1
-        )
+        assert len(
+            {accept.record.version for accept in (*batched_accepts(recorded), *retries) if accept.key == key}
+        ) == (0 if path.is_read else 1)
     found = await asyncio.gather(*(cluster.get(1, key) for key in keys))
     assert {outcome.record.value for outcome in found if isinstance(outcome, ReadOk) and outcome.record} == {
-        b"before" if way.is_read else b"after"
+        b"before" if path.is_read else b"after"
     }
 
 
 @for_each(*WRITES, READS)
-async def test_silence_is_told_at_the_deadline_for_what_it_is(way: Way) -> None:
-    """An accept that was sent may be applied. Where only promises were asked for nothing can be."""
-    cluster, keys = await way.ready()
-    cluster.network.treat(Fate.SILENT, source=0)
-    outcomes = await way.ask(cluster, keys, b"lost", timeout_s=0.5)
+async def test_silent_replicas_give_the_correct_failure_at_the_deadline(path: RequestPath) -> None:
+    """A write whose accept was sent is unknown. A write that sent only a prepare is not applied."""
+    cluster, keys = await path.set_up()
+    cluster.network.add_rule(Delivery.SILENT, source=0)
+    outcomes = await path.execute(cluster, keys, b"lost", timeout_s=0.5)
     assert {type(outcome) for outcome in outcomes} == {
-        TimedOut if way.is_read else ReplicasUnavailable if way.is_new else Unknown
+        TimedOut if path.is_read else ReplicasUnavailable if path.is_new else Unknown
     }
     cluster.network.heal()
     await asyncio.sleep(2.0)
-    assert not way.is_new or not any(value for key in keys for value in cluster.values_on_disk(key))
-    assert are_done(await way.ask(cluster, keys)), "their keys are free"
+    assert not path.is_new or not any(value for key in keys for value in cluster.values_on_disk(key))
+    assert all_succeeded(await path.execute(cluster, keys)), "the keys must not stay blocked"
 
 
 @for_each(*WRITES, READS)
-async def test_nobody_counts_on_an_unfit_replica_though_that_has_not_been_heard_yet(way: Way) -> None:
-    cluster, keys = await way.ready()
-    cluster.nodes[1].health.set_flag(HealthFlag.UNVERIFIED if way.is_read else HealthFlag.READ_ONLY, "for the test")
-    outcomes = await way.ask(cluster, keys)
+async def test_replica_does_not_count_while_its_unhealthy_state_is_still_unannounced(path: RequestPath) -> None:
+    cluster, keys = await path.set_up()
+    cluster.nodes[1].health.set_flag(HealthFlag.UNVERIFIED if path.is_read else HealthFlag.READ_ONLY, "for the test")
+    outcomes = await path.execute(cluster, keys)
     assert {cast(WriteOk | ReadOk, outcome).replicas for outcome in outcomes} == {("n0", "n2")}
 
 
 @for_each(*WRITES, READS)
-async def test_a_lost_majority_is_told_before_anything_is_sent(way: Way) -> None:
-    cluster, keys = await way.ready()
+async def test_request_fails_without_quorum_before_anything_is_sent(path: RequestPath) -> None:
+    cluster, keys = await path.set_up()
     cluster.network.cut_off(1)
     cluster.network.cut_off(2)
-    said = watch(cluster)
-    assert {type(outcome) for outcome in await way.ask(cluster, keys)} == {ReplicasUnavailable}
-    assert said == []
+    recorded = record_requests(cluster)
+    assert {type(outcome) for outcome in await path.execute(cluster, keys)} == {ReplicasUnavailable}
+    assert recorded == []
 
 
 @for_each(*STRONG_WRITES)
-async def test_what_was_promised_to_another_goes_its_own_way_under_its_first_origin(way: Way) -> None:
-    cluster, keys = await way.ready()
-    higher = cluster.nodes[2].ballots.next_ballot(ballot_of(cluster.nodes[0].ballots.now_ms() + 1_000, 0, 2))
+async def test_key_promised_to_another_proposer_falls_back_and_keeps_its_version(path: RequestPath) -> None:
+    cluster, keys = await path.set_up()
+    higher_ballot = cluster.nodes[2].ballots.next_ballot(ballot_of(cluster.nodes[0].ballots.now_ms() + 1_000, 0, 2))
     for node_id in (1, 2):
-        await cluster.ask(node_id, Prepare(keys[3], higher))
-    said = watch(cluster)
-    outcomes = await way.ask(cluster, keys)
-    assert are_done(outcomes)
-    assert {request.key for _, request in said if isinstance(request, Prepare)} == {keys[3]}
-    sent = {accept.record.version for accept in accepts(said) if accept.key == keys[3]}
+        await cluster.send(node_id, Prepare(keys[3], higher_ballot))
+    recorded = record_requests(cluster)
+    outcomes = await path.execute(cluster, keys)
+    assert all_succeeded(outcomes)
+    assert {request.key for _, request in recorded if isinstance(request, Prepare)} == {keys[3]}
+    sent = {accept.record.version for accept in batched_accepts(recorded) if accept.key == keys[3]}
     assert sent <= {cast(WriteOk, outcomes[3]).version}
 
 
 @for_each(KNOWN, BATCH)
-async def test_a_next_ballot_that_no_majority_promised_is_not_used(way: Way) -> None:
-    """The record reached a replica by another way, and that has promised more since: `granted`, and no more."""
-    cluster, keys = await way.ready()
-    said = watch(cluster)
+async def test_next_ballot_is_not_used_unless_a_majority_promised_it(path: RequestPath) -> None:
+    """One replica already has the record and a higher promise, so it grants the accept but not the next ballot."""
+    cluster, keys = await path.set_up()
+    recorded = record_requests(cluster)
 
     def overtake() -> None:
-        accept = accepts(said)[3]
+        accept = batched_accepts(recorded)[3]
         node = cluster.nodes[1]
         node.on_request(Accept(accept.key, accept.record, NONE), 0, lambda *_: None, 0)
         node.on_request(Prepare(accept.key, node.ballots.next_ballot(accept.next_ballot)), 0, lambda *_: None, 0)
 
-    cluster.network.treat(Fate.SILENT, target=2)
-    cluster.network.treat(Fate.DELIVERED, AcceptMany, target=1, then=overtake)
-    assert are_done(await way.ask(cluster, keys, b"second"))
+    cluster.network.add_rule(Delivery.SILENT, target=2)
+    cluster.network.add_rule(Delivery.DELIVERED, AcceptMany, target=1, on_match=overtake)
+    assert all_succeeded(await path.execute(cluster, keys, b"second"))
     cluster.network.heal()
-    said.clear()
-    assert are_done(await way.ask(cluster, keys, b"third"))
-    asked = [request.prepares for _, request in said if isinstance(request, PrepareMany)]
-    assert [[prepare.key for prepare in prepares] for prepares in asked] == [[keys[3]]] * 2
+    recorded.clear()
+    assert all_succeeded(await path.execute(cluster, keys, b"third"))
+    prepare_rounds = [request.prepares for _, request in recorded if isinstance(request, PrepareMany)]
+    assert [[prepare.key for prepare in prepares] for prepares in prepare_rounds] == [[keys[3]]] * 2
 
 
 @for_each(KNOWN, BATCH)
-async def test_a_condition_that_fails_costs_no_ballot(way: Way) -> None:
-    cluster, keys = await way.ready()
-    said = watch(cluster)
-    outcomes = await way.ask(cluster, keys, condition=Condition(ConditionKind.IF_ABSENT))
+async def test_failed_condition_does_not_use_up_the_prepared_ballot(path: RequestPath) -> None:
+    cluster, keys = await path.set_up()
+    recorded = record_requests(cluster)
+    outcomes = await path.execute(cluster, keys, condition=Condition(ConditionKind.IF_ABSENT))
     assert {type(outcome) for outcome in outcomes} == {Conflict}
-    assert accepts(said) == []
-    assert are_done(await way.ask(cluster, keys))
-    assert not [request for _, request in said if isinstance(request, Prepare | PrepareMany)]
+    assert batched_accepts(recorded) == []
+    assert all_succeeded(await path.execute(cluster, keys))
+    assert not [request for _, request in recorded if isinstance(request, Prepare | PrepareMany)]

@@ -1,4 +1,4 @@
-"""What a snapshot holds back, acknowledgements and purges, and for how long."""
+"""Tests how long a snapshot delays write acknowledgements and tombstone purges."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from kvstore.cluster.protocol.snapshot_messages import ResumeCommits
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.snapshots.preimages import IDLE_S_MAX, PAUSE_S_MAX
-from tests.support.in_process_cluster import TURN_S, Fate, form_cluster, until
+from tests.support.in_process_cluster import ROUND_TRIP_S, Delivery, form_cluster, until
 
 
-async def test_members_that_are_not_told_to_resume_do_so_by_themselves() -> None:
+async def test_members_resume_commits_by_themselves_if_the_resume_request_is_lost() -> None:
     cluster = await form_cluster()
     now_s = asyncio.get_running_loop().time
-    cluster.network.treat(Fate.SILENT, ResumeCommits)
+    cluster.network.add_rule(Delivery.SILENT, ResumeCommits)
     began_s = now_s()
     taking = asyncio.create_task(cluster.nodes[0].snapshots.take())
-    await asyncio.sleep(TURN_S)
+    await asyncio.sleep(ROUND_TRIP_S)
 
     assert isinstance(await cluster.put(0, b"key", b"value", timeout_s=5), WriteOk)
     assert now_s() - began_s == pytest.approx(PAUSE_S_MAX, abs=0.2)
@@ -28,7 +28,7 @@ async def test_members_that_are_not_told_to_resume_do_so_by_themselves() -> None
         await taking
 
 
-async def test_a_snapshot_that_nobody_reads_is_dropped() -> None:
+async def test_idle_snapshot_is_dropped() -> None:
     cluster = await form_cluster()
     await cluster.nodes[0].snapshots.take()
     assert all(node.replica.states.preimage_hooks for node in cluster.nodes)
@@ -36,8 +36,8 @@ async def test_a_snapshot_that_nobody_reads_is_dropped() -> None:
     assert not any(node.replica.states.preimage_hooks for node in cluster.nodes)
 
 
-@pytest.mark.usefixtures("calm_nodes")
-async def test_a_key_that_is_deleted_meanwhile_stays_in_a_snapshot_however_long_that_is_read() -> None:
+@pytest.mark.usefixtures("slow_background_checks")
+async def test_deleted_key_stays_in_a_snapshot_for_as_long_as_the_snapshot_is_read() -> None:
     cluster = await form_cluster()
     snapshots = cluster.nodes[0].snapshots
     long_s = PURGE_AFTER_S + 4 * PASS_INTERVAL_S

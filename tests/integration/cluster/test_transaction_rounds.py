@@ -1,4 +1,4 @@
-"""A transaction responds after two rounds of disk writes, and requests see its writes before it has unlocked."""
+"""Tests that a transaction responds after two rounds of disk writes, and is readable before its unlock."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnIdempotencyKey
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
-from tests.integration.cluster.test_prepare_rounds import higher, keys_of, put_all
-from tests.support.in_process_cluster import TURN_S, Cluster, Fate, form_cluster, until
-from tests.support.message_recorder import watch
+from tests.integration.cluster.replica_helpers import ballot_above_all
+from tests.integration.cluster.request_helpers import keys_with_same_replicas, put_all
+from tests.support.in_process_cluster import ROUND_TRIP_S, Cluster, Delivery, form_cluster, until
+from tests.support.message_recorder import record_requests
 
 SLOW_S = 0.03
 """The time that a reply to a prepare or an accept takes. Everything else is much faster."""
@@ -27,9 +28,9 @@ SLOW_S = 0.03
 async def with_two_keys() -> tuple[Cluster, list[bytes]]:
     """Return a cluster and two keys with different primaries, which hold b"old"."""
     cluster = await form_cluster()
-    keys = sorted([*keys_of(cluster, 1, node_id=0), *keys_of(cluster, 1, node_id=1)])
+    keys = sorted([*keys_with_same_replicas(cluster, 1, primary=0), *keys_with_same_replicas(cluster, 1, primary=1)])
     await put_all(cluster, keys, b"old")
-    await asyncio.sleep(TURN_S)
+    await asyncio.sleep(ROUND_TRIP_S)
     return cluster, keys
 
 
@@ -49,25 +50,25 @@ def hold_back(cluster: Cluster, kind: type) -> list[tuple]:
     return held
 
 
-async def test_it_responds_after_two_rounds() -> None:
+async def test_transaction_responds_after_two_rounds() -> None:
     cluster, keys = await with_two_keys()
-    cluster.network.treat(Fate.DELIVERED, PrepareMany, AcceptMany, answer_after_s=SLOW_S)
-    said = watch(cluster)
+    cluster.network.add_rule(Delivery.DELIVERED, PrepareMany, AcceptMany, reply_delay_s=SLOW_S)
+    recorded = record_requests(cluster)
     now_s = asyncio.get_running_loop().time
     began_s = now_s()
     assert isinstance(await write_new(cluster, keys), TxnCompleted)
     assert (now_s() - began_s) // SLOW_S == 2  # The clock is virtual.
-    assert {type(request).__name__ for _, request in said} == {"Forward", "PrepareMany", "AcceptMany", "DigestRead"}
+    assert {type(request).__name__ for _, request in recorded} == {"Forward", "PrepareMany", "AcceptMany", "DigestRead"}
     await until(lambda: all(cluster.values_on_disk(key) == [b"new"] * 3 for key in keys))
 
 
-async def test_with_more_copies_than_a_majority_it_responds_after_the_unlock() -> None:
+async def test_transaction_that_needs_more_than_a_majority_responds_after_the_unlock() -> None:
     cluster, keys = await with_two_keys()
     assert isinstance(await write_new(cluster, keys, needed=3), TxnCompleted)
     assert [cluster.values_on_disk(key) for key in keys] == [[b"new"] * 3] * 2
 
 
-async def test_while_an_older_node_runs_it_responds_after_the_unlock() -> None:
+async def test_transaction_responds_after_the_unlock_while_an_older_node_runs() -> None:
     cluster, keys = await with_two_keys()
     cluster.nodes[0].peer_health.protocols[2] = REQUEST_LOG_PROTOCOL
     assert isinstance(await write_new(cluster, keys), TxnCompleted)
@@ -75,16 +76,16 @@ async def test_while_an_older_node_runs_it_responds_after_the_unlock() -> None:
 
 
 @pytest.mark.parametrize(("level", "needed"), [(Level.WEAK, 1), (Level.WEAK, 2), (Level.EVENTUAL, 1)])
-async def test_a_weak_read_shows_a_committed_value_before_the_unlock(level: Level, needed: int) -> None:
+async def test_weak_read_shows_a_committed_value_before_the_unlock(level: Level, needed: int) -> None:
     cluster, keys = await with_two_keys()
     hold_back(cluster, ResolveIntent)
     assert isinstance(await write_new(cluster, keys), TxnCompleted)
     assert all(is_intent(node.replica.peek(key).record) for node in cluster.nodes for key in keys)
     found = await asyncio.gather(*(cluster.get(2, key, level=level, needed=needed) for key in keys))
-    assert [one.record.value for one in found] == [b"new", b"new"]
+    assert [outcome.record.value for outcome in found] == [b"new", b"new"]
 
 
-async def test_a_weak_read_shows_the_old_value_until_the_transaction_commits() -> None:
+async def test_weak_read_shows_the_old_value_until_the_transaction_commits() -> None:
     cluster, keys = await with_two_keys()
     held = hold_back(cluster, CommitOrAbort)
     writing = asyncio.ensure_future(write_new(cluster, keys))
@@ -95,21 +96,21 @@ async def test_a_weak_read_shows_the_old_value_until_the_transaction_commits() -
     writing.cancel()
 
 
-async def test_a_slow_weak_read_does_not_look_for_a_verdict_beyond_its_timeout() -> None:
+async def test_slow_weak_read_does_not_look_up_the_transaction_outcome_beyond_its_timeout() -> None:
     cluster, keys = await with_two_keys()
     hold_back(cluster, ResolveIntent)
     await write_new(cluster, keys)
-    cluster.network.treat(Fate.DELIVERED, ReadRecord, answer_after_s=0.07)
+    cluster.network.add_rule(Delivery.DELIVERED, ReadRecord, reply_delay_s=0.07)
     now_s = asyncio.get_running_loop().time
     began_s = now_s()
     assert isinstance(await cluster.get(2, keys[0], level=Level.WEAK, needed=2, timeout_s=0.09), ReadOk)
     assert now_s() - began_s <= 0.09 + DEADLINE_CHECK_S
 
 
-async def test_an_attempt_does_not_commit_if_a_write_has_replaced_one_of_its_intents() -> None:
+async def test_attempt_does_not_commit_if_a_write_has_replaced_one_of_its_intents() -> None:
     """Only the other replicas have that write, so the coordinator's own replica still shows the intent."""
     cluster, keys = await with_two_keys()
-    ballot = higher(cluster, 2) + (1000 << 22)
+    ballot = ballot_above_all(cluster, 2) + (1000 << 22)
     overwrite = Accept(keys[0], Record(ballot, ballot, False, b"between"), NONE)
     done = []
 
@@ -117,7 +118,7 @@ async def test_an_attempt_does_not_commit_if_a_write_has_replaced_one_of_its_int
         if not done:
             done.extend(cluster.nodes[node_id].on_request(overwrite, 0, lambda *_: None, 0) for node_id in (1, 2))
 
-    cluster.network.treat(Fate.DELIVERED, DigestRead, then=write_over_the_intent)
+    cluster.network.add_rule(Delivery.DELIVERED, DigestRead, on_match=write_over_the_intent)
     assert isinstance(await write_new(cluster, keys), TxnCompleted)
     assert done
     assert [(await cluster.get(1, key)).record.value for key in keys] == [b"new", b"new"]

@@ -1,4 +1,4 @@
-"""Weak and eventual writes of one turn go together, and each is acknowledged, or not, for itself."""
+"""Tests weak rounds, in which weak and eventual writes share one message but are acknowledged individually."""
 
 from __future__ import annotations
 
@@ -13,59 +13,59 @@ from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown,
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Prepare
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
-from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, form_cluster
-from tests.support.message_recorder import Said, accepts, watch
+from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, Cluster, Delivery, form_cluster
+from tests.support.message_recorder import RecordedRequests, batched_accepts, record_requests
 
 KEYS = MANY_KEYS[:12]
 
 
-async def known(keys: Iterable[bytes] = KEYS, count: int = 3) -> Cluster:
-    """A cluster whose nodes have the keys in memory, weakly written."""
+async def with_cached_keys(keys: Iterable[bytes] = KEYS, count: int = 3) -> Cluster:
+    """Return a cluster whose nodes have weak records of the keys in their caches."""
     cluster = await form_cluster(count)
     for key in keys:
         assert isinstance(await cluster.put(0, key, b"before", level=Level.WEAK), WriteOk)
-    await asyncio.sleep(TURN_S)
+    await asyncio.sleep(ROUND_TRIP_S)
     return cluster
 
 
-async def put_all(cluster: Cluster, at: int = 0, value: bytes = b"new", **choices: object) -> list[WriteOutcome]:
-    """Puts to all of them in one turn of the loop."""
-    choices.setdefault("level", Level.WEAK)
-    return await asyncio.gather(*(cluster.put(at, key, value, **choices) for key in KEYS))  # type: ignore[arg-type]
+async def put_all_weak(cluster: Cluster, via: int = 0, value: bytes = b"new", **options: object) -> list[WriteOutcome]:
+    """Write all KEYS in the same event loop iteration, at the weak level by default."""
+    options.setdefault("level", Level.WEAK)
+    return await asyncio.gather(*(cluster.put(via, key, value, **options) for key in KEYS))  # type: ignore[arg-type]
 
 
-def kinds(said: Said) -> set[type]:
-    return {type(request) for _, request in said}
+def request_types(recorded: RecordedRequests) -> set[type]:
+    return {type(request) for _, request in recorded}
 
 
 @pytest.mark.parametrize("level", [Level.WEAK, Level.EVENTUAL])
 @pytest.mark.parametrize("needed", [1, 2, 3])
-async def test_those_of_one_turn_share_a_message_to_each_replica(level: Level, needed: int) -> None:
-    cluster = await known()
-    said = watch(cluster)
-    outcomes = await put_all(cluster, level=level, needed=needed)
+async def test_weak_writes_of_one_tick_share_one_message_per_replica(level: Level, needed: int) -> None:
+    cluster = await with_cached_keys()
+    recorded = record_requests(cluster)
+    outcomes = await put_all_weak(cluster, level=level, needed=needed)
     assert {outcome.acks for outcome in outcomes if isinstance(outcome, WriteOk)} == {needed}
     assert len(outcomes) == len(KEYS)
-    await asyncio.sleep(TURN_S)
-    assert sorted(target for target, _ in said) == [1, 2]
-    assert kinds(said) == {AcceptMany}
-    assert all(accept.yielding and accept.next_ballot == NONE for accept in accepts(said))
+    await asyncio.sleep(ROUND_TRIP_S)
+    assert sorted(target for target, _ in recorded) == [1, 2]
+    assert request_types(recorded) == {AcceptMany}
+    assert all(accept.yielding and accept.next_ballot == NONE for accept in batched_accepts(recorded))
     assert all(cluster.values_on_disk(key) == [b"new"] * 3 for key in KEYS)
 
 
-async def test_each_waits_for_as_many_replicas_as_it_asks_for() -> None:
-    cluster = await known()
-    cluster.network.treat(Fate.SILENT, target=1)
-    cluster.network.treat(Fate.SILENT, target=2)
-    works = [
-        asyncio.create_task(cluster.put(0, key, b"new", level=Level.WEAK, needed=1 + place % 2, timeout_s=0.5))
-        for place, key in enumerate(KEYS)
+async def test_each_weak_write_waits_for_its_own_number_of_acks() -> None:
+    cluster = await with_cached_keys()
+    cluster.network.add_rule(Delivery.SILENT, target=1)
+    cluster.network.add_rule(Delivery.SILENT, target=2)
+    writes = [
+        asyncio.create_task(cluster.put(0, key, b"new", level=Level.WEAK, needed=1 + index % 2, timeout_s=0.5))
+        for index, key in enumerate(KEYS)
     ]
-    await asyncio.sleep(TURN_S)
-    assert [work.done() for work in works] == [True, False] * (len(KEYS) // 2)
-    for place, work in enumerate(works):
-        outcome = await work
-        if place % 2:
+    await asyncio.sleep(ROUND_TRIP_S)
+    assert [write.done() for write in writes] == [True, False] * (len(KEYS) // 2)
+    for index, write in enumerate(writes):
+        outcome = await write
+        if index % 2:
             assert isinstance(outcome, Unknown)
             assert (outcome.got, outcome.replicas) == (1, ("n0",))
         else:
@@ -73,55 +73,53 @@ async def test_each_waits_for_as_many_replicas_as_it_asks_for() -> None:
             assert outcome.replicas == ("n0",)
 
 
-async def test_a_key_that_is_not_in_memory_has_a_conversation_of_its_own() -> None:
-    """Replicas would leave it out of a round: they load it first."""
+async def test_uncached_key_uses_its_own_protocol_run() -> None:
     cluster = await form_cluster()
-    said = watch(cluster)
+    recorded = record_requests(cluster)
     assert isinstance(await cluster.put(0, b"first", b"value", level=Level.WEAK), WriteOk)
-    assert kinds(said) == {Accept}
+    assert request_types(recorded) == {Accept}
 
 
-async def test_where_a_strong_proposer_may_be_at_work_a_weak_write_does_not_go_straight() -> None:
-    cluster = await known()
+async def test_weak_write_avoids_the_fast_path_when_a_strong_proposer_may_be_active() -> None:
+    cluster = await with_cached_keys()
     assert isinstance(await cluster.put(0, KEYS[0], b"strong"), WriteOk)
-    said = watch(cluster)
+    recorded = record_requests(cluster)
     assert isinstance(await cluster.put(0, KEYS[0], b"weak", level=Level.WEAK), WriteOk)
-    assert AcceptMany not in {type(asked) for _, asked in said if not _is_strong(asked)}
+    assert AcceptMany not in {type(request) for _, request in recorded if not _is_strong(request)}
     assert cluster.values_on_disk(KEYS[0]) == [b"weak"] * 3
 
 
-def _is_strong(asked: object) -> bool:
-    return isinstance(asked, AcceptMany) and not any(accept.yielding for accept in asked.accepts)
+def _is_strong(request: object) -> bool:
+    return isinstance(request, AcceptMany) and not any(accept.yielding for accept in request.accepts)
 
 
-async def test_once_merged_the_next_weak_writes_go_straight_again() -> None:
-    """A promise that the merge left behind made each of them another merge, for ever."""
-    cluster = await known()
+async def test_weak_writes_return_to_the_fast_path_after_a_merge() -> None:
+    """If a merge left a promise behind, every later weak write would need another merge."""
+    cluster = await with_cached_keys()
     key = KEYS[0]
     await cluster.put(0, key, b"strong")
     assert isinstance(await cluster.put(1, key, b"merged", level=Level.WEAK), WriteOk)
-    await asyncio.sleep(TURN_S)
-    said = watch(cluster)
-    for number, at in enumerate((2, 0, 1)):
-        assert isinstance(await cluster.put(at, key, b"%d" % number, level=Level.WEAK), WriteOk)
-        await asyncio.sleep(TURN_S)
-    assert kinds(said) == {AcceptMany}
+    await asyncio.sleep(ROUND_TRIP_S)
+    recorded = record_requests(cluster)
+    for number, via in enumerate((2, 0, 1)):
+        assert isinstance(await cluster.put(via, key, b"%d" % number, level=Level.WEAK), WriteOk)
+        await asyncio.sleep(ROUND_TRIP_S)
+    assert request_types(recorded) == {AcceptMany}
     assert cluster.values_on_disk(key) == [b"2"] * 3
 
 
-async def test_what_one_replica_leaves_out_is_brought_in_by_its_own_conversation() -> None:
-    """Another node has just been promised the key there: all three are asked for, and all three get it."""
-    cluster = await known()
+async def test_write_skipped_by_one_replica_reaches_it_through_its_own_protocol_run() -> None:
+    cluster = await with_cached_keys()
     key = KEYS[0]
-    await cluster.ask(2, Prepare(key, cluster.nodes[1].ballots.next_ballot()))
+    await cluster.send(2, Prepare(key, cluster.nodes[1].ballots.next_ballot()))
     outcome = await cluster.put(0, key, b"new", level=Level.WEAK, needed=3)
     assert isinstance(outcome, WriteOk)
     assert outcome.acks == 3
     assert cluster.values_on_disk(key) == [b"new"] * 3
 
 
-async def test_two_of_one_key_take_effect_in_their_order() -> None:
-    cluster = await known()
+async def test_two_weak_writes_of_one_key_are_applied_in_order() -> None:
+    cluster = await with_cached_keys()
     key = KEYS[0]
     first, second = await asyncio.gather(
         cluster.put(0, key, b"first", level=Level.WEAK), cluster.put(0, key, b"second", level=Level.WEAK)
@@ -129,80 +127,79 @@ async def test_two_of_one_key_take_effect_in_their_order() -> None:
     assert isinstance(first, WriteOk)
     assert isinstance(second, WriteOk)
     assert first.version < second.version
-    await asyncio.sleep(TURN_S)
+    await asyncio.sleep(ROUND_TRIP_S)
     assert cluster.values_on_disk(key) == [b"second"] * 3
 
 
-async def test_what_was_sent_is_never_called_not_applied() -> None:
-    """Nobody answers, and this node's own disk stands still: it may be on all three all the same."""
-    cluster = await known()
-    cluster.network.treat(Fate.ANSWER_LOST, AcceptMany, Accept, answer_after_s=9.0)
-    cluster.nodes[0].disk.clear()
-    outcomes = await put_all(cluster, timeout_s=0.5)
-    cluster.nodes[0].disk.set()
+async def test_sent_write_without_any_ack_is_unknown() -> None:
+    """No reply arrives and the local disk is stalled, but the write can still reach all replicas."""
+    cluster = await with_cached_keys()
+    cluster.network.add_rule(Delivery.REPLY_LOST, AcceptMany, Accept, reply_delay_s=9.0)
+    cluster.nodes[0].disk_ready.clear()
+    outcomes = await put_all_weak(cluster, timeout_s=0.5)
+    cluster.nodes[0].disk_ready.set()
     assert all(isinstance(outcome, Unknown) for outcome in outcomes)
     await asyncio.sleep(1)
     assert all(cluster.values_on_disk(key) == [b"new"] * 3 for key in KEYS)
 
 
-async def test_an_eventual_write_that_no_replica_has_acknowledged_is_kept_as_a_hint() -> None:
-    cluster = await known()
-    cluster.network.treat(Fate.SILENT)
-    cluster.nodes[0].disk.clear()
-    work = asyncio.create_task(cluster.put(0, KEYS[0], b"new", level=Level.EVENTUAL, timeout_s=4))
+async def test_eventual_write_without_any_ack_is_stored_as_a_hint() -> None:
+    cluster = await with_cached_keys()
+    cluster.network.add_rule(Delivery.SILENT)
+    cluster.nodes[0].disk_ready.clear()
+    write = asyncio.create_task(cluster.put(0, KEYS[0], b"new", level=Level.EVENTUAL, timeout_s=4))
     await asyncio.sleep(1.5)
-    assert not work.done()
-    cluster.nodes[0].disk.set()
-    outcome = await work
+    assert not write.done()
+    cluster.nodes[0].disk_ready.set()
+    outcome = await write
     assert isinstance(outcome, WriteOk)
     assert outcome.hinted
 
 
-async def test_with_a_home_replica_away_it_leaves_a_hint_as_before() -> None:
-    cluster = await known()
+async def test_write_with_a_replica_down_avoids_the_round_and_stores_a_hint() -> None:
+    cluster = await with_cached_keys()
     cluster.network.cut_off(2)
-    said = watch(cluster)
-    outcomes = await put_all(cluster, level=Level.EVENTUAL)
+    recorded = record_requests(cluster)
+    outcomes = await put_all_weak(cluster, level=Level.EVENTUAL)
     assert all(isinstance(outcome, WriteOk) and outcome.hinted for outcome in outcomes)
-    assert AcceptMany not in kinds(said)
+    assert AcceptMany not in request_types(recorded)
 
 
-async def test_it_counts_as_under_way_until_somebody_has_it() -> None:
-    """No floor may be raised above a write that may still come."""
-    cluster = await known()
-    cluster.network.treat(Fate.SILENT)
-    cluster.nodes[0].disk.clear()
+async def test_write_counts_as_in_flight_until_a_replica_has_it() -> None:
+    """The GC watermark must not rise above a write that may still arrive."""
+    cluster = await with_cached_keys()
+    cluster.network.add_rule(Delivery.SILENT)
+    cluster.nodes[0].disk_ready.clear()
     key = KEYS[0]
     partition = partition_of(key, cluster.topology.partitions)
     writer = cluster.nodes[0].weak_writer
     assert writer.oldest_version(partition) is None
-    work = asyncio.create_task(cluster.put(0, key, b"new", level=Level.WEAK, timeout_s=2))
-    await asyncio.sleep(TURN_S)
+    write = asyncio.create_task(cluster.put(0, key, b"new", level=Level.WEAK, timeout_s=2))
+    await asyncio.sleep(ROUND_TRIP_S)
     assert writer.oldest_version(partition) is not None
-    cluster.nodes[0].disk.set()
-    assert isinstance(await work, WriteOk)
+    cluster.nodes[0].disk_ready.set()
+    assert isinstance(await write, WriteOk)
     assert writer.oldest_version(partition) is None
 
 
-async def test_strong_and_weak_writes_of_one_turn_do_not_share_a_count() -> None:
-    """A strong one is chosen by a majority, however few a weak one asks for."""
-    cluster = await known()
+async def test_strong_and_weak_writes_of_one_tick_keep_separate_quorums() -> None:
+    cluster = await with_cached_keys()
     strong = MANY_KEYS[20:24]
     for key in strong:
         await cluster.put(0, key, b"before")
-    cluster.network.treat(Fate.SILENT, target=1)
-    cluster.network.treat(Fate.SILENT, target=2)
-    led_here = [key for key in strong if cluster.topology.replicas_of(key)[0] == 0] or [cluster.key_led_by(0)]
-    works = [asyncio.create_task(cluster.put(0, key, b"new", timeout_s=0.5)) for key in led_here]
-    weak = await put_all(cluster)
+    cluster.network.add_rule(Delivery.SILENT, target=1)
+    cluster.network.add_rule(Delivery.SILENT, target=2)
+    local_keys = [key for key in strong if cluster.topology.replicas_of(key)[0] == 0] or [cluster.key_with_primary(0)]
+    writes = [asyncio.create_task(cluster.put(0, key, b"new", timeout_s=0.5)) for key in local_keys]
+    weak = await put_all_weak(cluster)
     assert all(isinstance(outcome, WriteOk) for outcome in weak)
-    assert not [work for work in works if work.done()]
-    assert not [outcome for outcome in await asyncio.gather(*works) if isinstance(outcome, WriteOk)]
+    assert not [write for write in writes if write.done()]
+    assert not [outcome for outcome in await asyncio.gather(*writes) if isinstance(outcome, WriteOk)]
 
 
-async def test_it_is_read_back_at_once_where_it_was_written() -> None:
-    cluster = await known()
-    await put_all(cluster, at=1)
+async def test_weak_write_is_readable_at_once_on_its_coordinator() -> None:
+    cluster = await with_cached_keys()
+    await put_all_weak(cluster, via=1)
     for key in KEYS:
         found = await cluster.get(1, key, level=Level.WEAK)
         assert isinstance(found, ReadOk)
@@ -210,25 +207,24 @@ async def test_it_is_read_back_at_once_where_it_was_written() -> None:
         assert found.record.value == b"new"
 
 
-@pytest.mark.parametrize("fate", [Fate.UNSENT, Fate.LOST])
+@pytest.mark.parametrize("delivery", [Delivery.UNSENT, Delivery.LOST])
 @pytest.mark.parametrize("needed", [1, 2])
-async def test_a_home_replica_that_was_lost_under_way_is_left_a_hint(fate: Fate, needed: int) -> None:
-    """It still counted as alive when the round went out, and nobody will send it again."""
-    cluster = await known()
-    cluster.network.treat(fate, Accept, target=2)
-    outcomes = await put_all(cluster, needed=needed)
+async def test_hint_is_stored_for_a_replica_that_fails_during_the_round(delivery: Delivery, needed: int) -> None:
+    """The replica was considered alive when the round started, and the round is never resent."""
+    cluster = await with_cached_keys()
+    cluster.network.add_rule(delivery, Accept, target=2)
+    outcomes = await put_all_weak(cluster, needed=needed)
     assert all(isinstance(outcome, WriteOk) and outcome.hinted for outcome in outcomes)
     cluster.network.heal()
     await asyncio.sleep(30)
     assert all(cluster.values_on_disk(key) == [b"new"] * 3 for key in KEYS)
 
 
-@pytest.mark.parametrize("fate", [Fate.UNSENT, Fate.LOST])
-async def test_where_one_was_lost_and_another_is_silent_it_asks_again(fate: Fate) -> None:
-    """One could not be reached for a moment, and another is paused: it hung until its deadline, with two well."""
-    cluster = await known()
-    cluster.network.treat(Fate.SILENT, Accept, target=2)
-    cluster.network.treat(fate, Accept, target=1)
+@pytest.mark.parametrize("delivery", [Delivery.UNSENT, Delivery.LOST])
+async def test_write_retries_a_failed_replica_while_another_is_silent(delivery: Delivery) -> None:
+    cluster = await with_cached_keys()
+    cluster.network.add_rule(Delivery.SILENT, Accept, target=2)
+    cluster.network.add_rule(delivery, Accept, target=1)
     rule = cluster.network.rules[-1]
     loop = asyncio.get_running_loop()
     began_s = loop.time()
@@ -238,19 +234,19 @@ async def test_where_one_was_lost_and_another_is_silent_it_asks_again(fate: Fate
     assert loop.time() - began_s < 0.5
 
 
-@pytest.mark.parametrize("is_own_left", [True, False])
-async def test_where_too_few_are_left_at_the_end_of_the_turn_nothing_is_sent(is_own_left: bool) -> None:
-    """And what was not sent is surely not applied; nor does a hint stand for the copies that were asked for."""
-    cluster = await known()
+@pytest.mark.parametrize("is_own_healthy", [True, False])
+async def test_write_is_not_sent_if_too_few_replicas_remain_at_the_end_of_the_tick(is_own_healthy: bool) -> None:
+    """The write is not applied, and a hint cannot replace the required acks."""
+    cluster = await with_cached_keys()
     node = cluster.nodes[0]
-    told = list[WriteOutcome]()
-    node.begin_write(WriteRequest(KEYS[0], b"new", "", Level.WEAK, 2, 0.5), told.append)
+    outcomes = list[WriteOutcome]()
+    node.begin_write(WriteRequest(KEYS[0], b"new", "", Level.WEAK, 2, 0.5), outcomes.append)
     cluster.network.cut_off(1)
     cluster.network.cut_off(2)
-    if not is_own_left:
+    if not is_own_healthy:
         node.health.set_flag(HealthFlag.UNVERIFIED, "for the test")
-    await asyncio.sleep(TURN_S)
-    assert told == [ReplicasUnavailable(2, int(is_own_left), ("n0",) if is_own_left else ())]
+    await asyncio.sleep(ROUND_TRIP_S)
+    assert outcomes == [ReplicasUnavailable(2, int(is_own_healthy), ("n0",) if is_own_healthy else ())]
     await asyncio.sleep(1)
     assert cluster.values_on_disk(KEYS[0]) == [b"before"] * 3
     assert node.weak_writer.oldest_version(partition_of(KEYS[0], cluster.topology.partitions)) is None
