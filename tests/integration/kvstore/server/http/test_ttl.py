@@ -1,6 +1,6 @@
 """Tests of the `ttl` parameter of writes, and of the remaining TTL that reads report.
 
-tests/integration/cluster/test_expiry.py tests the expiry itself.
+tests/integration/cluster/coordination/test_expiry.py tests the expiry itself.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.cluster.recovery.state_loss import PERSIST_CHECK_S
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.record import Record
-from tests.integration.cluster.recovery_helpers import (
+from tests.integration.cluster.recovery.recovery_helpers import (
     KEYS,
     WAIT_S,
     assert_replicas_equal,

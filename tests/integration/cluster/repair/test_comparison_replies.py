@@ -23,11 +23,7 @@ from kvstore.cluster.protocol.repair_messages import (
 from kvstore.cluster.repair.anti_entropy import comparison
 from kvstore.cluster.replica.hash_trees import LEAVES, pack
 from kvstore.storage.ballot import NONE
-from tests.integration.cluster.anti_entropy_helpers import (
-    accept_on,
-    form_with_anti_entropy,
-    new_record,
-)
+from tests.integration.cluster.repair.anti_entropy_helpers import accept_on, form_with_anti_entropy, new_record
 from tests.support.in_process_cluster import MANY_KEYS, form_cluster, until
 
 

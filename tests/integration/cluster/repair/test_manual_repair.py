@@ -15,7 +15,7 @@ from kvstore.cluster.protocol.repair_messages import (
     PartitionRepaired,
     RepairPartition,
 )
-from tests.integration.cluster.anti_entropy_helpers import (
+from tests.integration.cluster.repair.anti_entropy_helpers import (
     INTERVAL_S,
     accept_on,
     all_hold,

@@ -15,7 +15,7 @@ from kvstore.cluster.protocol.messages import (
     Accept,
 )
 from kvstore.storage.record import Record
-from tests.integration.cluster.hint_helpers import (
+from tests.integration.cluster.coordination.hint_helpers import (
     DELIVERY_WAIT_S,
     KEY,
     ONE_HOUR,

@@ -24,7 +24,7 @@ from kvstore.cluster.protocol.repair_messages import Inventory, PromiseRaised, R
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import CorruptRow, DataDirectoryCorrupt, ScrubPage
 from kvstore.storage.record import Record
-from tests.integration.cluster.recovery_helpers import (
+from tests.integration.cluster.recovery.recovery_helpers import (
     KEYS,
     SCRUB_WAIT_S,
     WAIT_S,

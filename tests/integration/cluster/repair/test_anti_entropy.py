@@ -36,7 +36,7 @@ from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import RowPage, RowSummary
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
-from tests.integration.cluster.anti_entropy_helpers import (
+from tests.integration.cluster.repair.anti_entropy_helpers import (
     COMPARE_REQUESTS,
     INTERVAL_S,
     SEVERAL_ROUNDS_S,
