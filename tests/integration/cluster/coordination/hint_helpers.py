@@ -40,6 +40,14 @@ async def with_nodes_down(*node_ids: int, count: int = 3) -> Cluster:
     return cluster
 
 
+async def with_all_replicas_down(*, count: int = 5) -> tuple[Cluster, bytes, Node]:
+    """Return a cluster, a key whose replicas are all down, and a node that is no replica of the key."""
+    cluster = await form_cluster(count)
+    await asyncio.sleep(1)
+    take_down(cluster, *cluster.topology.replicas_of(KEY))
+    return cluster, KEY, cluster.nodes[non_replica_of(cluster, KEY)]
+
+
 def take_down(cluster: Cluster, *node_ids: int) -> None:
     for node_id in node_ids:
         cluster.network.cut_off(node_id)

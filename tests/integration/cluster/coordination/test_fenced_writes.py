@@ -152,6 +152,7 @@ async def test_fence_survives_the_expiry_of_the_value() -> None:
     assert (read.record.value, read.record.fences) == (None, {"lock": 7})
 
 
+@pytest.mark.usefixtures("slow_background_checks")
 async def test_fenced_tombstone_is_not_purged_and_does_not_block_gc() -> None:
     cluster = await with_granted_fences(anti_entropy=True)
     await cluster.put(0, KEY, b"mine", fence=CURRENT, needed=3)

@@ -26,10 +26,11 @@ from tests.integration.cluster.coordination.hint_helpers import (
     promise_far_ahead,
     record_on_disk,
     take_down,
+    with_all_replicas_down,
     with_nodes_down,
 )
 from tests.integration.cluster.request_helpers import reject_as_overloaded
-from tests.support.in_process_cluster import DEADLINE_SLACK_S, Cluster, Delivery, Node, form_cluster
+from tests.support.in_process_cluster import DEADLINE_SLACK_S, Delivery, form_cluster
 
 # -- When a hint is stored ---------------------------------------------------------------------------------------------
 
@@ -141,14 +142,6 @@ async def test_weak_write_with_too_few_acks_stores_no_hint() -> None:
 
 
 # -- Only-copy hints ---------------------------------------------------------------------------------------------------
-
-
-async def with_all_replicas_down(*, count: int = 5) -> tuple[Cluster, bytes, Node]:
-    """Return a cluster, a key whose replicas are all down, and a node that is no replica of the key."""
-    cluster = await form_cluster(count)
-    await asyncio.sleep(1)
-    take_down(cluster, *cluster.topology.replicas_of(KEY))
-    return cluster, KEY, cluster.nodes[non_replica_of(cluster, KEY)]
 
 
 async def test_eventual_write_succeeds_with_all_replicas_down() -> None:

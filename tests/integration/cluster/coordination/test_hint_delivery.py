@@ -27,6 +27,7 @@ from tests.integration.cluster.coordination.hint_helpers import (
     promise_far_ahead,
     record_on_disk,
     take_down,
+    with_all_replicas_down,
     with_nodes_down,
 )
 from tests.integration.cluster.request_helpers import reject_as_overloaded

@@ -88,7 +88,7 @@ async def test_node_with_a_full_disk_serves_reads_and_rejects_writes() -> None:
 
 @pytest.mark.parametrize("kind", [ConditionKind.ALWAYS, ConditionKind.IF_VERSION])
 async def test_write_succeeds_while_two_nodes_each_consider_the_other_the_primary(kind: ConditionKind) -> None:
-    """Both nodes redirect writes after a recent primary handoff. Then one disk fills, and the other node does not know."""
+    """Both nodes redirect writes after a recent primary handoff. Then one disk fills, unknown to the other node."""
     cluster = await form_cluster()
     key = cluster.key_with_primary(0)
     first = cluster.nodes[0]

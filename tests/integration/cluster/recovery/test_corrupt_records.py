@@ -38,6 +38,8 @@ from tests.support.in_process_cluster import Delivery, form_cluster, until
 from tests.support.memory_engine import MemoryEngine
 from tests.support.virtual_time import WALL_START_MS
 
+pytestmark = pytest.mark.usefixtures("slow_background_checks")
+
 
 async def test_record_found_corrupt_on_read_is_repaired_and_never_served() -> None:
     cluster = await filled_cluster()

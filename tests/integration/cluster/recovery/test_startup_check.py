@@ -404,6 +404,7 @@ async def test_two_processes_on_copies_of_one_data_directory_are_detected() -> N
     assert "another process running as this member" in " ".join(first.health.reasons)
 
 
+@pytest.mark.usefixtures("slow_background_checks")
 async def test_peer_history_is_persisted_and_idle_nodes_stop_writing_it() -> None:
     cluster = await form_cluster()
     for number in range(3 * PERSIST_AFTER_COMMITS):

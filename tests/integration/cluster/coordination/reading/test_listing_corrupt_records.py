@@ -13,6 +13,8 @@ from kvstore.cluster.protocol.messages import Prepare, Scan, ScanReply, Unhealth
 from kvstore.storage.engine import ScanPage
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until
 
+pytestmark = pytest.mark.usefixtures("slow_background_checks")
+
 KEYS = [b"key-%02d" % number for number in range(20)]
 CORRUPT_KEYS = (KEYS[7], KEYS[9])
 SCRUB_WAIT_S = 70.0
