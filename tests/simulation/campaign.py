@@ -158,11 +158,9 @@ def _clear_progress() -> None:
 def main() -> int:
     """Run the campaign, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.campaign", description=__doc__)
-    parser.add_argument("number of seeds (default: 1000)", type=int, default=1_000, help="how many (1,000)")
-    parser.add_argument("first seed (default: 0)", type=int, default=0, help="the first of them (0)")
-    parser.add_argument(
-        "number of parallel processes (default: 1)", type=int, default=1, help="processes at a time (1)"
-    )
+    parser.add_argument("--seeds", type=int, default=1_000, help="number of seeds (default: 1000)")
+    parser.add_argument("--first", type=int, default=0, help="first seed (default: 0)")
+    parser.add_argument("--jobs", type=int, default=1, help="number of parallel processes (default: 1)")
     arguments = parser.parse_args()
     totals = run_campaign(arguments.first, arguments.seeds, arguments.jobs)
     print(totals.table())

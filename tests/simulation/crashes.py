@@ -239,9 +239,7 @@ def main() -> int:
     """Run the cases, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.crashes", description=__doc__)
     parser.add_argument("case", nargs="?", choices=CASES, metavar="CASE", help=f"such as {CASES[0]}")
-    parser.add_argument(
-        "number of parallel processes (default: 1)", type=int, default=1, help="processes at a time (1)"
-    )
+    parser.add_argument("--jobs", type=int, default=1, help="number of parallel processes (default: 1)")
     arguments = parser.parse_args()
     violated = 0
     if arguments.case:

@@ -19,9 +19,7 @@ REGRESSIONS = tomllib.loads((Path(__file__).parent / "regressions.toml").read_te
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
 def test_random_seeds_have_no_violation(first: int) -> None:
     reports: list[SeedReport] = [run_seed(seed) for seed in range(first, first + CHUNK)]
-    assert sum(report.outcomes.get("too few operations succeeded", 0) for report in reports) > 100, (
-        "hardly anything was done"
-    )
+    assert sum(report.outcomes.get("ok", 0) for report in reports) > 100, "too few operations succeeded"
 
 
 def _as_param(regression: dict[str, Any]) -> Any:

@@ -105,7 +105,7 @@ MUTANTS = {
     ),
     "a restarted node ignores floors from before": (
         PURGED,
-        [(RequestLogNode, "known_floor", lambda self: max(self.watermark, self.committed_barrier))],
+        [(RequestLogNode, "known_watermark", lambda self: max(self.watermark, self.committed_barrier))],
     ),
     "replicas do not inherit ids": (PUTS, [(Acceptor, "with_requests_of", lambda self, new, earlier: new)]),
     "proposers do not inherit ids": (
