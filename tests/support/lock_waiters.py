@@ -35,9 +35,7 @@ async def until(condition: Any, what: str) -> None:
 
 @dataclass
 class LockClients:
-    """Sends lock requests through any node. `granted` lists the owners that acquire_and_release() got a lock for, in
-    order.
-    """
+    """Sends lock requests through any node. `granted` lists the grants of acquire_and_release() by owner, in order."""
 
     cluster: ClusterHarness
     granted: list[str] = field(default_factory=list)

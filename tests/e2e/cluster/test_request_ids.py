@@ -101,8 +101,7 @@ def test_retry_is_reported_as_not_applied_only_if_the_request_log_proves_it(tmp_
             lambda: status_and_outcome("PUT kv/k?timeout=100ms", key, b"text") == (503, "unknown"),
             "n1 to reject the write",
         )
-        # A client that sends `idempotency=logged` keeps track itself of whether an earlier attempt may have been
-        # applied.
+        # A client that sends `idempotency=logged` knows itself whether an earlier attempt may have been applied.
         assert status_and_outcome("PUT kv/k?timeout=100ms&idempotency=logged", key, b"text") == (503, "not-applied")
         for timeout in (0.5, 0.001):  # The second timeout is too short to send anything.
             with pytest.raises(kvstore.OutcomeUnknown) as raised:

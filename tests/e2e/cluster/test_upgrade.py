@@ -33,8 +33,7 @@ def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
 @pytest.mark.timeout(300)
 def test_upgrade_can_be_rolled_back_until_the_first_membership_change(cluster: MixedCluster) -> None:
     before = write_every_kind(cluster)
-    # The older release does no handoff at shutdown, so requests may fail, and a lock may stay held until its lease
-    # ends.
+    # The older release does no handoff at shutdown, so requests may fail, and a lock may last until its lease ends.
     load = SteadyLoad(cluster, lease_s=1.0)
     with load.running():
         for name in [*cluster.names, *reversed(cluster.names)]:

@@ -27,8 +27,9 @@ def before_call(context: Any, case: Any, kwargs: Any) -> None:
 
 @schemathesis.check
 def valid_request_is_accepted(context: Any, response: Any, case: Any) -> None:
-    """Check that a valid request is accepted, like schemathesis's positive_data_acceptance but with the exceptions
-    above.
+    """Check that a valid request is accepted, unless its rejection is one of the expected ones in this module.
+
+    This check replaces schemathesis's own positive_data_acceptance.
     """
     status = response.status_code
     if not 400 <= status < 500 or status in ALWAYS_ALLOWED_STATUSES | DATA_DEPENDENT_STATUSES:

@@ -53,7 +53,7 @@ def test_token_works_on_all_nodes_survives_a_crash_and_is_never_stored_in_plain_
 def test_expired_token_is_rejected(cluster: ProxiedCluster) -> None:
     token = create_token(cluster, "brief", expires="200ms")
     wait_until(
-        lambda: b"The token brief expired" in call_with_token(cluster, "n2", token, "GET", WEAK_READ_PATH).body,
+        lambda: b"token brief expired" in call_with_token(cluster, "n2", token, "GET", WEAK_READ_PATH).body,
         "the token to expire",
     )
     headers = {"Authorization": f"Bearer {token}", "X-Requested-With": "a script"}
